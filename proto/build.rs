@@ -85,7 +85,8 @@ fn keep_submitted_context_as_bytes(descriptors: &mut FileDescriptorSet) {
     }
 }
 
-/// `dagmar-common` has the types of `context.proto`.
+/// Makes the generated code use the types that `dagmar-common` has for `context.proto`, instead of
+/// generating them a second time.
 fn with_shared_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
     let shared = descriptors
         .file
@@ -130,24 +131,24 @@ fn rule_table(descriptors: &DescriptorPool) -> Result<String, Box<dyn Error>> {
             })?);
         }
     }
+    // Each row starts with its path, by which `MethodRule::find` does a binary search.
     rows.sort();
     Ok(format!("&[{}]", rows.join(",\n")))
 }
 
+/// The Rust expression for the `MethodRule` of a method. None if the rule has no scope.
 fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let scope = variant(rule, "scope")?;
     let role = variant(rule, "role").map_or("None".into(), |role| format!("Some(Role::{role})"));
     let is_stream = method.is_client_streaming() || method.is_server_streaming();
-    let flags: String = (rule.descriptor().fields())
-        .filter_map(|field| {
-            Some(format!(
-                ", {}: {}",
-                field.name(),
-                rule.get_field(&field).as_bool()?
-            ))
-        })
-        .collect();
+    // For each boolean field of the rule, `MethodRule` has a field of the same name.
+    let mut flags = String::new();
+    for field in rule.descriptor().fields() {
+        if let Some(is_set) = rule.get_field(&field).as_bool() {
+            flags += &format!(", {}: {is_set}", field.name());
+        }
+    }
     Some(format!(
         "MethodRule {{ path: {path:?}, scope: Scope::{scope}, role: {role}, \
          is_stream: {is_stream}{flags} }}"
@@ -155,10 +156,10 @@ fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> 
 }
 
 /// The value of an enum field as Rust names it, such as `Admin` for `ROLE_ADMIN`.
-fn variant(rule: &DynamicMessage, field: &str) -> Option<String> {
+fn variant(rule: &DynamicMessage, field_name: &str) -> Option<String> {
     let field = rule
         .descriptor()
-        .get_field_by_name(field)
+        .get_field_by_name(field_name)
         .filter(|descriptor| rule.has_field(descriptor))?;
     let value = field
         .kind()

@@ -110,8 +110,8 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
     };
 
     // Drop the unfinished last part: for `each[3].fi`, list the steps in `each[3]`.
-    let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
-    let target = session.resolve(&format!("{run}/{part}"))?;
+    let (parent, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
+    let target = session.resolve(&format!("{run}/{parent}"))?;
     let path = target.path.unwrap_or_default();
     let query = TimelineQuery {
         path,
@@ -125,8 +125,11 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
         .collect())
 }
 
-/// The words of the line. Bash splits `--on HOST:PORT` at the colon, and names the current word by
-/// its number; so the four words become `--on HOST --on HOST:PORT`.
+/// The words of the command line, with the address of `--on` in one piece.
+///
+/// Bash splits `--on HOST:PORT` into the four words `--on HOST : PORT`. They cannot simply be joined,
+/// because Bash identifies the word to complete by its index. So they are replaced with four other
+/// words, `--on HOST --on HOST:PORT`, in which the second `--on` overrides the first.
 pub fn words() -> Vec<OsString> {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     for index in 0..words.len() {
@@ -141,7 +144,7 @@ pub fn words() -> Vec<OsString> {
     words
 }
 
-/// The last value of a flag on the line.
+/// The last value of a flag on the command line, given as `--flag VALUE` or `--flag=VALUE`.
 fn flag_value(flag: &str) -> Option<String> {
     let words: Vec<String> = words()
         .into_iter()

@@ -6,8 +6,10 @@
 
 use std::path::Path;
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph, Parameter, SecretSource};
+use dagmar_common::ids::Digest;
 use dagmar_common::record::display;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource, graph_file};
@@ -38,24 +40,24 @@ pub fn export(
     let engine = selected_engine(compiled, requested_engine)?;
     let store = shared_store(compiled)?;
 
-    let mut decoded = graph::decode(&compiled.graph)
+    let mut graph = graph::decode(&compiled.graph)
         .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    let is_scheduled = decoded.settings.triggers.schedule.is_some();
-    set_defaults(&mut decoded, compiled, is_scheduled)?;
+    let is_scheduled = graph.settings.triggers.schedule.is_some();
+    set_defaults(&mut graph, compiled, is_scheduled)?;
     if is_scheduled {
-        check_defaults(&decoded)?;
+        check_defaults(&graph)?;
     }
 
     let export_store = ExportStore::open(store, &session.state()?.catalog())?;
-    let plan = upload_plan(session, &export_store, compiled, &decoded)?.upload(&export_store)?;
+    let plan = upload_plan(session, &export_store, compiled, &graph)?;
 
-    let name = if decoded.name.is_empty() {
+    let name = if graph.name.is_empty() {
         source.file.display().to_string()
     } else {
-        decoded.name.clone()
+        graph.name.clone()
     };
     let request = ExportRequest {
-        graph: &decoded,
+        graph: &graph,
         name: &name,
         store,
         plan,
@@ -63,7 +65,7 @@ pub fn export(
     let workflow = exporter(engine)
         .export(request)
         .map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
-    report_ignored_keys(session, engine, &decoded);
+    report_ignored_keys(session, engine, &graph);
     pass_env::report_stored(compiled, &session.notices());
 
     let output = output.unwrap_or(Path::new(engine.output_file()));
@@ -117,23 +119,45 @@ fn set_defaults(
     compiled: &CompiledPipeline,
     is_scheduled: bool,
 ) -> Result<(), Error> {
-    // Each run of the workflow has its own logical time, unless the user has chosen a partition.
-    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
-    let chosen = match &graph.settings.partition {
-        Some(partition) if is_chosen => Some(partition.name.clone()),
-        _ => None,
-    };
-    if is_scheduled && let Some(name) = &chosen {
+    let chosen_partition = chosen_partition_parameter(graph, compiled);
+    if is_scheduled && let Some(name) = &chosen_partition {
         let message = format!("{name} cannot be set: each scheduled run has its own partition");
         return Err(Error::new(Code::Usage, message));
     }
 
     for (name, value) in &compiled.parameters {
-        if !graph.settings.binds(name) || chosen.as_deref() == Some(&**name) {
+        // A bound parameter, such as the partition, gets its value from the logical time of each
+        // run. Today's value must not become its default, unless the user has chosen that value.
+        if !graph.settings.binds(name) || chosen_partition.as_deref() == Some(&**name) {
             set_default(graph, name, value);
         }
     }
     Ok(())
+}
+
+/// The name of the partition parameter, if the user has given it a value.
+fn chosen_partition_parameter(graph: &Graph, compiled: &CompiledPipeline) -> Option<String> {
+    let partitioning = graph.settings.partition.as_ref()?;
+    // The compiler leaves a notice if it has picked the partition itself.
+    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
+    is_chosen.then(|| partitioning.name.clone())
+}
+
+/// Makes a command-line value the default of the workflow's input.
+fn set_default(graph: &mut Graph, name: &str, value: &Value) {
+    let default = Some(value.clone());
+    match graph
+        .parameters
+        .iter_mut()
+        .find(|parameter| parameter.name == name)
+    {
+        Some(declared) => declared.default = default,
+        None => graph.parameters.push(Parameter {
+            name: name.to_owned(),
+            default,
+            ..Parameter::default()
+        }),
+    }
 }
 
 /// Requires a default for each parameter, because a schedule starts runs without arguments.
@@ -229,37 +253,40 @@ fn unsupported_error(
     error
 }
 
-/// Makes a command-line value the default of the workflow's input.
-fn set_default(graph: &mut Graph, name: &str, value: &Value) {
-    let default = Some(value.clone());
-    match graph
-        .parameters
-        .iter_mut()
-        .find(|parameter| parameter.name == name)
-    {
-        Some(declared) => declared.default = default,
-        None => graph.parameters.push(Parameter {
-            name: name.to_owned(),
-            default,
-            ..Parameter::default()
-        }),
-    }
-}
-
-/// Uploads the graph and the project's files to the shared store.
+/// Uploads the project's files, the graph and the plan that names both. Returns the plan's hash.
 fn upload_plan(
     session: &BaseSession,
     export_store: &ExportStore,
     compiled: &CompiledPipeline,
-    decoded: &Graph,
-) -> Result<ExportPlan, Error> {
+    graph: &Graph,
+) -> Result<Digest, Error> {
+    let mut context = upload_code(session, export_store, compiled, graph)?;
+    context.export_time = Some(dagmar_daemon::clock::wall());
+
+    // Unlike `compiled.graph`, `graph` has the given parameter values as its defaults. Steps need
+    // them there, because not every parameter is an input of the exported workflow.
+    let graph_hash = export_store.put(&graph_file::seal(&graph::encode(graph)))?;
+    let plan = ExportPlan {
+        graph: graph_hash,
+        context,
+    };
+    plan.upload(export_store)
+}
+
+/// Uploads a snapshot of the project's files, and returns a context in which steps run from it.
+fn upload_code(
+    session: &BaseSession,
+    export_store: &ExportStore,
+    compiled: &CompiledPipeline,
+    graph: &Graph,
+) -> Result<RunContext, Error> {
     session.state()?.prepare()?;
     let project = &session.project;
     code_snapshot::check_modules(project, &compiled.graph)?;
     let mut context = run_context(project, compiled);
     let started_at = dagmar_daemon::clock::wall();
     let snapshot = CodeSnapshot::list(project, &compiled.graph, &context)?;
-    check_secrets(decoded, &snapshot)?;
+    check_secrets(graph, &snapshot)?;
     if let Some(line) = snapshot.exclusion_notice() {
         session.hint(&line);
     }
@@ -273,19 +300,8 @@ fn upload_plan(
     let blobs = Vec::from_iter(stored.blobs);
     export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
     let root = stored.reference.root;
-    code_snapshot::set_code(
-        project,
-        decoded,
-        &mut context,
-        root,
-        stored.tree,
-        started_at,
-    );
-    context.export_time = Some(dagmar_daemon::clock::wall());
-
-    // Uses the given values as defaults, since not every parameter is an input of the other engine.
-    let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
-    Ok(ExportPlan { graph, context })
+    code_snapshot::set_code(project, graph, &mut context, root, stored.tree, started_at);
+    Ok(context)
 }
 
 /// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be

@@ -44,7 +44,8 @@ use crate::terminal;
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An estimate lists earlier runs, so it is requested rarely, and not at all for a short run.
+/// To estimate the time left, the service must list earlier runs. So an estimate is requested
+/// rarely, and not at all for a short run.
 const ETA_DELAY: Duration = Duration::from_secs(1);
 const ETA_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -173,8 +174,9 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
     }
 
     let summary = session.service.summary(&run)?;
-    let mut failures = Failures::default();
     session.hint(&progress::end_line(&summary, &session.err));
+
+    let mut failures = Failures::default();
     if summary.counts.failed > 0 {
         for entry in session.service.run_log(&run)?.entries {
             failures.push(&entry?);
@@ -246,6 +248,7 @@ pub fn detach_hint(run: &RunId) -> String {
     format!("the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}")
 }
 
+/// Shows the progress, the notices and the step output of a run until the run ends.
 fn show(
     display: &mut ProgressDisplay<'_>,
     options: FollowOptions<'_>,
@@ -256,7 +259,11 @@ fn show(
     let run = display.run;
     let service = &*session.service;
     let (interrupts, changes, mut notices) = match foreground {
-        Some(run) => (run.interrupts(), run.changes(), run.notices()),
+        Some(foreground) => (
+            foreground.interrupts(),
+            foreground.changes(),
+            foreground.notices(),
+        ),
         None => (
             signals::listen(),
             service.watch(run, options.verbosity.detail())?,
@@ -310,9 +317,9 @@ struct Follower<'a, 'session> {
     /// Present if this process executes the run.
     foreground: Option<&'a dyn ForegroundRun>,
     /// Whether progress is shown as a display that is redrawn in place.
-    is_drawn: bool,
+    draws_display: bool,
     /// Whether changes are printed as lines.
-    has_lines: bool,
+    prints_events: bool,
     interrupt_count: u32,
 }
 
@@ -325,10 +332,10 @@ impl<'a, 'session> Follower<'a, 'session> {
         let session = display.session;
         let run = display.run;
         let service = &*session.service;
-        let is_drawn = options.verbosity == Verbosity::Normal && session.err.is_live;
-        let has_lines = options.verbosity != Verbosity::Quiet && !is_drawn;
+        let draws_display = options.verbosity == Verbosity::Normal && session.err.is_live;
+        let prints_events = options.verbosity != Verbosity::Quiet && !draws_display;
 
-        if has_lines
+        if prints_events
             && foreground.is_none()
             && let Ok(summary) = service.summary(run)
             && summary.state() == RunState::Queued
@@ -338,33 +345,34 @@ impl<'a, 'session> Follower<'a, 'session> {
             ));
         }
 
-        // The display shows the progress bars of steps above its own lines.
-        let mode = if is_drawn {
+        // The display draws the progress bars of steps above its own lines, so they are drawn on
+        // stdout only if there is no display.
+        let mode = if draws_display {
             RedrawMode::Never
         } else {
             RedrawMode::of(session.out)
         };
-        let output = StepOutput::open(service, run, options.has_output, options.earlier, mode)?;
+        let output = StepOutput::open(service, run, options, mode)?;
         Ok(Follower {
             display,
             output,
             foreground,
-            is_drawn,
-            has_lines,
+            draws_display,
+            prints_events,
             interrupt_count: 0,
         })
     }
 
     fn next_redraw(&self) -> Receiver<Instant> {
-        if self.is_drawn {
-            after(self.display.until_next())
+        if self.draws_display {
+            after(self.display.time_until_redraw())
         } else {
             never()
         }
     }
 
     fn redraw_if_due(&mut self) -> Result<(), Error> {
-        if self.is_drawn && self.display.until_next().is_zero() {
+        if self.draws_display && self.display.time_until_redraw().is_zero() {
             self.display.draw()?;
         }
         Ok(())
@@ -377,7 +385,7 @@ impl<'a, 'session> Follower<'a, 'session> {
     }
 
     fn show_change(&mut self, change: &RunChange) -> Result<(), Error> {
-        if self.is_drawn
+        if self.draws_display
             && let RunChange::Step(step) = change
         {
             self.display.failed_items.push(step);
@@ -389,18 +397,19 @@ impl<'a, 'session> Follower<'a, 'session> {
             self.display.clear();
             self.output.print_rest(self.display);
         }
-        if self.has_lines
+        if self.prints_events
             && let Some(line) = events::line(self.display.run, change)
         {
             self.output.erase_bars();
             self.display.session.hint(&line);
         }
-        if has_ended && self.is_drawn {
+        if has_ended && self.draws_display {
             self.display.draw()?;
         }
         Ok(())
     }
 
+    /// Handles Ctrl-C as [`to_end`] describes.
     fn interrupt(&mut self) -> Result<(), Failure> {
         let session = self.display.session;
         let run = self.display.run;
@@ -411,7 +420,31 @@ impl<'a, 'session> Follower<'a, 'session> {
 
         self.interrupt_count += 1;
         self.make_room();
-        Ok(stop(session, run, foreground, self.interrupt_count)?)
+        if self.is_kill_requested() {
+            session.hint("killing the running steps");
+        } else {
+            session.hint(&format!(
+                "cancelling {run}; press Ctrl-C again to kill its steps"
+            ));
+        }
+
+        // Record the cancellation before the kill, so that `resume` does not start the cleanup steps
+        // again.
+        let reason = Cancellation::by(dagmar_daemon::user::name(), "");
+        let cancelled = session.service.cancel(run, new_request_id()?, &reason);
+        if self.is_kill_requested() {
+            foreground.kill();
+        }
+
+        match cancelled {
+            // The run ended before the cancellation arrived.
+            Err(error) if error.code == Code::RunEnded => Ok(()),
+            other => other.map_err(Failure::from),
+        }
+    }
+
+    fn is_kill_requested(&self) -> bool {
+        self.interrupt_count > 1
     }
 
     /// The outcome if the stream of changes closes before it has reported the end of the run.
@@ -419,40 +452,10 @@ impl<'a, 'session> Follower<'a, 'session> {
         let service = &*self.display.session.service;
         let run = self.display.run;
         match self.foreground {
-            Some(_) if self.interrupt_count > 1 => Err(killed_error(run).into()),
+            Some(_) if self.is_kill_requested() => Err(killed_error(run).into()),
             Some(_) => Err(engine_stopped(service, run).into()),
             None => Ok(check_has_ended(service, run)?),
         }
-    }
-}
-
-/// Cancels the run, and from the second interrupt on, kills its steps.
-fn stop(
-    session: &Session,
-    run: &RunId,
-    foreground: &dyn ForegroundRun,
-    interrupt_count: u32,
-) -> Result<(), Error> {
-    let kills = interrupt_count > 1;
-    if kills {
-        session.hint("killing the running steps");
-    } else {
-        session.hint(&format!(
-            "cancelling {run}; press Ctrl-C again to kill its steps"
-        ));
-    }
-
-    // Recorded before the kill, so that `resume` does not start the cleanup steps again.
-    let reason = Cancellation::by(dagmar_daemon::user::name(), "");
-    let cancelled = session.service.cancel(run, new_request_id()?, &reason);
-    if kills {
-        foreground.kill();
-    }
-
-    match cancelled {
-        // The run ended before the cancellation arrived.
-        Err(error) if error.code == Code::RunEnded => Ok(()),
-        other => other,
     }
 }
 
@@ -490,9 +493,12 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
 /// Step output, printed on stdout while the run is in progress.
 struct StepOutput {
     fragments: Receiver<Result<LogFragment, Error>>,
+    /// Whether more fragments may arrive. If not, receiving from `fragments` blocks forever.
     is_open: bool,
+    /// The attempts before a retry, whose output is skipped.
     earlier: LastAttempts,
-    /// Collects the text that is final, so that the display is removed only if there is any.
+    /// Prints to a buffer instead of `out`. A fragment may complete no line, and the display is erased
+    /// only if the buffer has received text.
     printer: OutputPrinter<Vec<u8>>,
     out: LiveWriter<terminal::Output>,
 }
@@ -501,15 +507,14 @@ impl StepOutput {
     fn open(
         runs: &dyn RunService,
         run: &RunId,
-        is_enabled: bool,
-        earlier: Option<&LastAttempts>,
+        options: FollowOptions<'_>,
         mode: RedrawMode,
     ) -> Result<StepOutput, Error> {
         let query = LogQuery {
             follow: true,
             ..LogQuery::default()
         };
-        let fragments = if is_enabled {
+        let fragments = if options.has_output {
             runs.logs(run, query)?
         } else {
             never()
@@ -522,10 +527,10 @@ impl StepOutput {
         };
         let printer = OutputPrinter::new(Vec::new(), style);
         let out = LiveWriter::new(terminal::data_stdout(), mode);
-        let earlier = earlier.cloned().unwrap_or_default();
+        let earlier = options.earlier.cloned().unwrap_or_default();
         Ok(StepOutput {
             fragments,
-            is_open: is_enabled,
+            is_open: options.has_output,
             earlier,
             printer,
             out,
@@ -538,7 +543,8 @@ impl StepOutput {
             .is_some_and(|last| fragment.attempt <= *last)
     }
 
-    /// Prints one fragment; None if there are no more. If stdout is closed, the run continues.
+    /// Prints one fragment, or the unfinished lines if `fragment` is None because the stream has
+    /// ended. If stdout is closed, printing stops but the run continues.
     fn print(
         &mut self,
         fragment: Option<Result<LogFragment, Error>>,
@@ -579,9 +585,10 @@ impl StepOutput {
         Ok(())
     }
 
-    /// Makes room for a line on stderr. A closed stdout shows at the next fragment.
+    /// Makes room for a line on stderr.
     fn erase_bars(&mut self) {
-        let _ = self.out.flush();
+        // If stdout is closed, `print` notices that with the next fragment.
+        let _ = self.out.draw(Vec::new());
     }
 
     /// Prints what is left once the run has ended.
@@ -626,7 +633,7 @@ impl<'a> ProgressDisplay<'a> {
         }
     }
 
-    fn until_next(&self) -> Duration {
+    fn time_until_redraw(&self) -> Duration {
         REDRAW_INTERVAL.saturating_sub(self.last_drawn.elapsed())
     }
 
@@ -642,19 +649,24 @@ impl<'a> ProgressDisplay<'a> {
         }
     }
 
+    /// Updates the display, unless the shell has put this process in the background.
     fn draw(&mut self) -> Result<(), Error> {
-        let is_foreground = is_foreground_process();
+        let owns_terminal = is_terminal_owner();
         // The shell may have written since the last draw. Forget the old display, since erasing
         // that many lines would remove the shell's text.
-        if !is_foreground || self.last_drawn.elapsed() > SUSPENDED_AFTER {
+        if !owns_terminal || self.last_drawn.elapsed() > SUSPENDED_AFTER {
             self.drawn.clear();
         }
-        let result = if is_foreground { self.redraw() } else { Ok(()) };
+        let result = if owns_terminal {
+            self.fetch_and_draw()
+        } else {
+            Ok(())
+        };
         self.last_drawn = Instant::now();
         result
     }
 
-    fn redraw(&mut self) -> Result<(), Error> {
+    fn fetch_and_draw(&mut self) -> Result<(), Error> {
         let service = &self.session.service;
         let screen = self.screen();
         let mut lines = live_writer::fitted(self.bars.iter().cloned(), &screen);
@@ -684,7 +696,8 @@ impl<'a> ProgressDisplay<'a> {
     /// Replaces the display with permanent lines and a new display, in one write to avoid flicker.
     fn replace(&mut self, permanent: &[String], lines: Vec<String>, screen: &Screen) {
         if self.session.take_stderr_written() {
-            // Erasing the display would also erase the lines below it.
+            // A notice was printed below the display. Erasing works upwards from the cursor and would
+            // remove the notice, so leave the old display on the screen.
             self.drawn.clear();
         }
         let mut text = progress::erase(&self.drawn, screen);
@@ -699,7 +712,7 @@ impl<'a> ProgressDisplay<'a> {
 }
 
 /// Whether this process may draw on the terminal; a run in the background stays silent.
-fn is_foreground_process() -> bool {
+fn is_terminal_owner() -> bool {
     let own_group = rustix::process::getpgrp();
     rustix::termios::tcgetpgrp(rustix::stdio::stderr())
         .is_ok_and(|foreground_group| foreground_group == own_group)

@@ -29,7 +29,7 @@ use options::ColorChoice;
 use render::Screen;
 use session::{BaseSession, Response};
 
-/// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
+/// Runs the program. No thread or async runtime is started before the arguments are parsed.
 pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
     // This binary is also started as helper processes, such as the supervisor. Dispatch those
@@ -46,6 +46,11 @@ pub fn main() -> ExitCode {
             return help.map_or_else(|| usage::report(error), ExitCode::from);
         }
     };
+    execute(command_line)
+}
+
+/// Executes the command, and reports its failure if it fails.
+fn execute(command_line: CommandLine) -> ExitCode {
     let arguments = command_line.arguments;
     let as_json = command_line.reports_json_errors;
 

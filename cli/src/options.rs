@@ -122,6 +122,7 @@ pub enum InvalidValue {
     Size,
 }
 
+/// Parses a point in time, or a duration such as `12h`, which means that long ago.
 pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
     let now = jiff::Zoned::now();
     let since = if let Ok(span) = text.parse::<jiff::Span>()
@@ -133,10 +134,12 @@ pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
     } else if let Ok(zoned) = text.parse::<jiff::Zoned>() {
         zoned.timestamp()
     } else if text.contains('[') {
-        // An unknown time zone must not be read as the local one.
+        // The text names an unknown time zone, as in `2026-12-24T08:00[No/Where]`. The next branch
+        // would ignore the zone.
         return Err(InvalidValue::Time);
     } else {
-        // Last, because jiff's civil types accept an offset and discard it. A date is its midnight.
+        // Local time is tried last, because jiff's civil types accept an offset and discard it. A
+        // date without a time means midnight.
         let local: jiff::civil::DateTime = text.parse().map_err(|_| InvalidValue::Time)?;
         let zoned = local.to_zoned(now.time_zone().clone());
         zoned.map_err(|_| InvalidValue::Time)?.timestamp()

@@ -75,7 +75,8 @@ impl Reference {
 }
 
 /// Finds a worker or a coordinator by its name, or else by a prefix of its id. `ambiguity` is the
-/// middle of the error for several matches, such as "workers match".
+/// middle of the error for several matches, such as "workers match". `id_text` must return at least
+/// the 8 digits that this error shows.
 pub fn find_by_name_or_id<'a, T>(
     members: &'a [T],
     query: &str,

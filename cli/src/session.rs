@@ -51,7 +51,7 @@ pub struct BaseSession {
     pub err: Screen,
     pub response: Response,
     /// Opened on first use, since many commands do not need it.
-    directory: Arc<OnceLock<StandaloneBackend>>,
+    local_backend: Arc<OnceLock<StandaloneBackend>>,
     stderr: Arc<Stderr>,
 }
 
@@ -64,7 +64,7 @@ pub struct Session {
     pub workers: Arc<dyn WorkerRegistry>,
     pub pools: Arc<dyn PoolService>,
     pub ui: Arc<dyn UiBackend>,
-    /// The bundle that the service reads, if any.
+    /// The file from `dagmar export` that the service reads, if any.
     pub bundle: Option<Arc<OpenBundle>>,
     /// None without a cluster.
     pipelines: Option<Arc<dyn PipelineService>>,
@@ -84,8 +84,8 @@ impl DerefMut for Session {
     }
 }
 
-/// Where the JSON result of a run goes. A program that names a file can leave stdout, which may be
-/// a terminal, to the logs of steps.
+/// Where the JSON result of a run goes. That is stdout, unless the calling program names a file so
+/// that stdout stays free for the logs of steps.
 #[derive(Clone, Debug, Default)]
 pub struct Response {
     file: Option<PathBuf>,
@@ -140,6 +140,7 @@ impl RunTarget {
     }
 }
 
+/// The state of stderr, which all clones of a session and their [`Notices`] share.
 #[derive(Default)]
 struct Stderr {
     /// The value of `--namespace`, which suggested commands repeat.
@@ -160,7 +161,7 @@ impl BaseSession {
             out: Screen::stdout(color),
             err: Screen::stderr(color),
             response: Response::default(),
-            directory: Arc::default(),
+            local_backend: Arc::default(),
             stderr: Arc::new(Stderr {
                 namespace,
                 ..Stderr::default()
@@ -172,23 +173,25 @@ impl BaseSession {
         BaseSession { response, ..self }
     }
 
-    /// The same session, with the working directory as its project.
+    /// The same session, with the working directory as its project even if a directory above it is
+    /// a project.
     pub fn detached(&self) -> Self {
         BaseSession {
             project: self.project.detached(),
-            directory: Arc::default(),
+            local_backend: Arc::default(),
             ..self.clone()
         }
     }
 
-    /// The runs of the project. Fails if its state directory is unsafe to use.
+    /// The backend for the runs in the project's state directory. Fails if that directory is unsafe
+    /// to use.
     pub fn directory(&self) -> Result<&StandaloneBackend, Error> {
-        if let Some(directory) = self.directory.get() {
-            return Ok(directory);
+        if let Some(backend) = self.local_backend.get() {
+            return Ok(backend);
         }
         let project = Project::open(self.project.clone())?;
         Ok(self
-            .directory
+            .local_backend
             .get_or_init(|| StandaloneBackend::new(project, self.notices())))
     }
 
@@ -258,14 +261,14 @@ impl BaseSession {
     fn with_services(
         &self,
         service: Arc<dyn RunService>,
-        others: Arc<impl WorkerRegistry + PoolService + UiBackend + 'static>,
+        backend: Arc<impl WorkerRegistry + PoolService + UiBackend + 'static>,
     ) -> Session {
         Session {
             base: self.clone(),
             service,
-            workers: others.clone(),
-            pools: others.clone(),
-            ui: others,
+            workers: backend.clone(),
+            pools: backend.clone(),
+            ui: backend,
             bundle: None,
             pipelines: None,
         }
@@ -315,7 +318,7 @@ impl Session {
         SubmissionBuilder::new(
             &*self.service,
             &self.project,
-            self.stderr.with_bar(self.err),
+            self.stderr.notices_with_upload_bar(self.err),
         )
         .with_python(&self.python)
     }
@@ -336,7 +339,7 @@ impl Session {
         })
     }
 
-    /// Prints a run log as JSON on stdout.
+    /// Prints a run log as JSON, on stdout or to the file of the [`Response`].
     pub fn print_run_log(&self, target: &RunTarget) -> Result<(), Failure> {
         let chunks = self.service.run_log_json(v1::GetRunLogRequest {
             run_id: target.run.to_string(),
@@ -367,13 +370,13 @@ impl Stderr {
     }
 
     /// Notices that also draw the progress of uploads, if the screen is a terminal.
-    fn with_bar(self: &Arc<Self>, screen: Screen) -> Notices {
+    fn notices_with_upload_bar(self: &Arc<Self>, screen: Screen) -> Notices {
         let stderr = self.clone();
         self.notices().with_progress(move |progress| {
             let is_quiet = stderr.is_quiet.load(Ordering::Relaxed);
             let is_shown = screen.is_live && !is_quiet && !progress.has_ended;
-            // Write if there is a bar to draw, or an earlier bar to erase.
-            if stderr.has_bar.swap(is_shown, Ordering::Relaxed) || is_shown {
+            let was_shown = stderr.has_bar.swap(is_shown, Ordering::Relaxed);
+            if was_shown || is_shown {
                 let line = if is_shown {
                     progress_line(progress, &screen)
                 } else {

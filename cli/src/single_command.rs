@@ -14,37 +14,41 @@ pub struct InlinePipeline {
     pub text: String,
 }
 
-/// The step `notebook.ipynb` or `module:function`. The form `module.function` is not accepted,
+/// The pipeline for `notebook.ipynb` or `module:function`. The form `module.function` is refused,
 /// because a mistyped file such as `report.yaml` would look like a function.
 pub fn function(text: &str) -> Option<InlinePipeline> {
     if let Some(stem) = text.strip_suffix(".ipynb") {
-        let name = stem.rsplit('/').next().unwrap_or_default();
+        let step_name = stem.rsplit('/').next().unwrap_or_default();
         let step = json!({ "command_type": "notebook", "command": text });
-        return Some(single(text, name, step));
+        return Some(one_step_pipeline(text, step_name, step));
     }
     let (_, function) = text.split_once(':')?;
     if !PythonFunction::is_path(text) {
         return None;
     }
     let step = json!({ "command_type": "python", "command": text });
-    Some(single(text, &function.replace('.', " "), step))
+    Some(one_step_pipeline(text, &function.replace('.', " "), step))
 }
 
 pub fn command(argv: &[String]) -> InlinePipeline {
     let program = argv.first().map_or("", String::as_str);
     let file_name = program.rsplit('/').next().unwrap_or_default();
-    let name = file_name.split('.').next().unwrap_or_default();
-    single(&argv.join(" "), name, json!({ "command": argv }))
+    let step_name = file_name.split('.').next().unwrap_or_default();
+    one_step_pipeline(&argv.join(" "), step_name, json!({ "command": argv }))
 }
 
-fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
+fn one_step_pipeline(
+    pipeline_name: &str,
+    step_name: &str,
+    body: serde_json::Value,
+) -> InlinePipeline {
     // `success` and `fail` are reserved for terminal steps.
-    let is_valid = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
-    let step = if is_valid { step } else { "command" };
+    let is_valid = check_step_name(step_name).is_ok() && !["success", "fail"].contains(&step_name);
+    let step_name = if is_valid { step_name } else { "command" };
     // The compiler reads YAML, of which JSON is a subset.
     InlinePipeline {
-        name: name.to_owned(),
-        text: json!({ "steps": { step: body } }).to_string(),
+        name: pipeline_name.to_owned(),
+        text: json!({ "steps": { step_name: body } }).to_string(),
     }
 }
 

@@ -35,9 +35,9 @@ pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline
     let is_notebook = argument
         .extension()
         .is_some_and(|extension| extension == "ipynb");
-    // Any other file is a pipeline, even if its name looks like a function.
-    let is_pipeline =
-        program(argument).is_some() || session.project.working_dir().join(argument).exists();
+    // An existing file other than a notebook is a pipeline, even if it is named like a function.
+    let is_pipeline = as_python_program(argument).is_some()
+        || session.project.working_dir().join(argument).exists();
     if is_pipeline && !is_notebook {
         return None;
     }
@@ -49,13 +49,14 @@ pub fn is_file(argument: &Path) -> bool {
     parse(argument).path().is_file()
 }
 
-/// Only loading a program shows whether a name in it is a pipeline, a task or a plain function.
-fn program(argument: &Path) -> Option<PipelineFile> {
+/// The Python program that an argument names, as a file or as a module. This includes `module:name`
+/// for a plain function, because only loading the program tells a function from a pipeline.
+fn as_python_program(argument: &Path) -> Option<PipelineFile> {
     PipelineFile::python(argument).or_else(|| PipelineFile::python_module(argument))
 }
 
 fn parse(argument: &Path) -> PipelineFile {
-    program(argument).unwrap_or_else(|| PipelineFile::at(argument))
+    as_python_program(argument).unwrap_or_else(|| PipelineFile::at(argument))
 }
 
 /// Collects the pipeline and all sources of parameters. `verb` is the command, for hints.
@@ -132,7 +133,7 @@ fn find_pipeline_file(
             let file = parsed.path();
             let name = file.display();
             let error = Error::new(Code::NoPipelineFile, format!("file {name} not found"));
-            Err(match similar(directory, file) {
+            Err(match find_similar_file(directory, file) {
                 Some(similar) => error
                     .with_detail(format!("did you mean {}?", similar.display()))
                     .with_help(format!(
@@ -172,7 +173,7 @@ fn no_default_file(project: &ProjectDir, verb: &str) -> Error {
 }
 
 /// Finds a file in the same directory with a similar name.
-fn similar(directory: &Path, file: &Path) -> Option<PathBuf> {
+fn find_similar_file(directory: &Path, file: &Path) -> Option<PathBuf> {
     let requested = file.file_name()?.to_str()?;
     let parent = file.parent().unwrap_or(Path::new(""));
     let entries = std::fs::read_dir(directory.join(parent)).ok()?;

@@ -10,7 +10,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufWriter, IsTerminal as _, Stderr, Stdout, Write};
 use std::sync::LazyLock;
 
-/// Follows each trusted control character. It has no `m`, which would end a colour code.
+/// A random marker that [`trusted`] puts after each control character, and that [`Escaper`] removes.
+/// It is hexadecimal, so code that skips a colour code up to its final `m` skips the key too.
 static KEY: LazyLock<String> =
     LazyLock::new(|| format!("{:016x}", RandomState::new().hash_one(())));
 
@@ -28,10 +29,10 @@ pub fn stderr() -> Escaper<Stderr> {
     Escaper::new(io::stderr())
 }
 
-/// Stdout for the bytes of a log or a file, which are exact unless they go to a terminal.
+/// Stdout for the bytes of a log or a file, which are escaped only if they go to a terminal.
 pub fn data_stdout() -> Output {
     Escaper {
-        is_exact: !is_stdout_terminal(),
+        skips_escaping: !is_stdout_terminal(),
         ..stdout()
     }
 }
@@ -39,7 +40,7 @@ pub fn data_stdout() -> Output {
 /// Like [`data_stdout`].
 pub fn data_stderr() -> Escaper<Stderr> {
     Escaper {
-        is_exact: !io::stderr().is_terminal(),
+        skips_escaping: !io::stderr().is_terminal(),
         ..stderr()
     }
 }
@@ -85,10 +86,11 @@ fn needs_escape(character: char) -> bool {
     is_control(character) && !matches!(character, '\n' | '\t')
 }
 
-/// Passes on each write in one piece, so that other processes cannot split a line.
+/// A writer that escapes untrusted control characters. It passes on each write in one piece, so
+/// that other processes cannot split a line.
 pub struct Escaper<W> {
     out: W,
-    is_exact: bool,
+    skips_escaping: bool,
     /// The start of a character that the next write completes.
     incomplete: Vec<u8>,
 }
@@ -97,7 +99,7 @@ impl<W: Write> Escaper<W> {
     fn new(out: W) -> Self {
         Escaper {
             out,
-            is_exact: false,
+            skips_escaping: false,
             incomplete: Vec::new(),
         }
     }
@@ -109,6 +111,7 @@ impl<W: Write> Escaper<W> {
         while let Some(chunk) = chunks.next() {
             escape_text(chunk.valid(), &mut escaped);
             match str::from_utf8(chunk.invalid()) {
+                // The chunk has no invalid bytes.
                 Ok(_) => {}
                 // The write ends within a character. Keep its start for the next write.
                 Err(error) if error.error_len().is_none() && chunks.peek().is_none() => {
@@ -125,7 +128,7 @@ impl<W: Write> Escaper<W> {
 impl<W: Write> Write for Escaper<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_plain = |byte: &u8| matches!(byte, b' '..=b'~' | b'\n');
-        if self.is_exact || (self.incomplete.is_empty() && bytes.iter().all(is_plain)) {
+        if self.skips_escaping || (self.incomplete.is_empty() && bytes.iter().all(is_plain)) {
             self.out.write_all(bytes)?;
         } else {
             let escaped = self.escape(bytes);

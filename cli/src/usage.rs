@@ -41,14 +41,14 @@ pub fn report(mut error: clap::Error) -> ExitCode {
     suggest_parameter(&mut error, std::env::args_os());
     // A closed stdout or stderr is ignored: the exit code still reports the error.
     let _ = if error.use_stderr() {
-        terminal::stderr().write_all(text(&error, std::env::args_os()).as_bytes())
+        terminal::stderr().write_all(render_error(&error, std::env::args_os()).as_bytes())
     } else {
         error.print()
     };
     ExitCode::from(error.exit_code() as u8)
 }
 
-fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
+fn render_error(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
     let rendered = match equivalent(error) {
         Some((word, tip)) => {
             format!("error: unexpected argument '{word}' found\n\n  tip: {tip}\n").into()
@@ -89,7 +89,8 @@ fn suggest_parameter(error: &mut clap::Error, mut arguments: impl Iterator<Item 
     }
 }
 
-/// Replaces clap's suggestion of a similar spelling, such as `pause` for `status`.
+/// The rejected word and its tip from [`EQUIVALENTS`]. The tip replaces clap's own suggestion, which
+/// goes by spelling and would offer `pause` for `status`.
 fn equivalent(error: &clap::Error) -> Option<(String, &'static str)> {
     let word = error
         .get(ContextKind::InvalidSubcommand)
@@ -140,7 +141,7 @@ mod tests {
     fn rendered_error(line: &str) -> String {
         let words = || std::iter::once("dagmar").chain(line.split_whitespace());
         let error = Arguments::try_parse_from(words()).expect_err(line);
-        text(&error, words().map(OsString::from))
+        render_error(&error, words().map(OsString::from))
     }
 
     #[test]

@@ -33,7 +33,8 @@ pub struct Alert {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum AlertPartition {
     Key(String),
-    /// A partition without a run. `apply` has no calendar with which to name it.
+    /// A partition that has no run from which to take its key. Computing the key needs time zones,
+    /// which the state machine must not use, so [`Alert::partition_key`] does it later.
     Numbered(Partitioning, PartitionNo),
 }
 
@@ -59,10 +60,8 @@ pub enum AlertSubject {
         deadline: Span,
         waits_for: String,
     },
-    Missed {
-        first: WallTime,
-        count: u32,
-    },
+    /// `count` scheduled times, starting at `first`, have got no run.
+    Missed { first: WallTime, count: u32 },
 }
 
 /// The first failed steps of a run.
@@ -98,6 +97,7 @@ impl StepFailures {
     pub fn find(entries: impl Iterator<Item = RunLogEntry>) -> StepFailures {
         let nodes = entries.flat_map(|entry| match entry {
             RunLogEntry::Node(node) => vec![node],
+            // One entry can stand for very many equal frames, so unfold no more than can be listed.
             RunLogEntry::Repeated(repeated) if repeated.status == NodeStatus::Failed => repeated
                 .unfold()
                 .take(LISTED_FAILURES_MAX)
@@ -156,7 +156,7 @@ pub fn own_scheduled_time(context: &RunContext, generation: u32) -> Option<WallT
     context.scheduled_time
 }
 
-/// When a run becomes late, given the `deadline` of its pipeline.
+/// When a run becomes late. `limit` is the `deadline` of its pipeline.
 pub fn run_deadline(
     context: &RunContext,
     generation: u32,
@@ -168,14 +168,19 @@ pub fn run_deadline(
         return None;
     }
 
-    // A copy of an old run, as `run --from` makes it, is not late from its start.
+    // Only a run that the cluster starts for an event has a ticket.
     let is_triggered = context
         .deployment
         .as_ref()
         .is_some_and(|deployment| deployment.ticket.is_some());
-    let scheduled = own_scheduled_time(context, generation)
-        .filter(|time| is_triggered || time.plus(limit) > submitted);
-    Some(scheduled.unwrap_or(submitted).plus(limit))
+    let counted_from = match own_scheduled_time(context, generation) {
+        // `run --from` copies the scheduled time of an old run. Counting from that time would make
+        // the new run late before it has started.
+        Some(scheduled) if !is_triggered && scheduled.plus(limit) <= submitted => submitted,
+        Some(scheduled) => scheduled,
+        None => submitted,
+    };
+    Some(counted_from.plus(limit))
 }
 
 /// False for a mocked run or a reproduction, whose results say nothing about the pipeline.

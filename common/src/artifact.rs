@@ -25,8 +25,14 @@ use crate::value::Value;
 const EXECUTABLE_FLAG: &str = "program";
 const NOT_STORED_FLAG: &str = "not-copied";
 const POSITION_PREFIX: &str = "at=";
-/// Ends the directory in the name of a tree. It cannot occur in the path of a file.
+/// Separates the parts of a tree's name, `BASE//HASH_OF_PATHS`. It cannot occur in the path of a
+/// file, so it also tells trees from files.
 const TREE_SEPARATOR: &str = "//";
+
+/// The characters that start the syntax of a glob, including the backslash of an escape.
+const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
+/// The characters that are special only inside braces or brackets.
+const DELIMITERS: [char; 3] = [']', '}', ','];
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
@@ -36,10 +42,6 @@ pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
     .to_output();
     (output.key, output.value)
 }
-
-const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
-/// Also special inside braces or brackets.
-const DELIMITERS: [char; 3] = [']', '}', ','];
 
 /// What one `put` has stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +96,8 @@ pub fn is_literal(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)
 }
 
-/// Whether a list of patterns is short enough to be compiled. A placeholder counts as a wildcard.
+/// Whether a list has few enough patterns with wildcards for a worker to compile them. A
+/// placeholder such as `${region}` counts as a wildcard, because of its brace.
 pub fn can_compile_all(patterns: &[String]) -> bool {
     patterns
         .iter()
@@ -139,28 +142,30 @@ pub fn pattern_of_name(name: &Path) -> String {
     pattern
 }
 
-/// Splits a pattern at its first wildcard, and removes the escapes before it.
+/// Splits a pattern at its first wildcard, and removes the escapes before it: `a\[1/*.csv` becomes
+/// `a[1/` and `*.csv`.
 fn split_at_wildcard(pattern: &str) -> (String, &str) {
     let mut literal = String::new();
     let mut characters = pattern.char_indices();
     while let Some((position, character)) = characters.next() {
-        let escaped = if character == '\\' {
-            characters.next()
+        // An escaped dot or slash ends the literal part, like a wildcard. Otherwise `\.\./x`, which
+        // `normalize` accepts, would become the path `../x`.
+        if character == '\\'
+            && let Some((_, escaped)) = characters.next()
+            && !matches!(escaped, '.' | '/')
+        {
+            literal.push(escaped);
+        } else if WILDCARDS.contains(&character) {
+            return (literal, &pattern[position..]);
         } else {
-            None
-        };
-        match escaped {
-            // An escaped dot or slash could hide a `..` from `normalize`.
-            Some((_, escaped)) if !matches!(escaped, '.' | '/') => literal.push(escaped),
-            _ if WILDCARDS.contains(&character) => return (literal, &pattern[position..]),
-            _ => literal.push(character),
+            literal.push(character);
         }
     }
     (literal, "")
 }
 
 impl ArtifactFile {
-    /// The file as an output. In a map the last item that wrote a name wins.
+    /// The file as an output. If several items of a map write the same path, the last item wins.
     pub fn to_output(&self) -> OutputValue {
         let mut text = format!("{} {}", self.blob, self.size);
         if self.is_executable {
@@ -178,7 +183,7 @@ impl ArtifactFile {
         }
     }
 
-    /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
+    /// Reads one output; None if it is not a file, or if its path leaves the step's directory.
     pub fn from_output(name: &str, value: &Value) -> Option<ArtifactFile> {
         let path = OutputKind::File
             .name_in(name)
@@ -306,7 +311,8 @@ impl Artifact {
         }
     }
 
-    /// Whether the pattern can match one of its files. For a tree, only its listing is exact.
+    /// Whether the pattern can match one of the artifact's files. The listing of a tree is not
+    /// loaded here, so a tree may match whenever its directory overlaps that of the pattern.
     pub fn may_match(&self, pattern: &PathPattern) -> bool {
         match self {
             Artifact::File(file) => pattern.matches(&*file.path),
@@ -323,8 +329,11 @@ impl Artifact {
 
 /// Records in the value of an artifact where inside a composite it was written.
 ///
-/// All outputs of a composite get one rank. Trees with different keys can contain the same path, so
-/// their order must survive that. Values of other kinds are returned unchanged.
+/// If two trees contain the same path, the tree of the step with the higher rank wins. But outside
+/// a composite, all of its outputs have the rank of the composite. So their order is appended to
+/// their values: `at=3.2` stands for the step of rank 2 in item 3 of a map.
+///
+/// Values of other kinds are returned unchanged.
 pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
     if !OutputKind::File.matches(name) {
         return value.clone();
@@ -348,6 +357,7 @@ pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
 
 /// The position that [`nest`] has recorded. Among artifacts of one rank, the greater one wins.
 pub fn position(value: &Value) -> Vec<u32> {
+    // The position is the last word of a JSON string, so only the closing quote follows it.
     let numbers = value
         .raw_json()
         .split_once(POSITION_PREFIX)
@@ -459,7 +469,9 @@ impl PathPattern {
         if self.is_whole_directory() || self.text.contains("**") {
             return usize::MAX;
         }
-        1 + self.text.matches('/').count() - Path::new(self.base()).components().count()
+        let pattern_depth = 1 + self.text.matches('/').count();
+        let base_depth = Path::new(self.base()).components().count();
+        pattern_depth - base_depth
     }
 
     /// The whole path components before the first wildcard. Every match is at or below this path.

@@ -78,7 +78,8 @@ impl CacheStatus {
         }
     }
 
-    /// The cause of a miss, unless its details say everything, and those details.
+    /// The cause of a miss in one line, and its details. There is no such line if the miss has
+    /// reasons, but no earlier result to name. For a hit, both are empty.
     pub fn explain_miss(&self) -> (Option<String>, Vec<String>) {
         let CacheStatus::Miss {
             since,

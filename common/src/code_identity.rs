@@ -10,7 +10,8 @@ use crate::value::Value;
 /// The identity kind for the digest of a container image, as Magnus and runnable name it.
 pub const IMAGE: &str = "docker";
 
-/// The kind for an attempt that has continued what other code may have begun.
+/// The kind for an attempt that has continued from a checkpoint. Another version of the code may
+/// have written that checkpoint, and so have affected the result.
 pub const CHECKPOINT: &str = "checkpoint";
 
 /// The kind with which a container reports an OOM kill. It never appears in a run log.

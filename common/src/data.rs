@@ -27,7 +27,7 @@ pub const REFERENCE_PREFIX: &str = "{\"dagmar_data\": \"";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataRef {
-    /// `name` is a plain relative path, with which the path given to a step ends.
+    /// `name` is a plain relative path. A step gets the file at a path that ends with `name`.
     File {
         name: PathBuf,
         content: FileContent,
@@ -49,7 +49,7 @@ pub enum DataRef {
 pub struct TreeRef {
     /// The blob that lists the entries and where their contents are stored.
     pub root: Digest,
-    /// The hash of names and contents. Equal directories have the same, however they are packed.
+    /// The hash of names and contents. Unlike `root`, it does not depend on how files are packed.
     pub hash: Digest,
     /// The number of regular files.
     pub files: u64,
@@ -232,6 +232,8 @@ impl DataRef {
     }
 }
 
+/// Reads `"pack": [BLOB, SIZE, OFFSET]`, `"bucket": [URL, ETAG, VERSION]` or `"stored": false` from
+/// the reference to a file. None if the location is malformed.
 fn location_of(file: &Json) -> Option<FileLocation> {
     let number = |json: &Json| u32::try_from(json.as_u64()?).ok();
     let text = |json: &Json| json.as_str().map(str::to_owned);

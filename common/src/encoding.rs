@@ -10,8 +10,9 @@ use bincode::{BorrowDecode, Decode, Encode};
 use thiserror::Error;
 
 const CONFIG: Configuration = config::standard();
-/// bincode allocates a list by its stored length before reading it. Its limit has to be a constant,
-/// so there are two: a low one for inputs up to this size, and a high one for all others.
+/// bincode allocates a list by its stored length before reading it, so a few corrupt bytes could
+/// claim gigabytes. A limit on the decoded size prevents that, but bincode needs it as a constant.
+/// So there are two limits: a low one for inputs up to this size, and a high one for all others.
 const SHORT_INPUT_BYTES: usize = 64 << 10;
 const SHORT_DECODED_BYTES_MAX: usize = 256 * SHORT_INPUT_BYTES;
 const DECODED_BYTES_MAX: usize = 1 << 30;

@@ -11,6 +11,8 @@ use thiserror::Error;
 
 /// Bytes before the body.
 pub const HEADER_BYTES: usize = 16;
+const LENGTH_OFFSET: usize = 8;
+const CHECKSUM_OFFSET: usize = 12;
 
 /// The first bytes of every envelope.
 pub const MAGIC: [u8; 4] = *b"DAGM";
@@ -143,7 +145,7 @@ pub fn open_first(
     max_version: u16,
     bytes: &[u8],
 ) -> Result<(u16, &[u8], &[u8]), EnvelopeError> {
-    let magic = &bytes[..bytes.len().min(4)];
+    let magic = &bytes[..bytes.len().min(MAGIC.len())];
     if magic == PRERELEASE_MAGIC {
         return Err(EnvelopeError::Prerelease);
     }
@@ -168,17 +170,18 @@ pub fn open_first(
     let Some(body) = bytes.get(HEADER_BYTES..expected_len) else {
         // A flipped bit in the length also makes the body seem cut short. If that were reported as
         // torn, recovery would discard this envelope and all valid ones after it.
-        return Err(match checksum_at_other_length(bytes, expected) {
-            Some(found) => EnvelopeError::Corrupt { expected, found },
-            None => EnvelopeError::Torn {
-                actual_len: bytes.len(),
-                expected_len,
-            },
+        if matches_at_other_length(bytes, expected) {
+            let found = checksum(&bytes[..CHECKSUM_OFFSET], &bytes[HEADER_BYTES..]);
+            return Err(EnvelopeError::Corrupt { expected, found });
+        }
+        return Err(EnvelopeError::Torn {
+            actual_len: bytes.len(),
+            expected_len,
         });
     };
 
     // The checksum comes first, so that a corrupt header is not taken for a newer version.
-    let found = checksum(&bytes[..12], body);
+    let found = checksum(&bytes[..CHECKSUM_OFFSET], body);
     if expected != found {
         return Err(EnvelopeError::Corrupt { expected, found });
     }
@@ -199,24 +202,24 @@ pub fn open_first(
     Ok((version, body, &bytes[expected_len..]))
 }
 
-/// Looks for a length at which the checksum of a seemingly truncated envelope matches. If there is
-/// one, the length field is corrupt and the body is complete; returns the checksum as found.
-fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
-    let header = &bytes[..8];
+/// Whether a seemingly truncated envelope would have the `expected` checksum with another value in
+/// its length field. If so, the body is complete, and that field is corrupt.
+fn matches_at_other_length(bytes: &[u8], expected: u32) -> bool {
+    let before_length = &bytes[..LENGTH_OFFSET];
     let rest = &bytes[HEADER_BYTES..];
     // Extend the body's checksum from one candidate end to the next, to read each byte only once.
     let mut body_sum = 0;
-    let mut summed = 0;
+    let mut previous_end = 0;
     for end in (0..=rest.len()).filter(|end| is_at_boundary(&rest[*end..])) {
-        body_sum = crc32c::crc32c_append(body_sum, &rest[summed..end]);
-        summed = end;
+        body_sum = crc32c::crc32c_append(body_sum, &rest[previous_end..end]);
+        previous_end = end;
         let length = (end as u32).to_le_bytes();
-        let header_sum = crc32c::crc32c_append(crc32c::crc32c(header), &length);
+        let header_sum = crc32c::crc32c_append(crc32c::crc32c(before_length), &length);
         if crc32c::crc32c_combine(header_sum, body_sum, end) == expected {
-            return Some(checksum(&bytes[..12], rest));
+            return true;
         }
     }
-    None
+    false
 }
 
 /// True at the end of the input and at the start of another envelope, even a truncated one.

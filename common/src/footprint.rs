@@ -16,12 +16,12 @@ pub fn of_message(encoded: &[u8]) -> u64 {
 
 /// An upper bound on the strings and nested messages that a decoder creates before it finishes or
 /// fails. Without a schema, every string has to be taken for a message.
-fn count_fields(mut encoded: &[u8], depth: u32) -> u64 {
+fn count_fields(mut encoded: &[u8], levels_left: u32) -> u64 {
     let mut count = 0;
     while let Some(content) = next_delimited_field(&mut encoded) {
         count += 1;
-        if depth > 0 {
-            count += count_fields(content, depth - 1);
+        if levels_left > 0 {
+            count += count_fields(content, levels_left - 1);
         }
     }
     count

@@ -1,4 +1,4 @@
-//! The software with which a step ran, in clear text.
+//! The software with which a step ran: its operating system, and its Python with all packages.
 //!
 //! An environment is stored as a blob with its JSON, and an output of each attempt names that blob.
 
@@ -105,7 +105,8 @@ impl HostEnvironment {
 }
 
 impl PythonInstallation {
-    /// The versions with which to build it again, without any that an installer cannot be given.
+    /// The versions with which to build this installation again; None if they form no valid pin.
+    /// A record is untrusted, so packages that would pass for options or URLs are left out.
     pub fn pin(&self) -> Option<PythonPin> {
         // A release candidate such as `3.14.0rc1` counts as its release.
         let is_suffix = |character: char| !character.is_ascii_digit() && character != '.';
@@ -116,7 +117,8 @@ impl PythonInstallation {
     }
 }
 
-/// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
+/// The normalized name and the version of a package, from an entry of `site-packages` such as
+/// `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
 pub fn parse_package_entry(entry: &str) -> Option<(String, String)> {
     let stem = entry
         .strip_suffix(".dist-info")
@@ -124,7 +126,7 @@ pub fn parse_package_entry(entry: &str) -> Option<(String, String)> {
     let mut parts = stem.split('-');
     let name = parts.next()?;
     let version = parts.next()?;
-    // pip renames a package to `~andas` while it removes it.
+    // Skip half-removed packages: pip renames `pandas` to `~andas` before it deletes it.
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         .then(|| (normalize(name), version.to_owned()))
 }

@@ -7,7 +7,8 @@ use crate::trace_ids;
 /// Chooses between a container engine and Apptainer on a host that has both.
 pub const ENGINE_VARIABLE: &str = "DAGMAR_CONTAINER_ENGINE";
 
-/// Most libraries fall back on this count, so a user's value is the default of all others.
+/// The thread count on which most libraries fall back. If a user sets it, its value is therefore
+/// also the default of the other [`THREAD_COUNTS`].
 pub const OPENMP: &str = "OMP_NUM_THREADS";
 
 /// The variables that set how many threads numerical libraries use.
@@ -56,7 +57,7 @@ const HOST_SETTINGS: [&str; 28] = [
     "OTEL_SDK_DISABLED",
 ];
 
-/// What a local run takes from the shell, where a worker has settings of its own.
+/// Variables that only local steps inherit. On a cluster, the worker's own settings replace them.
 const LOCAL_SETTINGS: [&str; 5] = [
     "VIRTUAL_ENV",
     "CUDA_VISIBLE_DEVICES",

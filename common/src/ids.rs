@@ -130,8 +130,9 @@ pub struct RequestId(pub u128);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Incarnation {
     pub number: u64,
-    /// Distinguishes two copies of a worker. The upper half identifies a series of incarnations
-    /// with complete records of started trials, or is 0.
+    /// The lower 32 bits are random, to distinguish two copies of a worker. The upper 32 bits are
+    /// the *records epoch*, which stays the same across restarts for as long as the worker's
+    /// records of started trials are complete. Epoch 0 promises nothing about the records.
     pub nonce: u64,
 }
 
@@ -148,8 +149,8 @@ impl Incarnation {
 
     /// Whether this worker knows every trial that it started in an earlier incarnation.
     pub fn has_records_of(self, earlier: Incarnation) -> bool {
-        let series = |incarnation: Incarnation| incarnation.nonce >> 32;
-        earlier.number < self.number && series(self) != 0 && series(self) == series(earlier)
+        let epoch = |incarnation: Incarnation| incarnation.nonce >> 32;
+        earlier.number < self.number && epoch(self) != 0 && epoch(self) == epoch(earlier)
     }
 }
 

@@ -4,6 +4,8 @@
 //! *cursor*, the byte offset after the opening bracket or a comma: in `[1, [2, 3]]` the cursors are
 //! 1 and 3. The text must be valid JSON, with no whitespace other than spaces after separators.
 
+use std::ops::Range;
+
 /// Counts the items; None if the text is not a list.
 pub fn count(list: &str) -> Option<u32> {
     first_cursor(list).map(|_| cursors(list).count() as u32)
@@ -11,41 +13,49 @@ pub fn count(list: &str) -> Option<u32> {
 
 /// The texts of the items; none if the text is not a list.
 pub fn items(list: &str) -> impl Iterator<Item = &str> {
-    spans(list).map(|item| &list[item.range])
+    cursors_and_spans(list).map(|(_, span)| &list[span.range()])
 }
 
 /// The cursor of each item.
 pub fn cursors(list: &str) -> impl Iterator<Item = u32> {
-    spans(list).map(|item| item.cursor)
+    cursors_and_spans(list).map(|(cursor, _)| cursor)
 }
 
-struct ItemSpan {
-    cursor: u32,
-    range: std::ops::Range<usize>,
+/// The position of an item in its list, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct ItemSpan {
+    pub start: u32,
+    /// The offset of the comma or the closing bracket that follows the item.
+    pub end: u32,
+    /// After the last item this is the offset of the closing bracket, where no item is found.
+    pub next_cursor: u32,
 }
 
-fn spans(list: &str) -> impl Iterator<Item = ItemSpan> {
-    let mut cursor = first_cursor(list);
+impl ItemSpan {
+    pub fn range(self) -> Range<usize> {
+        self.start as usize..self.end as usize
+    }
+}
+
+fn cursors_and_spans(list: &str) -> impl Iterator<Item = (u32, ItemSpan)> {
+    let mut next_cursor = first_cursor(list);
     std::iter::from_fn(move || {
-        let current = cursor?;
-        let (start, end, next_cursor) = next(list, current)?;
-        cursor = Some(next_cursor);
-        Some(ItemSpan {
-            cursor: current,
-            range: start as usize..end as usize,
-        })
+        let cursor = next_cursor?;
+        let span = next(list, cursor)?;
+        next_cursor = Some(span.next_cursor);
+        Some((cursor, span))
     })
 }
 
 /// The texts of the values of a JSON object, in order.
 pub fn field_values(object: &str) -> impl Iterator<Item = &str> {
-    let mut cursor = 1;
+    let mut cursor = "{".len();
     std::iter::from_fn(move || {
-        let key = cursor + object.get(cursor..)?.find('"')?;
-        let after_colon = string_end(object.as_bytes(), key) + 2;
-        let (start, end, next_cursor) = next(object, after_colon as u32)?;
-        cursor = next_cursor as usize;
-        object.get(start as usize..end as usize)
+        let key_start = cursor + object.get(cursor..)?.find('"')?;
+        let colon = string_end(object.as_bytes(), key_start) + 1;
+        let value = next(object, colon as u32 + 1)?;
+        cursor = value.next_cursor as usize;
+        object.get(value.range())
     })
 }
 
@@ -54,8 +64,10 @@ pub fn first_cursor(list: &str) -> Option<u32> {
     list.starts_with('[').then_some(1)
 }
 
-/// Start and end of the item at `cursor`, and the next cursor; None at the end of the list.
-pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
+/// The item at `cursor`; None at the end of the list.
+///
+/// This also works inside an object, where it finds the text up to the end of the current field.
+pub fn next(list: &str, cursor: u32) -> Option<ItemSpan> {
     let bytes = list.as_bytes();
     let mut position = cursor as usize;
     while bytes.get(position) == Some(&b' ') {
@@ -69,12 +81,14 @@ pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
             b'"' => position = string_end(bytes, position),
             b'[' | b'{' => depth += 1,
             b']' | b'}' if depth > 0 => depth -= 1,
-            // After the last item the cursor stays on the closing bracket, so the next call ends
-            // here.
             b']' | b'}' if position == start => return None,
-            b']' | b'}' => return Some((start as u32, position as u32, position as u32)),
-            b',' if depth == 0 => {
-                return Some((start as u32, position as u32, position as u32 + 1));
+            b']' | b'}' | b',' if depth == 0 => {
+                let end = position as u32;
+                return Some(ItemSpan {
+                    start: start as u32,
+                    end,
+                    next_cursor: if byte == b',' { end + 1 } else { end },
+                });
             }
             _ => {}
         }

@@ -88,30 +88,38 @@ pub fn references<'a>(
     })
 }
 
-/// The strings that are the whole value, or in its lists at any depth, with their ranges.
+/// The strings that are not inside any object, with their ranges. In `["a", ["b"], {"c": "d"}]`,
+/// these are `a` and `b`.
 pub fn listed_strings(json: &str) -> impl Iterator<Item = (Range<usize>, String)> {
+    let mut remaining = tokens(json);
+    // Counts the open brackets from the outermost open object inwards; 0 outside of all objects.
     let mut depth_in_object = 0_usize;
-    tokens(json).filter_map(move |(token, range)| {
-        match token {
-            Token::Text if depth_in_object == 0 => {
-                let text = serde_json::from_str(&json[range.clone()]).ok()?;
-                return Some((range, text));
+    std::iter::from_fn(move || {
+        loop {
+            let (token, range) = remaining.next()?;
+            let is_in_object = depth_in_object > 0;
+            match token {
+                Token::ObjectStart => depth_in_object += 1,
+                Token::ListStart if is_in_object => depth_in_object += 1,
+                Token::End if is_in_object => depth_in_object -= 1,
+                Token::Text if !is_in_object => {
+                    if let Ok(text) = serde_json::from_str::<String>(&json[range.clone()]) {
+                        return Some((range, text));
+                    }
+                }
+                _ => {}
             }
-            Token::ObjectStart => depth_in_object += 1,
-            Token::ListStart if depth_in_object > 0 => depth_in_object += 1,
-            Token::End => depth_in_object = depth_in_object.saturating_sub(1),
-            _ => {}
         }
-        None
     })
 }
 
 /// Builds a copy of a value in which parts are replaced, from left to right.
 pub struct Replacer<'a> {
     original: &'a Value,
+    /// The result so far.
     text: String,
-    /// How much of the original `text` covers.
-    copied: usize,
+    /// The offset in `original` at which the last replaced part ends.
+    consumed: usize,
 }
 
 impl<'a> Replacer<'a> {
@@ -119,15 +127,16 @@ impl<'a> Replacer<'a> {
         Replacer {
             original,
             text: String::new(),
-            copied: 0,
+            consumed: 0,
         }
     }
 
+    /// `range` is a part of the original, after all the parts that were replaced before.
     pub fn replace(&mut self, range: Range<usize>, replacement: &Value) {
         self.text
-            .push_str(&self.original.raw_json()[self.copied..range.start]);
+            .push_str(&self.original.raw_json()[self.consumed..range.start]);
         self.text.push_str(replacement.raw_json());
-        self.copied = range.end;
+        self.consumed = range.end;
     }
 
     /// The length of the result so far.
@@ -137,10 +146,10 @@ impl<'a> Replacer<'a> {
 
     pub fn finish(self) -> Value {
         // Nothing was replaced, so share the original text.
-        if self.copied == 0 {
+        if self.consumed == 0 {
             return self.original.clone();
         }
-        Value::from_raw_json(self.text + &self.original.raw_json()[self.copied..])
+        Value::from_raw_json(self.text + &self.original.raw_json()[self.consumed..])
     }
 }
 

@@ -54,7 +54,8 @@ pub enum Part<'a> {
     Stored(Digest),
 }
 
-/// The parts whose texts, one after the other, are the value without references.
+/// Splits a value at its references: `[1, REFERENCE]` gives `[1, `, a stored text, and `]`. Joining
+/// the texts of the parts resolves the value.
 pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
     let mut rest = value.raw_json();
     // A match yields two parts: the text before the reference now, and its digest on the next call.
@@ -88,8 +89,10 @@ pub fn references_in_scope(scope: &Scope) -> Vec<Digest> {
     digests
 }
 
-/// How much text may still be read for one step or one evaluation. A reference takes 100 bytes, and
-/// anybody can repeat it or forge its size, so what counts is the text that is actually read.
+/// Limits the text that is read for one step or one evaluation.
+///
+/// A small value can repeat a reference many times, and the `bytes` in a reference can be forged.
+/// So every read is charged, with the actual length of its text.
 #[derive(Debug)]
 pub struct ValueBudget {
     max_bytes: usize,
@@ -152,16 +155,16 @@ fn find_reference(json: &str) -> Option<FoundReference> {
     let mut from = 0;
     loop {
         let start = from + json[from..].find(REFERENCE_PREFIX)?;
-        let hash = start + REFERENCE_PREFIX.len();
+        let hash_start = start + REFERENCE_PREFIX.len();
         if let Some(digest) = json
-            .get(hash..hash + HASH_LENGTH)
+            .get(hash_start..hash_start + HASH_LENGTH)
             .and_then(Digest::from_hex)
         {
-            let end = hash + json[hash..].find('}')? + 1;
+            let end = hash_start + json[hash_start..].find('}')? + 1;
             return Some(FoundReference { start, end, digest });
         }
         // A user's object that only resembles a reference.
-        from = hash;
+        from = hash_start;
     }
 }
 

@@ -1,4 +1,8 @@
-//! All limits of the system, each with what happens when it is reached.
+//! The limits and timeouts that several crates share.
+//!
+//! *The log* is the Raft log, and an *entry* is one of its entries. *Log time* is elapsed time as
+//! that log records it. A *class* is the trials that have the same requirements of a worker. A
+//! *frame* is one item, branch or iteration of a composite step.
 
 use crate::time::Span;
 
@@ -11,7 +15,7 @@ pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
 /// Pipelines are rejected if their Python functions without `with` together see more parameters.
 pub const PYTHON_VISIBLE_VALUES_MAX: usize = 4_000_000;
 
-/// Deeper nesting of YAML is rejected.
+/// Deeper nesting of YAML, or of the sections of a graph, is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
 /// Distinct dynamic sections that one step may run. One more fails the step.
 pub const DYNAMIC_SECTIONS_MAX: usize = 10_000;
@@ -33,7 +37,7 @@ pub const RESULT_BYTES_MAX: usize = 1 << 20;
 /// The memory of one evaluation of untrusted text on a coordinator: compiling a pipeline or a
 /// section, a condition, the items of a map, or a diagram. Beyond it, the request or the step fails.
 pub const EVALUATION_MEMORY_BYTES_MAX: u64 = 512 << 20;
-/// The CPU time of one evaluation, with the same consequence.
+/// The CPU time of one evaluation. Beyond it, the request or the step fails.
 pub const EVALUATION_CPU_SECONDS_MAX: u64 = 60;
 /// The CPU time of one evaluation of a condition.
 pub const CONDITION_CPU_SECONDS_MAX: u64 = 10;
@@ -101,9 +105,9 @@ pub const RUN_ID_BYTES_MAX: usize = 128;
 pub const PROJECT_FILES_MAX: usize = 20_000;
 /// The total size of these files, of which every step gets a copy.
 pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
-/// By default, a run in place records a larger file by its hash.
+/// By default, a run in the working tree records only the hash of a larger file, not its content.
 pub const SNAPSHOT_FILE_BYTES_MAX: u64 = 10_000_000;
-/// The default for the total size of those files, each version of which is read once.
+/// The default for the total size of the files of which only a hash is recorded.
 pub const SNAPSHOT_HASHED_BYTES_MAX: u64 = 1_000_000_000;
 
 /// The default of `--cache-size`, for a worker or a coordinator with a shared store. Beyond it, the
@@ -115,7 +119,7 @@ pub const TREE_ENTRIES_MAX: usize = 1 << 20;
 pub const TREE_PATH_BYTES_MAX: usize = 4_095;
 /// All paths, link targets and URLs of one directory value, which are held in memory together.
 pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
-/// The listing that several artifacts combine to. It holds the largest directory value.
+/// The memory of a listing that is merged from several artifacts. The largest directory value fits.
 pub const TREE_MEMORY_BYTES_MAX: usize = 400 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
@@ -137,7 +141,7 @@ pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
 pub const ENTRY_BYTES_MAX: usize = 128 << 10;
 /// Audit records that wait for the store; further refusals are only counted.
 pub const AUDIT_BACKLOG_MAX: u32 = 50_000;
-/// Units of change in one entry; the rest waits on the agenda for the next entry.
+/// The work that applying one entry may do, in *units of change*. The rest waits for the next entry.
 pub const ENTRY_UNITS_MAX: u32 = 4_096;
 /// Edges that count as one unit of change.
 pub const EDGES_PER_UNIT: u32 = 64;
@@ -181,9 +185,9 @@ pub const RESERVE_AFTER: Span = Span::from_secs(60);
 pub const MAP_FRAMES_OPEN_MIN: u32 = 1_024;
 /// The steps in the open items of a run's maps, without the first item of each. Further items wait.
 pub const RUN_OPEN_STEPS_MAX: u32 = 100_000;
-/// The same for all runs of a namespace.
+/// Like [`RUN_OPEN_STEPS_MAX`], for all runs of a namespace together.
 pub const NAMESPACE_OPEN_STEPS_MAX: u32 = 400_000;
-/// The open steps that a run may have although its namespace has reached that limit.
+/// The open steps that a run may have although its namespace has reached its limit of them.
 pub const RUN_OPEN_STEPS_MIN: u32 = 100;
 /// The default of `--state-limit`: the memory that the runs of a namespace take in a coordinator.
 /// Submissions are refused at three quarters of it, and a run that grows beyond it fails.
@@ -194,8 +198,9 @@ pub const NAMESPACE_STATE_BYTES_MAX: u64 = 16_000_000_000;
 pub const LOCAL_STATE_BYTES_MAX: u64 = 2_000_000_000;
 /// The runs of a namespace that wait for its quota or for `max_runs`. Further ones are refused.
 pub const NAMESPACE_QUEUED_RUNS_MAX: u32 = 10_000;
-/// The runs that triggers have called for in a namespace. Schedules, objects and backfills wait at
-/// half of it; at all of it, runs whose success would trigger more are refused.
+/// The runs of a namespace that were triggered but are not submitted yet. At half of this limit,
+/// schedules, object triggers and backfills pause. At the limit, a run is refused if its success
+/// would trigger further runs.
 pub const NAMESPACE_DUE_RUNS_MAX: u32 = 20_000;
 /// The distinct requirements of the steps in a namespace's runs. A run with more is refused.
 pub const NAMESPACE_CLASSES_MAX: u32 = 10_000;
@@ -274,8 +279,8 @@ pub const WORKER_REASON_BYTES_MAX: usize = 1 << 10;
 pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
 /// The default of `--max-processes`: the processes and threads that one step may have at once.
 pub const STEP_PROCESSES_DEFAULT: u32 = 4_096;
-/// An unhealthy worker stays so for at least this long. Each change opens a new stream, and
-/// exclusive trials need one that lasts until a heartbeat is acknowledged.
+/// A worker stays unhealthy for at least this long. It reconnects whenever its health changes, and
+/// exclusive trials stop unless a stream lasts long enough for a heartbeat to be acknowledged.
 pub const UNHEALTHY_DURATION_MIN: Span = WORKER_HEARTBEAT_TIMEOUT;
 /// The interval of heartbeats between worker and leader.
 pub const WORKER_HEARTBEAT_INTERVAL: Span = Span::from_secs(5);
@@ -317,9 +322,10 @@ pub const SUPERVISOR_QUEUE_FACTOR: u32 = 24;
 /// A worker asks whether a resident process is still needed this long after its last lease. The
 /// next step of a chain arrives sooner, so a chain costs no messages.
 pub const RESIDENT_IDLE_DELAY: Span = Span::from_millis(50);
-/// The interval at which it asks again.
+/// The interval at which a worker asks again whether a resident process is needed.
 pub const RESIDENT_POLL_INTERVAL: Span = Span::from_secs(1);
-/// Frames and nodes that the leader examines for the answer. Beyond them, the process is kept.
+/// The frames and nodes that the leader searches for work for a resident process. If the search is
+/// not over by then, the process is kept.
 pub const RESIDENT_SEARCH_ROWS_MAX: usize = 1 << 16;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;

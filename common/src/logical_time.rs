@@ -17,8 +17,9 @@ use crate::value::Value;
 
 /// Fixes the logical time of a run in its parameters and its context.
 ///
-/// The partition is the one that its parameter names, or else the last that was complete at the
-/// scheduled time or `now`. The values count as explicit, so every later use of the run keeps them.
+/// For a partition named `day`, this sets `day`, `day_start` and `day_end`. It also sets
+/// `scheduled_time` if the pipeline has a schedule and declares that parameter. The values are
+/// recorded as if the user had given them, so that a retry or a rerun keeps them.
 pub fn bind(
     graph: &Graph,
     parameters: &mut Vec<(Arc<str>, Value)>,
@@ -27,33 +28,24 @@ pub fn bind(
 ) -> Result<(), Error> {
     let mut values: BTreeMap<Arc<str>, Value> = parameters.iter().cloned().collect();
     check_object(graph, values.get(OBJECT_PARAMETER))?;
-    let time = context.scheduled_time.unwrap_or(now);
+
     let mut bound = Vec::new();
     context.partition = None;
     if let Some(calendar) = graph.settings.calendar()? {
-        let [name, start, end] = calendar.partitioning().parameter_names();
-        let number = select(&calendar, values.get(&*name), time)?;
+        let [key_name, start_name, end_name] = calendar.partitioning().parameter_names();
+        let time = context.scheduled_time.unwrap_or(now);
+        let number = select_partition(&calendar, values.get(&*key_name), time)?;
         context.partition = calendar.partition(number);
         let start_text = calendar.start_text(number).unwrap_or_default();
         let end_text = calendar.start_text(number.next()).unwrap_or_default();
-        bound.push((name, calendar.key(number)));
-        bound.push((start, start_text));
-        bound.push((end, end_text));
+        bound.push((key_name, calendar.key(number)));
+        bound.push((start_name, start_text));
+        bound.push((end_name, end_text));
     }
 
-    let name = SCHEDULED_TIME_PARAMETER;
-    let is_declared = graph
-        .parameters
-        .iter()
-        .any(|parameter| parameter.name == name);
-    // A schedule's time always wins. A manual run keeps the value that the user has given.
-    let may_set = context.scheduled_time.is_some() || !values.contains_key(name);
-    if is_declared && may_set && graph.settings.binds(name) {
-        let time = match context.scheduled_time {
-            Some(time) => time,
-            None => last_due(graph, context, now)?,
-        };
-        bound.push((name.to_owned(), time.rfc3339_seconds()));
+    let is_time_given = values.contains_key(SCHEDULED_TIME_PARAMETER);
+    if let Some(time) = scheduled_time_to_bind(graph, context, is_time_given, now)? {
+        bound.push((SCHEDULED_TIME_PARAMETER.to_owned(), time.rfc3339_seconds()));
     }
 
     for (name, text) in bound {
@@ -64,6 +56,29 @@ pub fn bind(
     }
     *parameters = values.into_iter().collect();
     Ok(())
+}
+
+/// The value for the parameter `scheduled_time`; None if the parameter is to be left alone.
+fn scheduled_time_to_bind(
+    graph: &Graph,
+    context: &RunContext,
+    is_given: bool,
+    now: WallTime,
+) -> Result<Option<WallTime>, Error> {
+    let is_declared = graph
+        .parameters
+        .iter()
+        .any(|parameter| parameter.name == SCHEDULED_TIME_PARAMETER);
+    if !is_declared || !graph.settings.binds(SCHEDULED_TIME_PARAMETER) {
+        return Ok(None);
+    }
+
+    // A schedule's time always wins. A manual run keeps the value that the user has given.
+    match context.scheduled_time {
+        Some(time) => Ok(Some(time)),
+        None if is_given => Ok(None),
+        None => last_due(graph, context, now).map(Some),
+    }
 }
 
 /// The scheduled time of a manual run: when the schedule was last due. With `now` instead, a resent
@@ -104,7 +119,8 @@ impl RunRecord {
     }
 }
 
-fn select(
+/// The partition that `key` names, or else the last one that had ended at `time`.
+fn select_partition(
     calendar: &Calendar<'_>,
     key: Option<&Value>,
     time: WallTime,
@@ -126,7 +142,8 @@ fn select(
     Ok(number)
 }
 
-/// Refuses an empty `object` where steps can rely on one: `rm -r "dir/$object"` must not run then.
+/// A pipeline that is triggered by new objects in a store gets the URL in the parameter `object`.
+/// Unless that has a default, an empty value is refused: a step may run `rm -r "dir/$object"`.
 fn check_object(graph: &Graph, value: Option<&Value>) -> Result<(), Error> {
     let is_required = graph.settings.triggers.objects.is_some()
         && graph

@@ -1,4 +1,4 @@
-//! The items of a map as one JSON list (decision 0055), and how an item is shown and compared.
+//! The items of a map as one JSON list (decision 0055), and how an item is shown.
 //!
 //! The state machine only walks a list. Everything that is needed to get one happens here, outside
 //! of it: reading the catalog, listing directories, the cross product and batches.
@@ -24,7 +24,7 @@ pub type FileVisitor<'a> = dyn FnMut(&Path, &FileContent) -> Result<(), ItemsErr
 
 /// The part of the catalog from which items are computed.
 pub trait ItemCatalog {
-    fn large_value(&self, text: Digest) -> Result<String, Error>;
+    fn large_value(&self, digest: Digest) -> Result<String, Error>;
 
     /// Visits the files that match a pattern, and links to files, in the order of their paths.
     fn for_each_file(
@@ -35,7 +35,7 @@ pub trait ItemCatalog {
     ) -> Result<(), ItemsError>;
 }
 
-/// Why a map has no items.
+/// Why the items of a map cannot be computed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ItemsError {
     #[error("parameter `{0}` is neither a list nor a directory")]
@@ -73,7 +73,7 @@ pub enum ItemsError {
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct ItemsRequest {
     items: MapItems,
-    /// The parameters that the map reads.
+    /// The value of every parameter that `items` names, so indexing by such a name cannot fail.
     values: BTreeMap<String, Value>,
 }
 
@@ -111,7 +111,7 @@ impl ItemsRequest {
             ItemSource::Matrix(dimensions) => {
                 for dimension in dimensions {
                     add(&dimension.key);
-                    let (_, values) = self.collection(dimension);
+                    let (_, values) = self.name_and_values(dimension);
                     add(values.raw_json());
                 }
             }
@@ -136,7 +136,7 @@ impl ItemsRequest {
     }
 
     /// The values of a dimension, with the name that errors use for them.
-    fn collection<'a>(&'a self, dimension: &'a Dimension) -> (&'a str, &'a Value) {
+    fn name_and_values<'a>(&'a self, dimension: &'a Dimension) -> (&'a str, &'a Value) {
         match &dimension.values {
             DimensionValues::Parameter(name) => (name, &self.values[name]),
             DimensionValues::List(list) => (&dimension.key, list),
@@ -165,7 +165,7 @@ impl ItemsRequest {
         }
 
         let text = match large_value::as_reference(value) {
-            Some(text) => catalog.large_value(text)?,
+            Some(digest) => catalog.large_value(digest)?,
             None => value.raw_json().to_owned(),
         };
         if text.starts_with('[') {
@@ -192,7 +192,7 @@ impl ItemsRequest {
         let mut bytes = 0;
         let mut combinations = 1_u64;
         for dimension in dimensions {
-            let (name, value) = self.collection(dimension);
+            let (name, value) = self.name_and_values(dimension);
             let list = self.elements(name, value, catalog)?;
             bytes += list.len();
             if bytes > MAP_ITEMS_BYTES_MAX {
@@ -202,35 +202,44 @@ impl ItemsRequest {
             lists.push(list);
         }
 
-        let mut product = ListWriter::default();
         if combinations == 0 {
-            return Ok(product.finish());
-        } else if combinations > MATRIX_COMBINATIONS_MAX {
+            return Ok("[]".to_owned());
+        }
+        if combinations > MATRIX_COMBINATIONS_MAX {
             return Err(ItemsError::TooManyCombinations);
         }
-
-        let mut columns = Vec::new();
-        for (dimension, list) in dimensions.iter().zip(&lists) {
-            let values: Vec<&str> = json_list::items(list).collect();
-            columns.push((Value::text(&dimension.key), values));
-        }
-        let mut object = String::new();
-        // Read `number` in a mixed radix, with one digit for each dimension. In a 2 × 3 matrix,
-        // combination 5 takes the values at 5 / 3 = 1 and 5 % 3 = 2.
-        for number in 0..combinations as usize {
-            let mut stride = combinations as usize;
-            object.clear();
-            for (key, values) in &columns {
-                stride /= values.len();
-                let separator = if object.is_empty() { "{" } else { ", " };
-                let value = values[number / stride % values.len()];
-                object.extend([separator, key.raw_json(), ": ", value]);
-            }
-            object.push('}');
-            product.push(&object)?;
-        }
-        Ok(product.finish())
+        list_combinations(dimensions, &lists)
     }
+}
+
+/// Writes the cross product of `lists`, which has one JSON list for each dimension. The caller has
+/// checked that no list is empty, and that the product is within the limit.
+fn list_combinations(dimensions: &[Dimension], lists: &[String]) -> Result<String, ItemsError> {
+    let mut columns = Vec::new();
+    let mut combinations = 1_usize;
+    for (dimension, list) in dimensions.iter().zip(lists) {
+        let values: Vec<&str> = json_list::items(list).collect();
+        combinations *= values.len();
+        columns.push((Value::text(&dimension.key), values));
+    }
+
+    let mut product = ListWriter::default();
+    let mut object = String::new();
+    for number in 0..combinations {
+        // The stride of a dimension is the number of consecutive combinations that share its value.
+        // In a 2 × 3 matrix, the first value changes every 3 combinations, and the second every time.
+        let mut stride = combinations;
+        object.clear();
+        for (key, values) in &columns {
+            stride /= values.len();
+            let separator = if object.is_empty() { "{" } else { ", " };
+            let value = values[number / stride % values.len()];
+            object.extend([separator, key.raw_json(), ": ", value]);
+        }
+        object.push('}');
+        product.push(&object)?;
+    }
+    Ok(product.finish())
 }
 
 fn batches(list: &str, size: u32) -> Result<String, ItemsError> {

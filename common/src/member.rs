@@ -123,10 +123,12 @@ impl Grants {
     }
 }
 
-/// What the workers of a token may claim. The default allows everything.
+/// The namespaces and labels that workers may claim if they have joined with a certain token. The
+/// default allows everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WorkerBounds {
     pub namespaces: NamespaceSet,
+    /// The allowed pairs of key and value; None allows all.
     pub labels: Option<BTreeSet<(String, String)>>,
 }
 
@@ -137,10 +139,10 @@ impl WorkerBounds {
         labels: &'a [(String, String)],
     ) -> Option<&'a (String, String)> {
         let allowed = self.labels.as_ref()?;
-        let mut chosen = labels
+        let mut restricted = labels
             .iter()
             .filter(|(key, _)| SecretLocation::from_label(key).is_none());
-        chosen.find(|label| !allowed.contains(label))
+        restricted.find(|label| !allowed.contains(label))
     }
 
     pub fn allows_namespaces(&self, claimed: &NamespaceSet) -> bool {
@@ -188,7 +190,8 @@ random_id! {
 pub struct MemberName {
     /// The id of the cluster's certificate authority.
     pub cluster: String,
-    /// With an `id`, a user's role is only for display: the replicated state has the current ones.
+    /// The role when the certificate was issued. For a user with an `id` it is only displayed: the
+    /// user's current roles are looked up in the replicated state.
     pub role: Role,
     /// The durable id of a worker, or the name of a user.
     pub name: String,

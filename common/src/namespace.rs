@@ -28,7 +28,10 @@ const NAME_BYTES_MAX: usize = 32;
 
 /// The name of a namespace. It is safe in paths, URLs and headers. `default` sorts first.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode)]
-pub struct Namespace(Option<Arc<str>>);
+pub struct Namespace(
+    /// None for `default`.
+    Option<Arc<str>>,
+);
 
 impl Namespace {
     /// The namespace that every cluster has, and that of all local runs.

@@ -1,11 +1,13 @@
 //! The kinds of things that a step produces.
 //!
-//! Outputs of all kinds share one sorted map in views, outcomes and records, so that the same rules
-//! decide who sees them and a join costs one string comparison for each entry. The key of that map
-//! encodes the kind and the name. Only this module knows how: everything else, the API included,
-//! works with an [`OutputId`]. The key of a parameter with a valid name is that name.
+//! Outputs of all kinds share one sorted map, whose keys encode the kind and the name: `rate` is a
+//! parameter, `file model.pt` an artifact, and `metric loss` a metric. Only this module knows the
+//! encoding. Everything else, the API included, works with an [`OutputId`].
 //!
-//! For example, `rate` is a parameter, `file model.pt` an artifact, and `metric loss` a metric.
+//! With a single map, the same rules decide which steps see an output of any kind, and merging the
+//! outputs of two steps takes one string comparison for each entry.
+//!
+//! Some kinds occur at most once in a step. They have no name, and their key is `kind.key("")`.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ pub enum OutputKind {
     File,
     /// The last value of a metric.
     Metric,
-    /// The rest of a [`crate::step_metrics::MetricSummary`]. It has no name.
+    /// A [`crate::step_metrics::MetricSummary`] without its last values. It has no name.
     MetricSeries,
     /// The code that ran, such as an image digest. The name is one of [`crate::code_identity`].
     CodeIdentity,

@@ -62,8 +62,10 @@ pub fn variable(name: &str) -> String {
     format!("{DAGMAR_PREFIX}{name}")
 }
 
-/// The name of the parameter in `variable` after `prefix`, one of [`PREFIXES`]. With the prefixes
-/// of Magnus and runnable, an unknown name is lowercased.
+/// The name of the parameter in `variable` after `prefix`, one of [`PREFIXES`].
+///
+/// Magnus and runnable only had lowercase names, so `MAGNUS_PRM_Rows` gives `rows`, unless
+/// `is_known` says that there is a parameter `Rows`.
 pub fn name_after_prefix(
     prefix: &str,
     variable: &str,

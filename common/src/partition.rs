@@ -116,6 +116,7 @@ impl<'a> Calendar<'a> {
     }
 
     /// The first day of a partition, or for an hour its start: `2026-12-01T14:00:00+01:00`.
+    /// A partition that is beyond the calendar has the key `#NUMBER`.
     pub fn key(&self, number: PartitionNo) -> String {
         let key = match self.partitioning.period {
             Period::Hour => self.start(number).map(|start| rfc3339(&start)),
@@ -124,7 +125,8 @@ impl<'a> Calendar<'a> {
         key.unwrap_or_else(|| format!("#{}", number.0))
     }
 
-    /// The key in a form that suits a run id. A repeated hour ends in `b`.
+    /// The key in a form that suits a run id, such as `2026-10-25T02`. When daylight saving repeats
+    /// an hour, the second one is `2026-10-25T02b`.
     pub fn short_key(&self, number: PartitionNo) -> String {
         let key = self.key_up_to_hour(number);
         if key == self.key_up_to_hour(number.previous()) {
@@ -134,6 +136,7 @@ impl<'a> Calendar<'a> {
         }
     }
 
+    /// Drops the minutes and all that follows them, and any `#`: a run id has neither `:` nor `#`.
     fn key_up_to_hour(&self, number: PartitionNo) -> String {
         let key = self.key(number);
         key.split(':').next().unwrap_or_default().replace('#', "")
@@ -219,14 +222,17 @@ impl<'a> Calendar<'a> {
         }
     }
 
-    /// Reads a month, a day, or an instant.
+    /// Reads a month, a day, or an instant, which are told apart by the length of the text.
     fn parse_interval(&self, text: &str) -> Result<Interval, Error> {
         let interval = match text.len() {
             MONTH_BYTES => format!("{text}-01")
                 .parse()
                 .ok()
-                .and_then(|first: Date| self.days(first, first.last_of_month())),
-            DATE_BYTES => text.parse().ok().and_then(|day| self.days(day, day)),
+                .and_then(|first: Date| self.interval_of_days(first, first.last_of_month())),
+            DATE_BYTES => text
+                .parse()
+                .ok()
+                .and_then(|day| self.interval_of_days(day, day)),
             _ => self.parse_instant(text).map(|at| Interval {
                 first: at,
                 last: at,
@@ -252,7 +258,7 @@ impl<'a> Calendar<'a> {
         Some(self.zone.to_zoned(local).ok()?.timestamp())
     }
 
-    fn days(&self, first: Date, last: Date) -> Option<Interval> {
+    fn interval_of_days(&self, first: Date, last: Date) -> Option<Interval> {
         let end = self.midnight(last.tomorrow().ok()?)?;
         Some(Interval {
             first: self.midnight(first)?,

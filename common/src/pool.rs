@@ -52,7 +52,7 @@ impl PoolId {
             .or_else(|| task.pool.as_deref().map(PoolId::pool))
     }
 
-    /// The key of the pipeline file.
+    /// The key with which a step names this pool in a pipeline file.
     pub fn key(&self) -> &'static str {
         if self.is_mutex { "mutex" } else { "pool" }
     }

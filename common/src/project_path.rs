@@ -6,7 +6,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-/// A path that starts at `directory`, as seen from the root.
+/// Converts a path that is relative to `directory` into one that is relative to the root.
 pub fn from_root(directory: &str, path: &str) -> String {
     if directory.is_empty() {
         return path.to_owned();
@@ -16,19 +16,24 @@ pub fn from_root(directory: &str, path: &str) -> String {
     let mut joined = PathBuf::from(directory);
     let mut rest = Path::new(path).components().peekable();
     rest.next_if_eq(&Component::CurDir);
-    while rest.peek() == Some(&Component::ParentDir) && joined.pop() {
+    while rest.peek() == Some(&Component::ParentDir) {
+        if !joined.pop() {
+            // The path leaves the project, and keeps its remaining `..`.
+            break;
+        }
         rest.next();
     }
     joined.extend(rest);
     or_dot(&joined)
 }
 
-/// A path that starts at the root, as seen from `directory`.
+/// Converts a path that is relative to the root into one that is relative to `directory`.
 pub fn from_directory(directory: &str, path: &str) -> String {
     if directory.is_empty() || path.starts_with('/') {
         return path.to_owned();
     }
 
+    // Climb until an ancestor contains the path. The last one is the root, which is the empty path.
     let mut relative = PathBuf::new();
     for ancestor in Path::new(directory).ancestors() {
         if let Ok(rest) = Path::new(path).strip_prefix(ancestor) {

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use crate::data::DataRef;
 use crate::json_list;
+use crate::json_scan::Replacer;
 use crate::markers::Marker;
 use crate::value::Value;
 
@@ -39,33 +40,36 @@ pub fn with_views(value: &Value) -> Value {
 /// Replaces each object that has a view. `replacement` gets the JSON of the view and of the object.
 pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) -> Value) -> Value {
     let json = value.raw_json();
-    let mut replaced = String::new();
-    let mut copied = 0;
-    while let Some((view, object)) = find_object(json, copied) {
-        let replacement = replacement(&json[view], &json[object.clone()]);
-        replaced.extend([&json[copied..object.start], replacement.raw_json()]);
-        copied = object.end;
+    let mut replacer = Replacer::new(value);
+    let mut from = 0;
+    while let Some(FoundObject { object, view }) = find_object(json, from) {
+        from = object.end;
+        let new_value = replacement(&json[view], &json[object.clone()]);
+        replacer.replace(object, &new_value);
     }
-
-    if copied == 0 {
-        value.clone()
-    } else {
-        Value::from_raw_json(replaced + &json[copied..])
-    }
+    replacer.finish()
 }
 
-/// The ranges of the next object's view, and of the object itself.
-fn find_object(json: &str, from: usize) -> Option<(Range<usize>, Range<usize>)> {
+/// The byte ranges of an object, and of the view inside it.
+struct FoundObject {
+    object: Range<usize>,
+    view: Range<usize>,
+}
+
+fn find_object(json: &str, from: usize) -> Option<FoundObject> {
     let start = from + json[from..].find(PREFIX)?;
-    let (view_start, view_end, mut cursor) = json_list::next(json, (start + PREFIX.len()) as u32)?;
-    let mut end = view_end as usize;
-    // Skip the fields after the view, up to the closing brace.
-    while json.as_bytes()[end] == b',' {
-        let (_, field_end, next_cursor) = json_list::next(json, cursor)?;
-        end = field_end as usize;
-        cursor = next_cursor;
+    let view = json_list::next(json, (start + PREFIX.len()) as u32)?;
+
+    // Skip the fields after the view, which are separated like the items of a list.
+    let mut field = view;
+    while json.as_bytes()[field.end as usize] == b',' {
+        field = json_list::next(json, field.next_cursor)?;
     }
-    Some((view_start as usize..view_end as usize, start..end + 1))
+    let closing_brace = field.end as usize;
+    Some(FoundObject {
+        object: start..closing_brace + 1,
+        view: view.range(),
+    })
 }
 
 #[cfg(test)]

@@ -19,12 +19,13 @@ const ROW_BYTES_MAX: usize = 16 << 10;
 pub struct RedrawFilter {
     /// The lines that may still change; empty while plain text is passing.
     rows: Vec<Row>,
+    /// The index of the current row. It is valid whenever there are rows, and 0 otherwise.
     cursor: usize,
     /// Whether the next text replaces the row, because it follows `\r`.
-    is_at_start: bool,
+    follows_carriage_return: bool,
     /// Whether the row has been drawn since the cursor entered it.
-    is_drawn: bool,
-    /// The length of the unfinished line of plain text.
+    has_drawn_current_row: bool,
+    /// How many bytes of the current line have already been passed on as plain text.
     plain_bytes: usize,
     /// An incomplete escape sequence.
     sequence: Vec<u8>,
@@ -33,6 +34,7 @@ pub struct RedrawFilter {
 #[derive(Debug, Default)]
 struct Row {
     text: Vec<u8>,
+    /// Whether the row was ever overwritten or erased after a `\r`, which makes it a bar.
     is_redrawn: bool,
 }
 
@@ -61,8 +63,9 @@ impl RedrawFilter {
         }
     }
 
-    /// Makes all rows final, because the stream has ended.
+    /// Makes all rows final, because the stream has ended or plain text follows.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
+        // The empty row that the last line feed has opened must not become a blank line.
         if self
             .rows
             .last()
@@ -72,13 +75,15 @@ impl RedrawFilter {
         }
         self.release(self.rows.len(), out);
         self.sequence.clear();
-        self.is_at_start = false;
-        self.is_drawn = false;
+        self.follows_carriage_return = false;
+        self.has_drawn_current_row = false;
     }
 
     /// Makes finished bars final, because the program has gone on to other output.
     pub fn settle(&mut self, out: &mut Vec<u8>) {
-        if self.cursor > 0 && self.cursor + 1 == self.rows.len() && !self.is_drawn {
+        // A finished bar ends with a line feed, which leaves the cursor on a new row below it.
+        let is_below_other_rows = self.cursor > 0 && self.cursor + 1 == self.rows.len();
+        if is_below_other_rows && !self.has_drawn_current_row {
             self.finish(out);
         }
     }
@@ -110,13 +115,13 @@ impl RedrawFilter {
                 is_redrawn: false,
             });
         }
-        self.is_at_start = true;
+        self.follows_carriage_return = true;
         self.sequence.clear();
     }
 
     fn line_feed(&mut self, out: &mut Vec<u8>) {
-        self.is_at_start = false;
-        self.is_drawn = false;
+        self.follows_carriage_return = false;
+        self.has_drawn_current_row = false;
         self.sequence.clear();
         if let [
             Row {
@@ -158,12 +163,12 @@ impl RedrawFilter {
                     .ok()
                     .and_then(|text| text.parse().ok());
                 self.cursor = self.cursor.saturating_sub(count.unwrap_or(1));
-                self.is_drawn = false;
+                self.has_drawn_current_row = false;
             }
             // Erase in line.
-            [ESCAPE, b'[', .., b'K'] if self.is_at_start => self.clear_row(out),
+            [ESCAPE, b'[', .., b'K'] if self.follows_carriage_return => self.clear_row(out),
             // Drop the colours of a bar, because a redraw may remove the sequence that resets them.
-            _ if self.is_at_start || self.is_drawn => {}
+            _ if self.follows_carriage_return || self.has_drawn_current_row => {}
             _ => {
                 self.finish(out);
                 self.pass(&sequence, out);
@@ -172,9 +177,10 @@ impl RedrawFilter {
     }
 
     fn draw(&mut self, byte: u8, out: &mut Vec<u8>) {
-        if self.is_at_start {
+        if self.follows_carriage_return {
             self.clear_row(out);
-        } else if !self.is_drawn || self.rows[self.cursor].text.len() >= ROW_BYTES_MAX {
+        } else if !self.has_drawn_current_row || self.rows[self.cursor].text.len() >= ROW_BYTES_MAX
+        {
             // This is not a bar: the line has not started with `\r`, or is too long for one.
             self.finish(out);
             return self.pass(&[byte], out);
@@ -183,12 +189,13 @@ impl RedrawFilter {
     }
 
     fn clear_row(&mut self, out: &mut Vec<u8>) {
-        // A nested bar moves the cursor back up after each frame. This bar has not, so the rows
-        // above it are final.
-        if self.is_drawn {
+        // A nested bar moves the cursor back up to its parent after each update. If a row is drawn
+        // twice while the cursor stays in it, it is not nested, so the rows above it are final.
+        if self.has_drawn_current_row {
             self.release(self.cursor, out);
         }
-        // The start of this line has left `out` and cannot be replaced, so end it.
+        // The caller has already taken the start of this line from `out`. That text can no longer
+        // be replaced, so the bar gets a new line.
         if self.plain_bytes > 0 {
             self.pass(b"\n", out);
         }
@@ -197,8 +204,8 @@ impl RedrawFilter {
             text: Vec::new(),
             is_redrawn: true,
         };
-        self.is_at_start = false;
-        self.is_drawn = true;
+        self.follows_carriage_return = false;
+        self.has_drawn_current_row = true;
     }
 
     /// Makes the first rows final. A bar that has erased itself leaves no line.

@@ -66,6 +66,8 @@ impl Evaluator<'_> {
             return self.apply(operation.as_str()?, &operands);
         }
 
+        // A Python object is shown as its view, the closest JSON. Its `links` are parts that were
+        // left out of its pickle, and only Python can put those back.
         if let Some(view) = fields.get(OBJECT_KEY) {
             return (!fields.contains_key("links")).then(|| view.clone());
         }
@@ -75,8 +77,8 @@ impl Evaluator<'_> {
 
         let mut evaluated = serde_json::Map::new();
         for (key, item) in fields {
-            // Another of our encodings, such as a large value. No preview is better than its
-            // internals.
+            // This is another of Dagmar's encodings, such as a reference to a large value. Give up,
+            // so that users do not see its internal fields.
             if key.starts_with(RESERVED_PREFIX) {
                 return None;
             }

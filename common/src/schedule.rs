@@ -23,7 +23,7 @@ pub struct Schedule {
     pub time_zone: Option<String>,
 }
 
-/// The 29th of February falls on each weekday within this many days.
+/// Enough to find a time of the rarest schedule: the 29th of February on one particular weekday.
 const SEARCHED_DAYS_MAX: usize = 41 * 366;
 
 impl Schedule {
@@ -48,7 +48,8 @@ impl Schedule {
     /// The latest time up to `now`.
     pub fn latest_time(&self, now: WallTime) -> Option<WallTime> {
         // Search short windows first: a schedule that fires every minute has too many times to
-        // enumerate for years.
+        // enumerate for years. The longest window is a little shorter than the search of
+        // `times_after`, which starts at midnight, so that this search still reaches `now`.
         for days in [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2] {
             let start = now.minus(Span::from_secs(days * 24 * 3_600));
             let past_times = self.times_after(start).take_while(|time| *time <= now);
@@ -217,7 +218,9 @@ impl FromStr for CronExpression {
         }
 
         // As in Vixie cron, either of day and weekday is enough, unless one starts with `*`.
-        let needs_both = fields[2].starts_with('*') || fields[4].starts_with('*');
+        let day = &fields[2];
+        let weekday = &fields[4];
+        let needs_both = day.starts_with('*') || weekday.starts_with('*');
         let parser = CronParser::builder().dom_and_dow(needs_both).build();
         let cron = parser
             .parse(&fields.join(" "))
@@ -253,6 +256,8 @@ fn normalize(index: usize, word: &str) -> Option<String> {
         .then(|| numeric.to_owned())
 }
 
+/// Whether any selected day exists in any selected month, which is false for February 30. It is
+/// enough to compare the lowest day with the longest month.
 fn has_valid_date(pattern: &CronPattern) -> bool {
     const LEAP_YEAR: i32 = 2000;
     let months = pattern.months.values().into_iter();
@@ -282,6 +287,7 @@ impl CronExpression {
             return self.as_str().to_owned();
         }
 
+        // A range such as `5-7` cannot end with 0, so list the parsed days, in which Sunday is 0.
         let weekdays: Vec<_> = self
             .0
             .days_of_week
@@ -321,6 +327,7 @@ impl CronExpression {
         } = &*self.0;
         let time = format!("{}:{}:00", systemd_numbers(hours), systemd_numbers(minutes));
         let months = systemd_numbers(months);
+        // systemd has no `*` for weekdays. To select all of them, the field is left out.
         let weekdays = systemd_list(&days_of_week.values(), 7, |day| {
             WEEKDAYS[usize::from(day)].to_owned()
         })

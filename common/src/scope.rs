@@ -134,7 +134,8 @@ impl ValueView {
         }
     }
 
-    /// The entries that are artifacts. Other entries cost nothing.
+    /// The entries that are artifacts. Their names share a prefix, so they are cut out as one
+    /// range, without visiting the other entries.
     #[must_use]
     pub fn artifacts(&self) -> ValueView {
         let (_, _, from_first) = self.split(&OutputKind::File.key(""));
@@ -156,7 +157,8 @@ impl ValueView {
     }
 
     /// Calls `visit` with the entries whose names start with `prefix`, in order of names, until it
-    /// returns false. Other entries cost nothing.
+    /// returns false. Returns false if it was stopped in that way. Subtrees that cannot contain the
+    /// prefix are skipped.
     fn for_each_with_prefix(
         &self,
         prefix: &str,
@@ -180,12 +182,13 @@ impl ValueView {
     }
 
     /// The entries added since `earlier`, in order of names; None if any of its entries was removed
-    /// or changed. Shared subtrees cost nothing.
+    /// or changed. Subtrees that both maps share are skipped.
     pub fn added_since(&self, earlier: &ValueView) -> Option<Vec<(Arc<str>, Value)>> {
         let mut added = Vec::new();
         self.collect_added(earlier, &mut added).then_some(added)
     }
 
+    /// Returns false as soon as it finds an entry of `earlier` that was removed or changed.
     fn collect_added(&self, earlier: &ValueView, added: &mut Vec<(Arc<str>, Value)>) -> bool {
         if self.ptr_eq(earlier) {
             return true;
@@ -256,7 +259,9 @@ impl ValueView {
 }
 
 impl Node {
-    /// Returns `original` itself if nothing has changed, so that shared subtrees stay shared.
+    /// Builds a map whose root has this node's name, and the given entry and subtrees. `original`
+    /// must be the map whose root is this node. It is returned if nothing has changed, so that
+    /// shared subtrees stay shared.
     fn replaced(
         &self,
         original: &ValueView,
@@ -280,7 +285,8 @@ impl Node {
     }
 }
 
-/// FNV-1a with a final mix, because short names hash badly without it.
+/// FNV-1a, followed by the SplitMix64 step that `Fence::hash` implements. Short names hash badly
+/// without that step.
 fn priority_of(name: &str) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in name.bytes() {
@@ -313,6 +319,7 @@ impl Scope {
     /// Returns every parameter with its innermost value, in order of names.
     pub fn flatten(&self) -> BTreeMap<Arc<str>, Value> {
         let mut all = BTreeMap::new();
+        // Inner values are visited later, so they overwrite outer ones.
         self.for_each(&mut |name, value| {
             if !OutputKind::File.matches(name) {
                 all.insert(name.clone(), value.clone());

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value as Json, json};
 
 pub use self::continuation::continuation_line;
-use self::continuation::{FirstSteps, continued_attempts};
+use self::continuation::{RedoneSteps, continued_attempts};
 use crate::error::Error;
 use crate::large_value;
 use crate::lease::{OutputSource, OutputValue};
@@ -46,10 +46,12 @@ const SUMMARY_ENTRY_BYTES: usize = 32;
 /// or `track`, the time in microseconds, the step or nothing, and the name and JSON of each value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricRecord<'a> {
-    /// Whether it came through an interface of Magnus and runnable, whose run logs hold series.
+    /// Whether it was recorded in the way of Magnus or runnable, such as by a `*_TRACK_*` variable.
+    /// As in those tools, the JSON run log then shows the whole series instead of the last value.
     pub is_tracked: bool,
     pub time: WallTime,
     pub step: Option<i64>,
+    /// The name and the JSON text of each value.
     pub values: Vec<(Cow<'a, str>, Cow<'a, str>)>,
 }
 
@@ -196,6 +198,9 @@ impl MetricSummary {
     }
 
     /// The outputs for an outcome, of about [`METRIC_SUMMARY_BYTES_MAX`] at most.
+    ///
+    /// The last value of each metric is an output of its own. If there is more to say, one further
+    /// output has the rest: `{"counts": {"loss": 20}, "tracked": ["loss"], "is_partial": false}`.
     pub fn to_outputs(&self) -> Vec<OutputValue> {
         let output = |key, value| OutputValue {
             key,
@@ -242,6 +247,7 @@ impl MetricSummary {
         outputs
     }
 
+    /// The inverse of [`Self::to_outputs`].
     pub fn from_outputs(outputs: &[(Arc<str>, Value)]) -> Self {
         let series = outputs
             .iter()
@@ -333,21 +339,23 @@ impl<'a> MetricSource<'a> {
             })
             .collect();
         let summary = MetricSummary::from_outputs(&node.outputs);
-        match (node.status, node.attempts.last().map(|last| last.status)) {
-            (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => {}
+        let last_status = node.attempts.last().map(|last| last.status);
+        let is_summary_of_last_attempt = match (node.status, last_status) {
+            (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => true,
+            // Some failures discard all outputs, so with an empty summary the log must be read.
+            (NodeStatus::Failed, Some(AttemptStatus::Failed)) => !summary.is_empty(),
+            _ => false,
+        };
+
+        if is_summary_of_last_attempt && let Some(last) = sources.last_mut() {
+            last.summary = Some(summary);
+        } else if node.status == NodeStatus::Succeeded {
             // No attempt produced this result, so its summary gets a source of its own.
-            (NodeStatus::Succeeded, _) => sources.push(MetricSource {
+            sources.push(MetricSource {
                 attempt: None,
                 earlier: &[],
-                summary: None,
-            }),
-            // Some failures discard all outputs, so with an empty summary the log must be read.
-            (NodeStatus::Failed, Some(AttemptStatus::Failed)) if !summary.is_empty() => {}
-            _ => return sources,
-        }
-
-        if let Some(last) = sources.last_mut() {
-            last.summary = Some(summary);
+                summary: Some(summary),
+            });
         }
         sources
     }
@@ -371,16 +379,17 @@ impl<'a> MetricSource<'a> {
             return Ok(());
         }
         let mut counts = BTreeMap::<String, u64>::new();
-        let mut read = Ok(());
+        let mut read_result = Ok(());
         if let Some(attempt) = self.attempt {
             for part in continued_attempts(attempt, self.earlier, read_log) {
-                // The log of an attempt can be lost with its worker, which leaves a gap.
+                // The log of an earlier attempt can be lost with its worker. That leaves a gap in
+                // the series, and is not an error.
                 let _ =
                     visit_logged_values(part.attempt, &part.redone, read_log, &mut counts, visit);
             }
-            read = visit_logged_values(
+            read_result = visit_logged_values(
                 attempt,
-                &FirstSteps::default(),
+                &RedoneSteps::default(),
                 read_log,
                 &mut counts,
                 visit,
@@ -402,15 +411,15 @@ impl<'a> MetricSource<'a> {
                 });
             }
         }
-        read
+        read_result
     }
 }
 
 /// Visits the values in the log of an attempt, and counts them by name in `counts`. Leaves out the
-/// steps from `redone` on.
+/// steps that later attempts have `redone`.
 fn visit_logged_values(
     attempt: &AttemptRecord,
-    redone: &FirstSteps,
+    redone: &RedoneSteps,
     read_log: &ReadAttemptLog<'_>,
     counts: &mut BTreeMap<String, u64>,
     visit: &mut dyn FnMut(MetricValue<'_>),
@@ -489,18 +498,9 @@ pub fn expand_outputs(
         Some(_) => {}
     });
 
-    let mut objects = Vec::new();
-    for (name, steps) in series {
-        // If the log is gone, only step 0 is left, and the metric stays a plain value.
-        if steps.keys().all(|step| *step == 0) {
-            continue;
-        }
-        let fields: Vec<String> = steps
-            .iter()
-            .map(|(step, json)| format!("\"{step}\": {json}"))
-            .collect();
-        objects.push((name, format!("{{{}}}", fields.join(", "))));
-    }
+    let objects = series
+        .into_iter()
+        .filter_map(|(name, steps)| Some((name, series_to_json(&steps)?)));
     let mut expanded: BTreeMap<Arc<str>, Value> = outputs.drain(..).collect();
     for (name, json) in missing.into_iter().chain(objects) {
         if let Ok(value) = Value::parse(&json) {
@@ -508,6 +508,19 @@ pub fn expand_outputs(
         }
     }
     outputs.extend(expanded);
+}
+
+/// Formats a series as `{"0": 0.9, "1": 0.7}`. Returns None if it has only step 0, as when the log
+/// is gone. The metric then stays a plain value.
+fn series_to_json(steps: &BTreeMap<i64, String>) -> Option<String> {
+    if steps.keys().all(|step| *step == 0) {
+        return None;
+    }
+    let fields: Vec<String> = steps
+        .iter()
+        .map(|(step, json)| format!("\"{step}\": {json}"))
+        .collect();
+    Some(format!("{{{}}}", fields.join(", ")))
 }
 
 #[cfg(test)]

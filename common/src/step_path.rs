@@ -20,7 +20,8 @@ const ESCAPES: [(char, &str); 3] = [('[', "%5B"), (']', "%5D"), (':', "%3A")];
 pub fn format_step_path(dot_path: &str) -> String {
     let mut path = String::with_capacity(dot_path.len() + 2);
     for (position, part) in dot_path.split('.').enumerate() {
-        if position % 2 == 1 {
+        let is_frame_key = position % 2 == 1;
+        if is_frame_key {
             path += &format_frame_key(part);
             continue;
         }
@@ -79,8 +80,8 @@ pub fn parse_step_path(path: &str) -> Result<String, Error> {
         format!("invalid step path `{}`", sanitize(path)),
     );
     // Suggest `each[3].fit` for `each.3.fit`, but no spelling that drops the user's brackets.
-    let has_only_indices = expected.matches('[').count() >= path.matches('[').count();
-    Err(if has_only_indices && !has_empty_name {
+    let keeps_brackets = expected.matches('[').count() >= path.matches('[').count();
+    Err(if keeps_brackets && !has_empty_name {
         error.with_help(format!("write it as {}", shell_quote(&sanitize(&expected))))
     } else {
         error

@@ -27,8 +27,8 @@ const ESCAPED_OPEN: &str = "$${";
 /// Finds the value of a parameter.
 pub type ValueLookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
 
-/// The values for all templates of one step. The state machine substitutes them, so each value is
-/// parsed once, and the bytes that are read are limited.
+/// The values for all templates of one step. Substitution runs inside the state machine, which it
+/// must not stall. So each value is parsed only once, and the bytes that are read are limited.
 pub struct TemplateValues<'a> {
     lookup: ValueLookup<'a>,
     found: RefCell<BTreeMap<String, Rc<FoundValue>>>,
@@ -37,7 +37,9 @@ pub struct TemplateValues<'a> {
 
 struct FoundValue {
     value: Value,
-    is_reference: bool,
+    /// Whether `value` is only a reference to a large value in the catalog.
+    is_large: bool,
+    /// `value` as a tree. It is parsed when the first placeholder selects a field.
     json: OnceCell<Json>,
 }
 
@@ -101,11 +103,12 @@ impl<'a> TemplateValues<'a> {
             return Err(TemplateError::TooLong);
         }
 
-        let value = python_objects::with_views(&self.counted(value)?);
-        let is_reference = large_value::as_reference(&value).is_some();
+        self.charge_read(&value)?;
+        let value = python_objects::with_views(&value);
+        let is_large = large_value::as_reference(&value).is_some();
         let found = Rc::new(FoundValue {
             value,
-            is_reference,
+            is_large,
             json: OnceCell::new(),
         });
         self.found
@@ -114,14 +117,14 @@ impl<'a> TemplateValues<'a> {
         Ok(found)
     }
 
-    fn counted(&self, value: Value) -> Result<Value, TemplateError> {
+    /// Counts a value against the limit on the bytes that the step's placeholders may read.
+    fn charge_read(&self, value: &Value) -> Result<(), TemplateError> {
         let bytes = self.read_bytes.get() + value.raw_json().len();
         self.read_bytes.set(bytes);
         if bytes > TEMPLATE_READ_BYTES_MAX {
-            Err(TemplateError::ReadsTooMuch)
-        } else {
-            Ok(value)
+            return Err(TemplateError::ReadsTooMuch);
         }
+        Ok(())
     }
 }
 
@@ -148,7 +151,7 @@ impl<'t> Template<'t> {
         if self.is_plain() {
             return self.0.into();
         }
-        let Ok(text) = self.join(|_, _| Ok::<_, Infallible>(filler.to_owned()));
+        let Ok(text) = self.render(|_, _| Ok::<_, Infallible>(filler.to_owned()));
         text.into()
     }
 
@@ -220,7 +223,7 @@ impl<'t> Template<'t> {
         self,
         mut text_of: impl FnMut(Placeholder<'t>) -> Result<String, TemplateError>,
     ) -> Result<String, TemplateError> {
-        self.join(|placeholder, length| {
+        self.render(|placeholder, length| {
             let text = text_of(placeholder)?;
             if length + text.len() > SUBSTITUTED_BYTES_MAX {
                 return Err(TemplateError::TooLong);
@@ -229,8 +232,9 @@ impl<'t> Template<'t> {
         })
     }
 
-    /// `text_of` also gets the length of the result so far.
-    fn join<E>(
+    /// Replaces each placeholder with what `text_of` returns for it. The second argument of
+    /// `text_of` is the length of the result so far.
+    fn render<E>(
         self,
         mut text_of: impl FnMut(Placeholder<'t>, usize) -> Result<String, E>,
     ) -> Result<String, E> {
@@ -308,11 +312,14 @@ impl<'t> Placeholder<'t> {
     fn select_stored(self, values: &TemplateValues<'_>) -> Result<Value, TemplateError> {
         let name = self.name();
         let found = values.find(name)?;
-        if name == self.0 || found.is_reference {
-            return values.counted(found.value.clone());
+        let has_fields = name != self.0;
+        if !has_fields || found.is_large {
+            values.charge_read(&found.value)?;
+            return Ok(found.value.clone());
         }
 
         let mut json = found.json.get_or_init(|| found.value.to_json());
+        // The part of the placeholder that leads to `json`, for the error message.
         let mut parent = name;
         for field in self.fields() {
             // A file name that is not UTF-8 is stored as a list of bytes, which is useless as text.
@@ -332,12 +339,15 @@ impl<'t> Placeholder<'t> {
             })?;
             parent = &self.0[..parent.len() + 1 + field.len()];
         }
-        values.counted(Value::from_json(json))
+        let selected = Value::from_json(json);
+        values.charge_read(&selected)?;
+        Ok(selected)
     }
 
     /// None if the value refers to a file, a directory or a large value.
     fn variable_text(self, values: &TemplateValues<'_>) -> Result<Option<String>, TemplateError> {
         let value = self.select_stored(values)?;
+        // Files and directories have names, so data without one is a Python object.
         if data::references_in(&value).any(|data| data.name().is_none()) {
             return Err(TemplateError::Object(self.to_string()));
         }

@@ -1,4 +1,4 @@
-//! A small seeded generator for randomized tests.
+//! A seeded linear congruential generator for randomized tests, with Knuth's MMIX constants.
 
 pub struct Random(pub u64);
 

@@ -20,7 +20,8 @@ pub fn trace_id(run: &RunId, origin: WallTime) -> String {
     hash_prefix(&format!("{run} {}", origin.0), TRACE_DIGITS)
 }
 
-/// The span id of an attempt or, for attempt 0, of its parent. The path of a run is empty.
+/// The span id of an attempt of the step at `path`. The spans around attempts, those of composites,
+/// frames and the run, use 0 for `attempt`. The path of the run itself is empty.
 pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
     hash_prefix(&format!("{run}/{path}:{attempt}"), SPAN_DIGITS)
 }

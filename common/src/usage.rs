@@ -12,7 +12,8 @@ pub struct ResourceUsage {
     /// Resident memory in bytes.
     pub peak_memory: u64,
     pub requested_cpu_millis: u32,
-    /// In bytes; 0 without a request. After an out-of-memory failure it exceeds the step's own.
+    /// In bytes; 0 without a request. An attempt that follows an out-of-memory failure can request
+    /// more than the step declares.
     pub requested_memory: u64,
 }
 

@@ -75,7 +75,8 @@ impl Value {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// The tree can take 50 times as much memory as the text, so a daemon must bound that first.
+    /// Parses the value into a tree. The tree can take 50 times as much memory as the text, so a
+    /// daemon must check the length of the text first.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::from_str(&self.0).unwrap_or(serde_json::Value::Null)
     }

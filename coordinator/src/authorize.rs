@@ -48,8 +48,16 @@ use crate::grpc::watchdog::Watchdog;
 use crate::raft::access_view::AccessView;
 use crate::web;
 
-/// The headers in which a proxy names its client. They can only reduce what a caller may do.
+/// The headers in which a proxy names its client. A request with one of them does not count as
+/// local. They have no other effect, so forging them gains nothing.
 const PROXY_HEADERS: [&str; 2] = ["forwarded", "x-forwarded-for"];
+
+/// The largest unauthenticated request, so that anonymous callers cannot exhaust memory. Join
+/// requests are far smaller.
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
+const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the rest of a rejected request is drained. A stream may never end.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub struct Authorizer {
     /// The token for clients on this machine.
@@ -62,13 +70,13 @@ pub struct Authorizer {
 }
 
 /// Everything about a request that decides whether it is allowed.
-struct Attempt {
+struct AccessRequest {
     rule: &'static MethodRule,
     credential: Credential,
     namespace: Namespace,
 }
 
-impl Attempt {
+impl AccessRequest {
     fn check(&self, view: &AccessView) -> Result<Caller, Error> {
         let caller = identify(view, &self.credential, &self.namespace, clock::wall())?;
         rules::check(self.rule, &caller, &self.namespace, view)?;
@@ -83,7 +91,7 @@ async fn auth_middleware(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let (attempt, permit) = match authorizer.admit(&mut request).await {
+    let (access, permit) = match authorizer.admit(&mut request).await {
         Ok(admitted) => admitted,
         Err(error) => return refuse(&audit, request, error).await,
     };
@@ -91,7 +99,7 @@ async fn auth_middleware(
     authorizer.mark_authenticated(&request, &caller);
     let allowance = authorizer
         .memory
-        .open(Some(attempt.rule), request.extensions());
+        .open(Some(access.rule), request.extensions());
     request.extensions_mut().insert(allowance);
     let proof = authorizer.challenge_response(&request);
     let mut response = match caller {
@@ -99,7 +107,7 @@ async fn auth_middleware(
         _ if caller.is_peer() => next.run(request).await,
         _ => {
             authorizer
-                .watchdog(&request, attempt)
+                .watchdog(&request, access)
                 .serve(request, permit, next)
                 .await
         }
@@ -127,8 +135,10 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     }
 
     let mut record = calls::record_of(paths::rule_of(path), &head.extensions);
-    if let (Ok(Ok(body)), Some(audited)) = (body, AuditedRequest::of_method(path))
-        && !record.caller.is_empty()
+    let is_caller_known = !record.caller.is_empty();
+    if let Ok(Ok(body)) = body
+        && let Some(audited) = AuditedRequest::of_method(path)
+        && is_caller_known
     {
         let details = if is_grpc {
             audited.read_grpc(&body)
@@ -140,13 +150,6 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     calls::record_error(audit, record, &error).await;
     response
 }
-
-/// The largest unauthenticated request, so that anonymous callers cannot exhaust memory. Join
-/// requests are far smaller.
-const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
-const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the rest of a rejected request is drained. A stream may never end.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn limit_body(request: Request) -> Request {
     request.map(|body| axum::body::Body::new(Limited::new(body, ANONYMOUS_REQUEST_BYTES_MAX)))
@@ -210,27 +213,40 @@ impl Authorizer {
         .ok()
     }
 
-    /// Decides on a request. Either way, it adds what it has found out to the extensions.
-    async fn admit(&self, request: &mut Request) -> Result<(Attempt, Option<Permit>), Error> {
+    /// Admits or refuses a request. The permit counts the call against its caller's quota.
+    ///
+    /// The address, the namespace and the caller go into the request's extensions as soon as each
+    /// is known, because the audit record of a refusal needs them too.
+    async fn admit(&self, request: &mut Request) -> Result<(AccessRequest, Option<Permit>), Error> {
         // `Caller::of` defaults to the local user, who must not be blamed for an early refusal.
         request.extensions_mut().insert(Caller::Anonymous);
         if let Some(address) = client_address(request) {
             request.extensions_mut().insert(address);
         }
-        let attempt = self.read_attempt(request).inspect_err(|_| {
-            let credential = self.credential(request).unwrap_or(Credential::None);
-            self.name_refused_caller(request, &credential);
-        })?;
-        request.extensions_mut().insert(attempt.namespace.clone());
-        let decision = self.decide(&attempt).await;
-        let caller =
-            decision.inspect_err(|_| self.name_refused_caller(request, &attempt.credential))?;
+
+        let access = match self.read_access_request(request) {
+            Ok(access) => access,
+            Err(error) => {
+                let credential = self.credential(request).unwrap_or(Credential::None);
+                self.name_refused_caller(request, &credential);
+                return Err(error);
+            }
+        };
+        request.extensions_mut().insert(access.namespace.clone());
+
+        let caller = match self.decide(&access).await {
+            Ok(caller) => caller,
+            Err(error) => {
+                self.name_refused_caller(request, &access.credential);
+                return Err(error);
+            }
+        };
         request.extensions_mut().insert(caller.clone());
         if let Caller::Member(identity) = &caller {
             self.members.register_if_external(identity);
         }
-        let permit = self.acquire_permit(attempt.rule, &caller)?;
-        Ok((attempt, permit))
+        let permit = self.acquire_permit(access.rule, &caller)?;
+        Ok((access, permit))
     }
 
     fn name_refused_caller(&self, request: &mut Request, credential: &Credential) {
@@ -239,7 +255,7 @@ impl Authorizer {
         }
     }
 
-    fn read_attempt(&self, request: &Request) -> Result<Attempt, Error> {
+    fn read_access_request(&self, request: &Request) -> Result<AccessRequest, Error> {
         let path = request.uri().path();
         let Some(rule) = paths::rule_of(path) else {
             let version = env!("CARGO_PKG_VERSION");
@@ -249,7 +265,7 @@ impl Authorizer {
             );
         };
 
-        let (credential, namespace) = if is_signed_url(path) {
+        let (presented, namespace) = if is_signed_url(path) {
             // Its creator's quota, roles and revocation apply, as for any other download.
             let grant = self
                 .members
@@ -265,19 +281,24 @@ impl Authorizer {
             (self.credential(request), requested_namespace(request)?)
         };
 
-        let credential = match credential {
-            _ if rule.scope == Scope::Public => credential.unwrap_or(Credential::None),
+        let is_public = rule.scope == Scope::Public;
+        let credential = match presented {
+            Ok(Credential::None) | Err(_) if is_public => Credential::None,
             Ok(Credential::None) => return Err(unauthenticated_error(request)),
-            _ => credential?,
+            Ok(credential) => credential,
+            Err(error) => return Err(error),
         };
 
-        Ok(Attempt {
+        Ok(AccessRequest {
             rule,
             credential,
             namespace,
         })
     }
 
+    /// The connection's client certificate, or else the request's bearer token. A missing or
+    /// invalid token gives `Credential::None`. Fails only for a certificate that names no member of
+    /// this cluster.
     fn credential(&self, request: &Request) -> Result<Credential, Error> {
         let authority = &self.members.authority;
         let connection = request.extensions().get::<ConnectionInfo>();
@@ -315,32 +336,37 @@ impl Authorizer {
             .unwrap_or(Credential::None))
     }
 
-    async fn decide(&self, attempt: &Attempt) -> Result<Caller, Error> {
-        let decision = attempt.check(&self.members.view());
-        if attempt.rule.scope == Scope::Public {
-            // A joining member may present the certificate of an earlier membership.
+    /// Checks a request against this coordinator's view. If the answer could be due to a stale
+    /// view, catches up with the leader and checks again.
+    async fn decide(&self, access: &AccessRequest) -> Result<Caller, Error> {
+        let decision = access.check(&self.members.view());
+        if access.rule.scope == Scope::Public {
+            // A public method treats a refused credential like a missing one. For example, a member
+            // that joins again may still present its revoked certificate.
             return Ok(decision.unwrap_or(Caller::Anonymous));
         }
 
-        // A coordinator that has just started may have missed revocations.
-        let is_view_reliable = self.members.has_caught_up() || !attempt.credential.is_revocable();
         // Health checks and metrics must work without a leader, so a stale view will do for them.
-        let is_diagnostic = paths::is_diagnostic(attempt.rule);
-        if decision.is_ok() && (is_view_reliable || is_diagnostic) {
+        let must_know_revocations =
+            access.credential.is_revocable() && !paths::is_diagnostic(access.rule);
+        // A coordinator that has just started may have missed revocations.
+        let may_miss_revocation = must_know_revocations && !self.members.has_caught_up();
+        if decision.is_ok() && !may_miss_revocation {
             return decision;
         }
 
-        // The token, the role or the namespace may be newer than what this coordinator has applied.
+        // A refusal may be wrong too: the token, the role or the namespace may be newer than what
+        // this coordinator has applied.
         match self.members.catch_up().await {
-            Err(no_leader) if !is_diagnostic && attempt.credential.is_revocable() => Err(no_leader),
-            _ => attempt.check(&self.members.view()),
+            Err(no_leader) if must_know_revocations => Err(no_leader),
+            _ => access.check(&self.members.view()),
         }
     }
 
     /// Counts a call against its member. The local token has no quota: all workers of this machine
     /// share it, and its holder owns the coordinator anyway.
     fn acquire_permit(&self, rule: &MethodRule, caller: &Caller) -> Result<Option<Permit>, Error> {
-        let resource = if rule.may_idle {
+        let kind = if rule.may_idle {
             QuotaKind::PermanentStream
         } else if rule.is_stream {
             QuotaKind::Stream
@@ -349,7 +375,7 @@ impl Authorizer {
         };
         match caller {
             Caller::Member(member) if member.role != Role::Peer => {
-                self.quotas.acquire(member, resource).map(Some)
+                self.quotas.acquire(member, kind).map(Some)
             }
             _ => Ok(None),
         }
@@ -370,16 +396,18 @@ impl Authorizer {
                     connection.slot.mark_authenticated(Some(permit));
                 }
             }
-            _ => connection.slot.mark_authenticated(None),
+            // The local user has no quota. A peer's connection carries the calls of many members,
+            // so it counts against none of them.
+            Caller::Local | Caller::Member(_) => connection.slot.mark_authenticated(None),
         }
     }
 
     /// The watchdog checks the credentials of this call, not those of its connection: one
     /// connection may carry several tokens, or the forwarded calls of many members.
-    fn watchdog(&self, request: &Request, attempt: Attempt) -> Watchdog {
+    fn watchdog(&self, request: &Request, access: AccessRequest) -> Watchdog {
         let members = self.members.clone();
-        let may_idle = attempt.rule.may_idle;
-        let check_access = move || attempt.check(&members.view()).map(drop);
+        let may_idle = access.rule.may_idle;
+        let check_access = move || access.check(&members.view()).map(drop);
         let connection = request.extensions().get::<ConnectionInfo>();
         Watchdog {
             stall_timeout: self.stall_timeout.as_std(),
@@ -471,6 +499,7 @@ fn error_response(request: &Request, error: &Error) -> Response {
         return json::error_response(error).map(axum::body::Body::new);
     }
     let status = match error.code {
+        // An unknown path has this code, because a newer version may know it.
         Code::Newer => StatusCode::NOT_FOUND,
         _ => StatusCode::FORBIDDEN,
     };

@@ -81,34 +81,46 @@ impl ClusterBackend {
         }
 
         self.destinations.check(&submission.context)?;
-        // A notifier that was removed after a deployment must not stop the pipeline.
+        // The alert rules of a deployed pipeline are not checked again: removing a notifier after
+        // the deployment must not stop the pipeline's runs.
         if submission.context.deployment.is_none() {
-            // `apply` refuses a malformed graph.
+            // A malformed graph can pass here, because `apply` refuses it later.
             self.destinations
                 .check_rules(&decode_settings(&submission.graph).unwrap_or_default())?;
         }
         self.blobs.lock_for_run_start(submission)
     }
 
-    fn last_archived_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
+    /// Refuses to continue a run with a generation that this cluster has archived before.
+    fn check_generation_is_new(&self, run: &RunId, generation: u32) -> Result<(), Error> {
         self.history.catch_up()?;
-        self.history.index().last_generation(run)
+        let last_archived = self.history.index().last_generation(run)?;
+        if last_archived.is_none_or(|last| last < generation) {
+            return Ok(());
+        }
+        let message = format!("{run} has already been continued on this cluster");
+        Err(Error::new(Code::RunIdTaken, message)
+            .with_help(format!("dagmar show {run} --on ADDRESS")))
     }
 
-    /// Waits for the archive of a run that has just ended.
+    /// Waits while a run has ended but is still in the state, which it leaves once it is archived.
+    /// Returns at once for a run that is running or unknown.
     fn wait_until_archived(&self, run: &RunId) -> Result<(), Error> {
         for _ in 0..ARCHIVE_POLLS_MAX {
-            match self.live.progress(run, 0) {
-                Ok(progress) if progress.summary.status != RunStatus::Running => {
-                    self.live
-                        .handle
-                        .quarantine()
-                        .check(&self.live.namespace, run)?;
-                    self.history.backlog().flush();
-                    std::thread::sleep(ARCHIVE_POLL_INTERVAL);
-                }
-                _ => return Ok(()),
+            let awaits_archive = self
+                .live
+                .summary(run)
+                .is_ok_and(|summary| summary.status != RunStatus::Running);
+            if !awaits_archive {
+                return Ok(());
             }
+            // A quarantined run is not archived, so waiting would only time out.
+            self.live
+                .handle
+                .quarantine()
+                .check(&self.live.namespace, run)?;
+            self.history.backlog().flush();
+            std::thread::sleep(ARCHIVE_POLL_INTERVAL);
         }
         Err(
             Error::new(Code::Busy, format!("{run} is still being archived"))
@@ -129,7 +141,8 @@ impl RunBackend for ClusterBackend {
         Ok(Arc::new(self.history.clone()))
     }
 
-    /// A run leaves the state only when its archive is durable, so one of the two has it.
+    /// Tries the state first, and then the history. A run leaves the state only when its archive is
+    /// durable, so this order cannot miss a run that ends in between.
     fn with_run<T>(
         &self,
         run: &RunId,
@@ -156,7 +169,8 @@ impl RunBackend for ClusterBackend {
             Err(error) if error.code == Code::NotFound => Archive::newest(&*self.history()?, run)?
                 .ok_or(error)
                 .map(Some),
-            live => live.map(|_| None),
+            Err(error) => Err(error),
+            Ok(_) => Ok(None),
         }
     }
 
@@ -207,18 +221,10 @@ impl RunBackend for ClusterBackend {
     fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {
         free_space::check(self.history.data_dir())?;
         self.history.backlog().wait_for_capacity()?;
-        let run = &launch.submission.run;
-        if let Some(import) = launch
-            .import
-            .as_ref()
-            .filter(|import| import.generation > 0)
-            && self.last_archived_generation(run)? >= Some(import.generation)
+        if let Some(import) = &launch.import
+            && import.generation > 0
         {
-            return Err(Error::new(
-                Code::RunIdTaken,
-                format!("{run} has already been continued on this cluster"),
-            )
-            .with_help(format!("dagmar show {run} --on ADDRESS")));
+            self.check_generation_is_new(&launch.submission.run, import.generation)?;
         }
 
         let _guard = self.admit(&launch.submission)?;

@@ -81,12 +81,12 @@ type DriverExit = OnceLock<Option<String>>;
 pub struct Coordinator {
     handle: DriverHandle,
     exit: Arc<DriverExit>,
-    driver: Option<JoinHandle<()>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Coordinator {
-    /// Starts the driver on a thread of its own. `handle` and `inputs` are [`DriverHandle::new`]'s, made
-    /// by the caller so that `transport` can wake the driver.
+    /// Starts the driver on a thread of its own. The caller creates `handle` and `inputs` with
+    /// [`DriverHandle::new`], because `transport` already needs the handle to wake the driver.
     pub fn start<L: WorkerTransport + Send + 'static>(
         config: CoordinatorConfig,
         (handle, inputs): (DriverHandle, Receiver<DriverInput>),
@@ -94,20 +94,20 @@ impl Coordinator {
     ) -> io::Result<Coordinator> {
         let exit: Arc<DriverExit> = Arc::default();
         let exit_slot = exit.clone();
-        let driver = handle.clone();
+        let own_handle = handle.clone();
         let work = move || {
-            let failure = drive(config, driver, inputs, transport).err();
+            let failure = drive(config, own_handle, inputs, transport).err();
             // This thread alone sets the reason, so it cannot be set already.
             let _ = exit_slot.set(failure.map(|error| error.to_string()));
         };
 
-        let driver = std::thread::Builder::new()
+        let thread = std::thread::Builder::new()
             .name("driver".to_owned())
             .spawn(work)?;
         Ok(Coordinator {
             handle,
             exit,
-            driver: Some(driver),
+            thread: Some(thread),
         })
     }
 
@@ -142,8 +142,8 @@ impl Coordinator {
     /// Stops the driver and disk threads, and waits for both.
     pub fn stop(&mut self) {
         self.handle.stop();
-        if let Some(driver) = self.driver.take()
-            && driver.join().is_err()
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
         {
             self.exit
                 .get_or_init(|| Some("the Raft driver panicked".to_owned()));
@@ -157,13 +157,14 @@ impl Drop for Coordinator {
     }
 }
 
+/// The body of the driver's thread: opens the log, builds the driver, and runs it until it stops.
 fn drive<L: WorkerTransport>(
     config: CoordinatorConfig,
     handle: DriverHandle,
     inputs: Receiver<DriverInput>,
     transport: L,
 ) -> Result<(), DriverError> {
-    let Some(log) = config.initial_log.open()? else {
+    let Some(opened) = config.initial_log.open()? else {
         return Ok(());
     };
 
@@ -174,13 +175,15 @@ fn drive<L: WorkerTransport>(
         recovered,
         state,
         starts_with_command,
-    } = log;
+    } = opened;
     let now = clock::now();
 
-    // Hosts that start together must not campaign at the same time.
+    // The seed randomizes election timeouts. It differs by host, so that hosts that start together
+    // do not campaign at the same time.
     let seed = now.boot.0 ^ owner.replica.0;
     // A local run's log starts with its submission; a daemon does not wait for one.
-    let waits_for_first_command = starts_with_command && config.local_worker.is_some();
+    let is_local_run = config.local_worker.is_some();
+    let waits_for_first_command = starts_with_command && is_local_run;
     let member_config = MemberConfig {
         replica: ReplicaConfig {
             id: owner.replica,

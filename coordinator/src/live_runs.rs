@@ -8,11 +8,11 @@
 
 pub(crate) mod change_streams;
 pub(crate) mod commands;
-pub(crate) mod explain;
 pub(crate) mod interrupted;
 pub(crate) mod log_streams;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod wait_messages;
 
 use std::sync::Arc;
 
@@ -142,8 +142,8 @@ impl LiveRuns {
             .ok_or_else(|| no_such_run(run))
     }
 
-    /// Runs a read about workers, with the current log time.
-    pub(crate) fn read_workers<T: Send + 'static>(
+    /// Like [`read`](Self::read), but also passes the current log time.
+    pub(crate) fn read_with_time<T: Send + 'static>(
         &self,
         read: impl FnOnce(&State, LogTime) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -159,8 +159,8 @@ impl LiveRuns {
         check_reply(self.propose_with_retries(command)?)
     }
 
-    /// Proposes a command that has no request id. If a change of leader loses the reply, a second
-    /// attempt could apply it twice, or be refused because of the first.
+    /// Proposes a command without retries, as a command without a request id requires. If a change
+    /// of leader loses the reply, a retry could apply it twice, or be refused because of the first.
     pub(crate) fn propose_once(&self, command: Command) -> Result<Reply, Error> {
         self.handle
             .propose(command)
@@ -246,13 +246,15 @@ pub(crate) fn stage(
     Ok(StageOutcome::Ready(Payload::Staged(digest)))
 }
 
-/// The run in a state that was copied for it.
+/// The only run in a state from [`LiveRuns::copy_of_run`]. `run` is used only for the error.
 pub(crate) fn copied_run<'a>(copy: &'a State, run: &RunId) -> Result<RunView<'a>, Error> {
     copy.runs().next().ok_or_else(|| no_such_run(run))
 }
 
-/// The run log of one run in a copied state. With a hold, the run counts against its namespace for
-/// as long as a slow reader keeps the copy in memory.
+/// The run log of one run in a copied state.
+///
+/// A slow reader keeps the copy in memory. `hold` keeps the original run in the replicated state for
+/// just as long, so that this memory counts against the limits of its namespace.
 pub(crate) fn run_log_of(
     state: State,
     running_trials: RunningTrials,

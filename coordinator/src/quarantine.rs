@@ -14,7 +14,7 @@ use dagmar_common::namespace::{Granted, Namespace};
 pub(crate) const DESCRIPTION: &str =
     "its conditions and sections are not evaluated, it sends no notifications and is not archived";
 
-/// The runs named by `--quarantine`. Cheap to clone.
+/// The runs named by `--quarantine`, each with the namespaces that it applies to. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Quarantine(Arc<[Granted<RunId>]>);
 
@@ -33,6 +33,7 @@ impl Quarantine {
             .any(|quarantined| quarantined.to(namespace) == Some(run))
     }
 
+    /// Whether any `--quarantine` applies to this namespace.
     pub fn affects(&self, namespace: &Namespace) -> bool {
         self.0
             .iter()

@@ -34,13 +34,16 @@ use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may have run";
 
+/// How far the history of finished runs had advanced in each namespace.
 pub type HistoryPositions = BTreeMap<Namespace, HistoryPosition>;
 
 /// Where to find the runs that the old cluster has finished or removed after its backup.
 #[derive(Default)]
 pub struct FinishedRuns {
     pub store: Option<SegmentStore>,
-    /// The positions of the backup, if the state has been restored before and no longer has them.
+    /// Where to start reading each namespace's history; by default, at the position in the state.
+    /// A restore advances that position, so a second pass over a restored state must be given
+    /// the [`RestoreSummary::history_positions`] of the first.
     pub since: HistoryPositions,
 }
 
@@ -88,7 +91,8 @@ pub fn from_backup(
 }
 
 /// Turns a survivor's log into a new single-member cluster. Entries not known to be committed are
-/// applied too, since others may have acknowledged them.
+/// applied too, since others may have acknowledged them. The old log moves to `old_log_dir`,
+/// and the new one takes its place in `log_dir`.
 pub fn from_survivor(
     log_dir: &Path,
     old_log_dir: &Path,
@@ -146,8 +150,7 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), Error> {
         .map_err(|error| Error::storage("rename", from, &error))
 }
 
-/// Writes the state as the base of a new single-member log. Workers of the old cluster lose their
-/// steps, since that cluster may still be running somewhere.
+/// Adapts the state to a new cluster, and writes it as the base of a single-member log.
 fn create_log(
     mut state: State,
     last_time: Option<WallTime>,
@@ -165,34 +168,25 @@ fn create_log(
     let last_index = state.last_applied();
     // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
     let drained = draining_workers(&state);
+    // This ends all leases, since the old cluster may still be running somewhere.
     apply(&mut state, vec![Command::Restored { cluster }]);
+
+    let history_positions = history_positions_of(&state);
     // The old cluster may have issued more fencing tokens and history positions than this state
     // knows. Jump ahead of both, so that none is used twice.
     state.skip_fences_until(clock::wall());
-    let names = state.namespaces().names();
-    let history_positions = names
-        .map(|name| (name.clone(), state.within(name).history_position()))
-        .collect();
     state.skip_history_until(clock::wall());
     for run in finished {
         state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
     }
 
-    let mut commands = drain_commands(&state, drained);
-
     // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot tell
     // whether they did: a worker forgets a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
-    for (namespace, run, _) in &paused {
-        let request = RequestId(random_u128().map_err(|error| restore_error(&error))?);
-        commands.push(Command::Pause {
-            namespace: namespace.clone(),
-            request,
-            run: run.clone(),
-            by: Some(PAUSED_BY.into()),
-        });
+    let mut commands = drain_commands(&state, drained);
+    for (namespace, run, _steps) in &paused {
+        commands.push(pause_command(namespace, run)?);
     }
-
     let position = apply(&mut state, commands);
 
     let live = state
@@ -208,6 +202,23 @@ fn create_log(
     };
     write_log(&mut state, position, owner, log_dir)?;
     Ok(restored)
+}
+
+fn history_positions_of(state: &State) -> HistoryPositions {
+    let names = state.namespaces().names();
+    names
+        .map(|name| (name.clone(), state.within(name).history_position()))
+        .collect()
+}
+
+fn pause_command(namespace: &Namespace, run: &RunId) -> Result<Command, Error> {
+    let request = RequestId(random_u128().map_err(|error| restore_error(&error))?);
+    Ok(Command::Pause {
+        namespace: namespace.clone(),
+        request,
+        run: run.clone(),
+        by: Some(PAUSED_BY.into()),
+    })
 }
 
 /// The commands that make these workers known again, and drain them.
@@ -260,11 +271,13 @@ fn write_log(
     Ok(())
 }
 
+/// Applies commands as if they were the next entry of the log, and returns its position.
 fn apply(state: &mut State, commands: Vec<Command>) -> LogPosition {
-    let index = LogIndex(state.last_applied().0.max(BOOTSTRAP.0.0) + 1);
+    let (bootstrap_index, term) = BOOTSTRAP;
+    let previous = state.last_applied().max(bootstrap_index);
     let position = LogPosition {
-        index,
-        term: BOOTSTRAP.1,
+        index: LogIndex(previous.0 + 1),
+        term,
     };
     let batch = CommandBatch {
         term: position.term,
@@ -311,9 +324,9 @@ impl FinishedRuns {
             .since
             .get(state.name())
             .copied()
-            .or(Some(state.history_position()));
+            .unwrap_or(state.history_position());
         for segment in &store.list()? {
-            if position_of(segment) < since {
+            if position_of(segment).is_none_or(|position| position < since) {
                 continue;
             }
             let entries = match store.contents(segment) {

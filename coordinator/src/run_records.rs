@@ -20,7 +20,7 @@ pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
 
 pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
     let record = record_without_parameters(view);
-    // The same name as in the archive.
+    // Fall back to the graph's name as the archive does, so that archiving does not rename a run.
     let name = Some(record.context.pipeline()).filter(|name| !name.is_empty());
     RunSummary::of(&record, name.unwrap_or(&view.graph().name))
 }

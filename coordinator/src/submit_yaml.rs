@@ -60,22 +60,9 @@ fn compile_with(
     }
 
     if request.pipeline.is_empty() {
-        return if request.graph.is_empty() {
-            Err(Error::new(
-                Code::Usage,
-                "the request has neither a pipeline nor a graph",
-            )
-            .with_help("set `pipeline` to the YAML text of a pipeline"))
-        } else if !request.pass_env.is_empty() {
-            Err(
-                Error::new(Code::Usage, "`pass_env` cannot be used with `graph`")
-                    .with_help("set `pipeline` instead; a graph has the values in its tasks"),
-            )
-        } else {
-            check_graph(&request.graph, evaluator)?;
-            request.context = context.to_bytes();
-            Ok(request)
-        };
+        check_graph_request(&request, evaluator)?;
+        request.context = context.to_bytes();
+        return Ok(request);
     }
 
     let given = std::mem::take(&mut request.parameters).into_iter();
@@ -101,6 +88,24 @@ fn compile_with(
         .collect();
     allowance::after_compiling(&request)?;
     Ok(request)
+}
+
+/// Checks a request without YAML, which must have a graph that the client has compiled.
+fn check_graph_request(request: &v1::SubmitRunRequest, evaluator: &Evaluator) -> Result<(), Error> {
+    if request.graph.is_empty() {
+        return Err(Error::new(
+            Code::Usage,
+            "the request has neither a pipeline nor a graph",
+        )
+        .with_help("set `pipeline` to the YAML text of a pipeline"));
+    }
+    if !request.pass_env.is_empty() {
+        return Err(
+            Error::new(Code::Usage, "`pass_env` cannot be used with `graph`")
+                .with_help("set `pipeline` instead; a graph has the values in its tasks"),
+        );
+    }
+    check_conditions(&request.graph, evaluator)
 }
 
 /// Like [`compile_request`], for a deployment: values may be missing, and there is no logical time.
@@ -137,6 +142,7 @@ pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(
     };
 
     settings.validate()?;
+    // Binding needs only these two parts, which saves decoding the steps of a large graph.
     let graph = Graph {
         settings,
         parameters: declared,
@@ -146,6 +152,7 @@ pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(
 }
 
 /// The conditions of a `Graph` message; decoding skips its other fields, which can be large.
+/// The tags here and in [`GraphCondition`] must match those in the `.proto` file.
 #[derive(prost::Message)]
 struct GraphConditions {
     #[prost(message, repeated, tag = "10")]
@@ -158,8 +165,9 @@ struct GraphCondition {
     when: Option<String>,
 }
 
-/// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
-fn check_graph(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
+/// Checks the `when` expressions of a graph. `apply` verifies everything else, but it runs no
+/// third-party code such as the CEL parser.
+fn check_conditions(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
     // `apply` rejects a malformed graph with a better message.
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else {
         return Ok(());

@@ -51,7 +51,8 @@ pub struct WorkerLogs {
 
 #[derive(Default)]
 struct LogIndexState {
-    /// The length of each segment's complete chunks. A file may be longer after a crash.
+    /// The length of the complete chunks, by worker and segment number. After a crash, the file
+    /// may be longer.
     lengths: HashMap<(WorkerId, u32), u64>,
     /// The segment and chunks of each attempt. The key includes the worker, which could otherwise
     /// forge another worker's output by using its fence.
@@ -60,10 +61,11 @@ struct LogIndexState {
     faults: BTreeMap<WorkerId, String>,
     /// Attempts of removed runs, whose output may still be in transit.
     redacted: BTreeSet<Fence>,
-    /// Older output belongs to expired runs.
+    /// Output from before this time belongs to expired runs, and is removed.
     horizon: Option<WallTime>,
 }
 
+/// The byte ranges of an attempt's chunks, in order. All of them are in one segment.
 struct AttemptChunks {
     segment: u32,
     ranges: Vec<Range<u64>>,
@@ -83,8 +85,10 @@ impl WorkerLogs {
         })
     }
 
-    /// The length of each segment of one worker. The first call after a start indexes the segments,
-    /// so that followers find earlier output.
+    /// The number and length of each segment of one worker, including the removed segments.
+    ///
+    /// The first call after a start indexes the segments, so that clients that follow a running
+    /// attempt find its earlier output.
     pub fn segment_lengths(&self, worker: WorkerId) -> Result<Vec<(u32, u64)>, Error> {
         let directory = self.directory(worker.short());
         let to_error = |error| Error::storage("read", &directory, &error);
@@ -92,7 +96,7 @@ impl WorkerLogs {
         let mut inner = self.lock();
         let mut stored = removed_segments(&directory)?;
         for number in segments_in(&directory).map_err(to_error)? {
-            stored.push((number, inner.length(&directory, worker, number)?));
+            stored.push((number, inner.index_segment(&directory, worker, number)?));
         }
         Ok(stored)
     }
@@ -110,7 +114,7 @@ impl WorkerLogs {
         let path = segment_path(&directory, number);
         let mut inner = self.lock();
         let length = if path.exists() {
-            inner.length(&directory, worker, number)?
+            inner.index_segment(&directory, worker, number)?
         } else {
             0
         };
@@ -126,9 +130,6 @@ impl WorkerLogs {
 
         let parsed =
             complete_chunks(bytes).map_err(|error| damaged_upload_error(&error.to_string()))?;
-        let is_late = parsed
-            .iter()
-            .any(|(fence, _)| inner.redacted.contains(fence));
         if parsed.last().map_or(0, |(_, range)| range.end) != bytes.len() {
             return Err(damaged_upload_error("the last chunk is truncated"));
         }
@@ -136,9 +137,12 @@ impl WorkerLogs {
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         // The run was removed while this output was in transit. It had to be written to keep the
         // offsets in step with the worker's, so erase it in place.
-        if is_late {
-            let since = SystemTime::UNIX_EPOCH;
-            let redacted = log_segments::redact(&directory, number, &inner.redacted, since);
+        let has_redacted_output = parsed
+            .iter()
+            .any(|(fence, _)| inner.redacted.contains(fence));
+        if has_redacted_output {
+            let any_age = SystemTime::UNIX_EPOCH;
+            let redacted = log_segments::redact(&directory, number, &inner.redacted, any_age);
             redacted.map_err(|error| read_error(&directory, &error))?;
         }
 
@@ -148,7 +152,7 @@ impl WorkerLogs {
                 offset + range.start as u64..offset + range.end as u64,
             )
         });
-        inner.add(worker, number, chunks);
+        inner.add_chunks(worker, number, chunks);
         let length = offset + bytes.len() as u64;
         inner.lengths.insert((worker, number), length);
         drop(inner);
@@ -179,13 +183,7 @@ impl WorkerLogs {
                 let path = segment_path(&directory, number);
                 let metadata = fs::metadata(&path).map_err(to_error)?;
                 if metadata.modified().map_err(to_error)? < time {
-                    let removed = directory.join(REMOVED_FILE);
-                    let mut file = File::options()
-                        .create(true)
-                        .append(true)
-                        .open(removed)
-                        .map_err(to_error)?;
-                    writeln!(file, "{number} {}", metadata.len()).map_err(to_error)?;
+                    record_removal(&directory, number, metadata.len()).map_err(to_error)?;
                     fs::remove_file(&path).map_err(to_error)?;
                 }
             }
@@ -264,28 +262,32 @@ impl LogReader for WorkerLogs {
         location: &LogRange,
         consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
+        // A segment read cannot be stopped, so discard the rest once `consume` has had enough.
         let mut wants_more = true;
         let visit = &mut |text: LogText<&[u8]>| {
             if wants_more {
                 wants_more = consume(text);
             }
         };
-        if location.length == 0 && !location.is_truncated() {
-            return Ok(());
-        }
-        if !location.is_truncated() && !self.wait_for(location) {
-            return Err(output_missing_error(location));
+        // The range is unknown if the worker was lost before it could report it.
+        let is_range_known = !location.is_truncated();
+        if is_range_known {
+            if location.length == 0 {
+                return Ok(());
+            }
+            if !self.wait_for(location) {
+                return Err(output_missing_error(location));
+            }
         }
 
         let directory = self.directory(location.worker);
         if !directory.exists() {
             return Ok(());
         }
-        let read = if location.is_truncated() {
-            // The worker was lost before it could report the output's location.
-            log_segments::search(&directory, location.fence, visit)
-        } else {
+        let read = if is_range_known {
             log_segments::read(&directory, location.fence, location, visit)
+        } else {
+            log_segments::search(&directory, location.fence, visit)
         };
         read.map_err(|error| read_error(&directory, &error))
     }
@@ -351,7 +353,7 @@ impl WorkerLogs {
         location: &LogRange,
         visit: &mut dyn FnMut(LogText<&[u8]>),
     ) -> Result<bool, Error> {
-        let Some(location) = self.find(location) else {
+        let Some(location) = self.find_stored(location) else {
             return Ok(false);
         };
         let directory = self.directory(location.worker);
@@ -362,7 +364,9 @@ impl WorkerLogs {
         }
     }
 
-    fn find(&self, location: &LogRange) -> Option<LogRange> {
+    /// The range to read, if the output has arrived. The index has only recent attempts, so a
+    /// reported range that it lacks is looked up on disk.
+    fn find_stored(&self, location: &LogRange) -> Option<LogRange> {
         let indexed = self.lock().find(location);
         if indexed.is_some() || location.is_truncated() {
             return indexed;
@@ -373,7 +377,7 @@ impl WorkerLogs {
 
     /// Whether an attempt's output is here. Waits briefly, since the outcome may arrive first.
     fn wait_for(&self, location: &LogRange) -> bool {
-        if self.find(location).is_some() {
+        if self.find_stored(location).is_some() {
             return true;
         }
         let is_missing = |inner: &mut LogIndexState| inner.find(location).is_none();
@@ -386,19 +390,25 @@ impl WorkerLogs {
 }
 
 impl LogIndexState {
-    fn length(&mut self, directory: &Path, worker: WorkerId, number: u32) -> Result<u64, Error> {
+    /// Adds a segment's chunks to the index unless that has been done, and returns their length.
+    fn index_segment(
+        &mut self,
+        directory: &Path,
+        worker: WorkerId,
+        number: u32,
+    ) -> Result<u64, Error> {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
         let chunks = log_segments::chunks_in(directory, number)
             .map_err(|error| read_error(directory, &error))?;
         let length = chunks.last().map_or(0, |(_, range)| range.end);
-        self.add(worker, number, chunks);
+        self.add_chunks(worker, number, chunks);
         self.lengths.insert((worker, number), length);
         Ok(length)
     }
 
-    fn add(
+    fn add_chunks(
         &mut self,
         worker: WorkerId,
         segment: u32,
@@ -414,12 +424,14 @@ impl LogIndexState {
                 });
             attempt.ranges.push(range);
         }
+        // Fences grow with time, so the first keys are the oldest attempts.
         while self.attempts.len() > ATTEMPTS_MAX {
             self.attempts.pop_first();
         }
     }
 
-    /// The location of an attempt's chunks, even if no outcome has reported one.
+    /// Returns `location` once all of it has arrived. If no outcome has reported a range
+    /// (`is_truncated`), returns the range of the attempt's chunks so far.
     fn find(&self, location: &LogRange) -> Option<LogRange> {
         let chunks = self.attempts.get(&(location.fence, location.worker))?;
         let offset = chunks.ranges.first()?.start;
@@ -435,6 +447,12 @@ impl LogIndexState {
         }
         (end >= location.offset.saturating_add(location.length)).then_some(*location)
     }
+}
+
+fn record_removal(directory: &Path, number: u32, length: u64) -> std::io::Result<()> {
+    let path = directory.join(REMOVED_FILE);
+    let mut file = File::options().create(true).append(true).open(path)?;
+    writeln!(file, "{number} {length}")
 }
 
 /// The numbers and lengths of the segments that were removed.

@@ -40,8 +40,9 @@ impl AuditedRequest {
 
     /// None if the body is malformed.
     pub fn read_grpc(self, body: &Bytes) -> Option<AuditDetails> {
-        let ([_, length @ ..], rest) = body.split_first_chunk::<FRAME_HEADER_BYTES>()?;
-        let mut rest = rest.get(..u32::from_be_bytes(*length) as usize)?;
+        let ([_is_compressed, length @ ..], after_header) =
+            body.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+        let mut rest = after_header.get(..u32::from_be_bytes(*length) as usize)?;
 
         // Decode only audited fields: a dynamic message is several times larger than a typed one.
         let mut audited = Vec::new();
@@ -71,6 +72,8 @@ fn has_audited_fields(message: &MessageDescriptor) -> bool {
     message.fields().any(|field| is_audited(&field))
 }
 
+/// The audited fields of a message. A nested message that has audited fields of its own contributes
+/// only those, as `outer.inner`. Any other nested message is recorded whole.
 fn details(message: &DynamicMessage) -> AuditDetails {
     let mut found = AuditDetails::new();
     for (field, value) in message.fields().filter(|(field, _)| is_audited(field)) {
@@ -88,6 +91,7 @@ fn details(message: &DynamicMessage) -> AuditDetails {
     found
 }
 
+/// Formats a value. The caller shortens the text, so only the start of a long list is formatted.
 fn text(field: &FieldDescriptor, value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -109,6 +113,7 @@ fn text(field: &FieldDescriptor, value: &Value) -> String {
                 .and_then(|kind| kind.get_value(*number));
             variant.map_or_else(|| number.to_string(), |variant| variant.name().to_owned())
         }
+        // Messages such as timestamps are strings in JSON, and are recorded without the quotes.
         Value::Message(message) => serde_json::to_string(message)
             .unwrap_or_default()
             .trim_matches('"')

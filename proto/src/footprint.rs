@@ -16,13 +16,14 @@ use crate::wire::take_field;
 /// The deepest nesting of messages. The API itself needs fewer than ten levels.
 pub const DEPTH_MAX: usize = 32;
 
-/// How often the bytes of a request exist at once, between the socket and the log.
+/// How many copies of a request exist at once, on its way from the socket to the Raft log.
 pub const COPIES: usize = 5;
-/// A string or a list without its content.
+/// The size of a `String` or a `Vec`, without its content.
 const HANDLE_BYTES: usize = 24;
 /// The smallest allocation.
 const ALLOCATION_BYTES: usize = 32;
-/// A byte outside printable ASCII becomes an escape of up to six in a value, which is copied once.
+/// The extra memory for a byte outside printable ASCII. In a JSON value it can become an escape
+/// such as `\u0001`, which is five bytes longer, and there are two copies of that value.
 const ESCAPE_BYTES: usize = 10;
 /// A key or a value in a tree of JSON.
 const JSON_NODE_BYTES: usize = 104;
@@ -55,20 +56,21 @@ pub enum ScanError {
 /// The requests of one method.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestType {
-    /// None for health checks and reflection, whose requests have no lists.
+    /// An index into [`Layouts::messages`]. None for methods outside our API (health checks and
+    /// reflection): their requests have no lists, so their length is enough for an estimate.
     layout: Option<usize>,
-    /// Whether a call may have more than one.
+    /// Whether a call may have more than one request.
     pub is_streamed: bool,
 }
 
 impl RequestType {
     /// For a path such as `/dagmar.v1.RunService/ListRuns`.
     pub fn of_method(path: &str) -> RequestType {
-        let foreign = RequestType {
+        let outside_api = RequestType {
             layout: None,
             is_streamed: true,
         };
-        LAYOUTS.methods.get(path).copied().unwrap_or(foreign)
+        LAYOUTS.methods.get(path).copied().unwrap_or(outside_api)
     }
 
     pub fn submission() -> RequestType {
@@ -79,12 +81,13 @@ impl RequestType {
     pub fn footprint(self, message: &[u8]) -> Result<usize, ScanError> {
         let mut scan = Scan {
             bytes: message.len() * COPIES,
-            largest_tree: 0,
+            largest_tree_bytes: 0,
         };
         if let Some(layout) = self.layout {
-            scan.message(layout, message, 1)?;
+            let depth = 1;
+            scan.add_message(layout, message, depth)?;
         }
-        Ok(scan.bytes + scan.largest_tree)
+        Ok(scan.bytes + scan.largest_tree_bytes)
     }
 }
 
@@ -93,32 +96,46 @@ pub fn transcoding_footprint(json: &[u8]) -> usize {
     json.len() * COPIES + tree_bytes(json) * TRANSCODED_TREES
 }
 
+/// The running totals of a walk over an encoded message.
 struct Scan {
+    /// The memory that is held for as long as the request.
     bytes: usize,
-    /// Any text may be a value in JSON. Values are parsed one after the other, and kept as text.
-    largest_tree: usize,
+    /// Any string field may hold JSON that is parsed into a tree. Each tree is dropped before the
+    /// next one is parsed, so only the largest counts.
+    largest_tree_bytes: usize,
 }
 
 impl Scan {
-    fn message(&mut self, layout: usize, mut rest: &[u8], depth: usize) -> Result<(), ScanError> {
+    fn add_message(
+        &mut self,
+        layout: usize,
+        mut rest: &[u8],
+        depth: usize,
+    ) -> Result<(), ScanError> {
         if depth > DEPTH_MAX {
             return Err(ScanError::TooDeep);
         }
         let fields = &LAYOUTS.messages[layout];
         while !rest.is_empty() {
-            // Refuse here: prost would decode a field beyond the end of its message before failing.
+            // This error cannot be left to prost. It decodes a field that overruns its message
+            // before it fails, and so would allocate memory that was not counted.
             let field = take_field(&mut rest).ok_or(ScanError::Malformed)?;
             // Decoders skip unknown fields.
-            let Some(Some(layout)) = fields.get(field.number as usize) else {
+            let Some(Some(field_layout)) = fields.get(field.number as usize) else {
                 continue;
             };
-            self.bytes += layout.occurrence_bytes;
-            self.content(layout.content, field.content, depth)?;
+            self.bytes += field_layout.occurrence_bytes;
+            self.add_content(field_layout.content, field.content, depth)?;
         }
         Ok(())
     }
 
-    fn content(&mut self, content: Content, bytes: &[u8], depth: usize) -> Result<(), ScanError> {
+    fn add_content(
+        &mut self,
+        content: Content,
+        bytes: &[u8],
+        depth: usize,
+    ) -> Result<(), ScanError> {
         match content {
             Content::Bytes => {}
             Content::Numbers { width } => {
@@ -129,10 +146,10 @@ impl Scan {
             Content::Text => {
                 let escaped = bytes.iter().filter(|byte| !matches!(byte, b' '..=b'~'));
                 self.bytes += escaped.count() * ESCAPE_BYTES;
-                self.largest_tree = self.largest_tree.max(tree_bytes(bytes));
+                self.largest_tree_bytes = self.largest_tree_bytes.max(tree_bytes(bytes));
             }
-            Content::Message(layout) => self.message(layout, bytes, depth + 1)?,
-            Content::Embedded(layout) => match self.message(layout, bytes, depth + 1) {
+            Content::Message(layout) => self.add_message(layout, bytes, depth + 1)?,
+            Content::Embedded(layout) => match self.add_message(layout, bytes, depth + 1) {
                 // Charge the worst case, and let the decoder of this field report a better error.
                 Err(ScanError::Malformed) => self.bytes += bytes.len() * EXPANSION_MAX,
                 scanned => scanned?,
@@ -185,9 +202,12 @@ struct FieldLayout {
 #[derive(Clone, Copy)]
 enum Content {
     Bytes,
-    Numbers { width: usize },
+    Numbers {
+        width: usize,
+    },
     Text,
     Message(usize),
+    /// A message in a field of type `bytes`; see [`EMBEDDED`].
     Embedded(usize),
 }
 
@@ -243,8 +263,10 @@ impl FieldLayout {
         };
 
         let occurrence_bytes = match content {
+            // A single number is part of its struct, and a packed list is counted as content.
             Content::Numbers { .. } => 0,
-            // Lists grow in advance, and are converted to lists of our own types.
+            // The margin covers the spare capacity of the list, and its conversion to a list of our
+            // own types.
             _ if is_repeated(field) => value_bytes(&kind) + 2 * ALLOCATION_BYTES,
             _ => ALLOCATION_BYTES,
         };

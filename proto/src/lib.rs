@@ -17,8 +17,8 @@ pub mod v1 {
     tonic::include_proto!("dagmar.v1");
 }
 
-/// One message to a coordinator, in Protocol Buffers or in JSON; a larger one is refused. The bulk of
-/// a large submission travels as a blob.
+/// The largest message that a coordinator accepts, in Protocol Buffers or in JSON. The bulk of a
+/// larger submission travels as a blob.
 pub const REQUEST_MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The `google.protobuf.FileDescriptorSet` of the API, for reflection.

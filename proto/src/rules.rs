@@ -4,7 +4,7 @@ use dagmar_common::member::Role;
 
 pub use crate::v1::rule::Scope;
 
-/// A method with its [`Rule`](crate::v1::Rule), which describes the fields.
+/// A method with its [`Rule`](crate::v1::Rule). `rule.proto` documents the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MethodRule {
     /// Such as `/dagmar.v1.RunService/ListRuns`.
@@ -37,6 +37,7 @@ impl MethodRule {
             _ if self.scope == Scope::Public => true,
             Role::Worker => self.workers,
             Role::Peer => self.peers,
+            // The roles of people are ordered, and each includes the lower ones.
             _ => self.role.is_some_and(|required| role >= required),
         }
     }

@@ -19,6 +19,7 @@ use crate::stamp::Stamp;
 use crate::{Project, logs, recorded_code, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
+/// `lost_output` is the reason why the worker could not write some output of steps, if any.
 pub fn archive(
     project: &Project,
     live: &LiveRun,
@@ -29,60 +30,61 @@ pub fn archive(
     // gone.
     fs::metadata(live.dir()).map_err(|error| Error::storage("read", live.dir(), &error))?;
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
-    // The entries are a lazy stream, so `lost` and `has_restored` are set only by `archive::write`.
-    let lost = Arc::new(AtomicU64::new(0));
-    run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
+    let pipeline = run_log.record.context.pipeline().to_owned();
+    let ran_in_place = run_log.record.context.code_snapshot.is_none();
+    let graph = run_log.decode_graph()?;
+
+    // The entries are a lazy stream. These two values are set while `archive::write` consumes it.
+    let lost_logs = Arc::new(AtomicU64::new(0));
     let has_restored = Arc::new(AtomicBool::new(false));
+    run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost_logs.clone());
     run_log.entries = crate::checkpoints::note_restores(run_log.entries, has_restored.clone());
-    let context = run_log.record.context.clone();
-    let pipeline = context.pipeline().to_owned();
+
     let history = project.history();
-    let segments = live.logs();
+    let logs_dir = live.logs();
     let extras = ArchiveExtras {
         pipeline: &pipeline,
-        logs: Some(&segments),
+        logs: Some(&logs_dir),
     };
-    let graph = run_log.decode_graph()?;
-    let may_use_cache = graph.has_cached_tasks();
-    let may_fork = graph.has_forked_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
-    keep_origin(project, live)?;
-    // A failed delivery does not undo the run, and becomes a warning below.
-    let delivered = run_sinks::deliver(project, live.run());
-    let summary = RunSummary::of(&manifest.record, &pipeline);
-    history.add_to_index(&manifest)?;
-    let is_written =
-        |name: &String| fs::metadata(segments.join(name)).is_ok_and(|metadata| metadata.len() > 0);
-    let has_output = manifest.logs.iter().any(is_written);
-    let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
-        0 => None,
-        1 => Some("the run stopped before the log of 1 attempt was written to disk".to_owned()),
-        count => Some(format!(
-            "the run stopped before the logs of {count} attempts were written to disk"
-        )),
-    });
+    copy_own_stamp(project, live)?;
+
     let mut warnings = Vec::new();
-    if let Err(error) = delivered {
+    if let Err(error) = run_sinks::deliver(project, live.run()) {
         warnings.push(undelivered_warning(error));
     }
+    history.add_to_index(&manifest)?;
+
+    let lost_output = lost_output.or_else(|| lost_logs_reason(lost_logs.load(Ordering::Relaxed)));
     if let Some(reason) = lost_output {
         warnings.push(format!("some step logs were lost: {reason}"));
     }
-    let ran_in_place = context.code_snapshot.is_none();
+    let has_content =
+        |name: &String| fs::metadata(logs_dir.join(name)).is_ok_and(|metadata| metadata.len() > 0);
     Ok(CompletedRun {
-        summary,
-        has_output,
+        summary: RunSummary::of(&manifest.record, &pipeline),
+        has_output: manifest.logs.iter().any(has_content),
         ran_in_place,
-        may_use_cache,
-        may_fork,
+        may_use_cache: graph.has_cached_tasks(),
+        may_fork: graph.has_forked_tasks(),
         may_have_restored: has_restored.load(Ordering::Relaxed),
         warnings,
     })
 }
 
+fn lost_logs_reason(attempt_count: u64) -> Option<String> {
+    match attempt_count {
+        0 => None,
+        1 => Some("the run stopped before the log of 1 attempt was written to disk".to_owned()),
+        count => Some(format!(
+            "the run stopped before the logs of {count} attempts were written to disk"
+        )),
+    }
+}
+
 /// Carries the stamp that marks the user's own run over from the live directory to the archive.
-fn keep_origin(project: &Project, live: &LiveRun) -> Result<(), Error> {
+fn copy_own_stamp(project: &Project, live: &LiveRun) -> Result<(), Error> {
     if !Stamp::Own.is_on(live.dir()) {
         return Ok(());
     }
@@ -120,7 +122,8 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             continue;
         };
 
-        keep_origin(project, &live)?;
+        copy_own_stamp(project, &live)?;
+        // A live directory that was copied from elsewhere could name any destination.
         if Stamp::Local.is_on(live.dir()) {
             // The owner may have delivered it already. An unreachable sink must not block other
             // runs.

@@ -93,7 +93,8 @@ impl StandaloneBackend {
             let Some(RunPresence::Owned(owner)) = &presence else {
                 return Ok(presence);
             };
-            let summary = owner.connect(run).and_then(|owner| owner.summary(run));
+            // An owner that does not answer may have closed its socket to exit, so keep waiting.
+            let summary = owner.connect(run).and_then(|client| client.summary(run));
             if summary.is_ok_and(|summary| summary.status == RunStatus::Running) {
                 return Ok(presence);
             }
@@ -122,9 +123,10 @@ impl StandaloneBackend {
         archive.is_some_and(|archive| archive.manifest.record.generation >= live_generation())
     }
 
-    /// Removes what a process left that died before its retry of this run was accepted.
+    /// Removes the live directory of a retry whose process died before the retry was accepted.
     fn discard_unaccepted_retry(&self, run: &RunId) -> Result<(), Error> {
-        // Only the replay in `open` can tell whether the log has the submission.
+        // Opening an interrupted run replays its log, and discards the live directory if the log
+        // has no submission. So there is nothing left for the call itself to do.
         self.with_run(run, |_| Ok(()))
     }
 
@@ -151,6 +153,18 @@ impl StandaloneBackend {
                 Err(foreground::discard_unaccepted(live))
             }
         }
+    }
+
+    /// Restarts the retention period of blobs. Returns those that the catalog lacks.
+    fn renew_blobs(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let store = self.catalog()?;
+        let mut missing = Vec::new();
+        for &blob in blobs {
+            if !store.renew(blob) {
+                missing.push(blob);
+            }
+        }
+        Ok(missing)
     }
 
     /// The runs that have a live directory and have not ended.
@@ -189,8 +203,9 @@ impl StandaloneBackend {
         }
     }
 
-    /// Adds to a summary what only the owner knows.
-    fn enrich(&self, mut summary: RunSummary, presence: &RunPresence) -> RunSummary {
+    /// Marks a [`Self::summary_from_files`] as interrupted, or replaces it with the owner's
+    /// summary.
+    fn with_current_state(&self, mut summary: RunSummary, presence: &RunPresence) -> RunSummary {
         let run = summary.run_id.clone();
         match presence {
             RunPresence::Ended => {}
@@ -266,13 +281,14 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn live(&self) -> Result<Vec<RunSummary>, Error> {
-        let live = self
-            .unarchived()?
-            .into_iter()
-            .filter_map(|(run, presence)| {
-                Some(self.enrich(self.summary_from_files(&run), &presence.ok()?))
-            });
-        Ok(live.collect())
+        let mut summaries = Vec::new();
+        for (run, presence) in self.unarchived()? {
+            // `annotate_list` warns of the runs that cannot be read.
+            if let Ok(presence) = presence {
+                summaries.push(self.with_current_state(self.summary_from_files(&run), &presence));
+            }
+        }
+        Ok(summaries)
     }
 
     fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
@@ -286,11 +302,11 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn annotate_list(&self, runs: &mut [RunSummary], unreadable: &[UnreadableArchive]) {
-        let live = self.unreadable_live_runs().unwrap_or_default();
+        let live_warnings = self.unreadable_live_runs().unwrap_or_default();
         for archive in unreadable {
             self.notices.warn(&archive.message);
         }
-        for message in &live {
+        for message in &live_warnings {
             self.notices.warn(message);
         }
 
@@ -310,21 +326,15 @@ impl RunBackend for StandaloneBackend {
         nested_runs::refuse_child_runs(&launch.submission)?;
         recorded_code::ensure_snapshot(self, &mut launch.submission)?;
         // Keep garbage collection away from the uploaded blobs until the run references them.
-        let _submission = self.take_submission_lock();
+        let _submission_lock = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
         let pool_warnings = {
             let graph = launch.submission.decode_graph()?;
             nested_runs::check_pools(&self.project, &graph)?;
             crate::pools::warnings(&self.project, &graph)
         };
-        data_parameters::check(&launch.submission, self, &|blobs| {
-            let store = self.catalog()?;
-            Ok(blobs
-                .iter()
-                .copied()
-                .filter(|blob| !store.renew(*blob))
-                .collect())
-        })?;
+        data_parameters::check(&launch.submission, self, &|blobs| self.renew_blobs(blobs))?;
+
         let mut started = match mode {
             StartMode::Attached { detail, terminal } => {
                 foreground::launch(self, launch, detail, terminal.as_deref())
@@ -350,6 +360,7 @@ impl RunBackend for StandaloneBackend {
                 return detached::spawn(&self.project, detached::Request::resume(run)).map(Some);
             }
             RecoveryAction::Resume(StartMode::Attached { detail, .. }) => {
+                // By resuming a run, the user trusts it, even if it was started elsewhere.
                 Stamp::Local.put_on(&directory)?;
                 (FirstCommand::Resume, detail)
             }

@@ -50,7 +50,7 @@ const TAR_MAGIC_OFFSET: u64 = 257;
 /// The files that a bundle has besides the run log and the logs of steps.
 #[derive(Clone, Debug)]
 pub struct BundledFiles {
-    /// The total size of the large files and the traced inputs.
+    /// The limit on the total size of the large files and the traced inputs.
     pub input_bytes_max: u64,
     /// Traced inputs outside the project are included only at or below these paths.
     pub external: Vec<PathBuf>,
@@ -70,21 +70,19 @@ pub fn is_bundle(path: &Path) -> bool {
 pub struct Export<'a> {
     pub run: &'a RunId,
     pub target: &'a Path,
+    /// None exports only the run log and the logs of steps.
     pub files: Option<&'a BundledFiles>,
-    /// It has the originals of the files that the caller's own runs record only by hash.
+    /// The working tree, with the originals of files that the caller's own runs record only by
+    /// hash.
     pub project: &'a ProjectDir,
 }
 
 impl Export<'_> {
-    pub fn write_local(&self, directory: &StandaloneBackend) -> Result<(), Error> {
-        archiving::clean_up(&directory.project)?;
-        let archive = ended_archive(directory, self.run)?;
-        let origin = Origin::of(
-            &*directory.service(),
-            self.project,
-            &archive.manifest.record,
-        )?;
-        write(self, directory, &archive, &origin)
+    pub fn write_local(&self, backend: &StandaloneBackend) -> Result<(), Error> {
+        archiving::clean_up(&backend.project)?;
+        let archive = ended_archive(backend, self.run)?;
+        let origin = Origin::of(&*backend.service(), self.project, &archive.manifest.record)?;
+        write(self, backend, &archive, &origin)
     }
 
     pub fn write_remote(&self, cluster: &dyn RunService, notices: Notices) -> Result<(), Error> {
@@ -96,8 +94,8 @@ impl Export<'_> {
     }
 }
 
-fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
-    match directory.settled_presence(run)? {
+fn ended_archive(backend: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
+    match backend.settled_presence(run)? {
         Some(RunPresence::Owned(_)) => Err(Error::new(
             Code::StillRunning,
             format!("{run} is still running"),
@@ -107,14 +105,14 @@ fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, 
             Err(interrupted_error(run).with_help(format!("dagmar cancel {run}    ends the run")))
         }
         Some(RunPresence::Ended) | None => {
-            Archive::newest(&directory.project.history(), run)?.ok_or_else(|| not_found(run))
+            Archive::newest(&backend.project.history(), run)?.ok_or_else(|| not_found(run))
         }
     }
 }
 
 fn write(
     export: &Export<'_>,
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     newest: &Archive,
     origin: &Origin<'_>,
 ) -> Result<(), Error> {
@@ -127,42 +125,32 @@ fn write(
     let earlier = newest.earlier_generations()?;
     let generations: Vec<&Archive> = earlier.iter().chain([newest]).collect();
     for archive in &generations {
-        append_archive(&mut tar, &directory.project, run, archive, target)?;
+        append_archive(&mut tar, &backend.project, run, archive, target)?;
     }
 
-    if let Some(files) = files {
-        let store = directory.catalog()?;
+    if let Some(options) = files {
+        let store = backend.catalog()?;
         let mut uses = BlobUses::collect(store, |references| {
             follow_generations(references, &generations)
         })?;
-        let (included, omissions) = append_inputs(
+        let inputs = append_inputs(
             &mut tar,
             store,
             export,
             origin,
             &generations,
             &mut uses,
-            files,
+            options,
         )?;
-        if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
-            let count = display::format_count(missing, "file");
-            let mut lines = vec![format!("the export is missing {count} of {run}")];
-            lines.extend(lost_results(newest, store, &|blob| !store.contains(blob)));
-            directory.notices.warn(lines.join("\n  "));
-        }
+        let missing_count = append_blobs(&mut tar, store, uses, target)?;
 
-        if let Some(names) = list_paths(&included) {
-            let notice = format!(
-                "the export includes inputs that are ignored by git or outside the project: {names}"
-            );
-            directory.notices.info(notice);
+        let notices = &backend.notices;
+        if missing_count > 0 {
+            notices.warn(describe_missing(newest, store, missing_count));
         }
-
-        if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
-            directory.notices.warn(warning);
-        }
+        inputs.report(&newest.manifest.record, notices);
         if let Some(names) = list_paths(files_with_keys(store, &generations)) {
-            directory.notices.warn(format!(
+            notices.warn(format!(
                 "the export contains private keys or tokens that git tracks: {names}\n  \
                  --no-files    leaves out all files"
             ));
@@ -208,9 +196,30 @@ fn follow_generations(
     Ok(())
 }
 
-/// Appends the files that a run has recorded only by hash, and removes the credential files of its
-/// snapshots and the omitted inputs from `uses`. Also returns the included inputs that no snapshot
-/// lists.
+/// What the user should know about the input files of a bundle.
+struct BundledInputs {
+    /// The included files that no code snapshot lists, and that the user may not expect to share.
+    unlisted: BTreeSet<PathBuf>,
+    omissions: Omissions,
+}
+
+impl BundledInputs {
+    fn report(&self, record: &RunRecord, notices: &Notices) {
+        if let Some(names) = list_paths(&self.unlisted) {
+            notices.info(format!(
+                "the export includes inputs that are ignored by git or outside the project: {names}"
+            ));
+        }
+        if let Some(warning) = describe_omissions(record, &self.omissions) {
+            notices.warn(warning);
+        }
+    }
+}
+
+/// Decides which input files go into the bundle.
+///
+/// Files that the run has recorded only by hash are appended here. Stored files are appended later,
+/// from `uses`, so those that are private or over the size limit are removed from `uses`.
 fn append_inputs(
     tar: &mut Builder<impl Write>,
     store: &BlobStore,
@@ -219,7 +228,7 @@ fn append_inputs(
     generations: &[&Archive],
     uses: &mut BlobUses,
     options: &BundledFiles,
-) -> Result<(BTreeSet<PathBuf>, Omissions), Error> {
+) -> Result<BundledInputs, Error> {
     let Export {
         project, target, ..
     } = *export;
@@ -251,13 +260,13 @@ fn append_inputs(
 
     let listed = add_snapshots(&mut inputs, store, roots, uses)?;
 
-    // Only contents that are nothing but inputs may be left out, not those that are also results.
+    // A stored input may be left out only if nothing else, such as a result, has the same content.
     let stored: HashSet<Digest> = uses.contents().collect();
-    let others = BlobUses::collect(store, |references| {
+    let other_uses = BlobUses::collect(store, |references| {
         references.skip_input_files();
         follow_generations(references, generations)
     })?;
-    let only_inputs = &stored - &others.contents().collect::<HashSet<Digest>>();
+    let only_inputs = &stored - &other_uses.contents().collect::<HashSet<Digest>>();
 
     let is_secret = |path: &Path| exclusions.iter().any(|rules| rules.is_private(path));
     let mut remaining_bytes = options.input_bytes_max;
@@ -277,7 +286,10 @@ fn append_inputs(
         },
     )?;
     included.retain(|path| !listed.contains(path));
-    Ok((included, omissions))
+    Ok(BundledInputs {
+        unlisted: included,
+        omissions,
+    })
 }
 
 /// Adds code snapshots to `inputs`, and removes their credential files from `uses`. Returns the
@@ -288,7 +300,8 @@ fn add_snapshots(
     roots: BTreeSet<Digest>,
     uses: &mut BlobUses,
 ) -> Result<HashSet<PathBuf>, Error> {
-    // Steps that run in copies get the credential files that git tracks.
+    // A snapshot can have credential files that git tracks, since steps that run in a copy of the
+    // project need them.
     let mut credentials = HashSet::new();
     let mut public = HashSet::new();
     let mut listed = HashSet::new();
@@ -335,8 +348,8 @@ fn append_input(
     Ok(())
 }
 
-/// The files in copies of the project that are credentials only by their content. They cannot be
-/// left out: where the bundle is imported, they would look like lost files.
+/// The files in code snapshots that have an ordinary name, but contain a key or a token. They
+/// cannot be left out: an importer sees only the name, and would take them for lost files.
 fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<PathBuf> {
     let roots = generations
         .iter()
@@ -355,6 +368,14 @@ fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<Path
         }
     }
     paths
+}
+
+fn describe_missing(archive: &Archive, store: &BlobStore, missing_count: u64) -> String {
+    let run = &archive.manifest.record.run_id;
+    let count = display::format_count(missing_count, "file");
+    let mut lines = vec![format!("the export is missing {count} of {run}")];
+    lines.extend(lost_results(archive, store, &|blob| !store.contains(blob)));
+    lines.join("\n  ")
 }
 
 fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<String> {
@@ -379,8 +400,10 @@ fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<Strin
     })
 }
 
-/// Returns the number of blobs that the store lacks. A pack can also hold files of other runs,
-/// which must not leave with this one; its files are then written one by one.
+/// Appends the blobs in `uses`, and returns how many of them the store lacks.
+///
+/// Small files are stored together in blobs called packs. A pack can also hold files of other runs,
+/// which must not be exported; this run's files are then extracted from it one by one.
 fn append_blobs(
     tar: &mut Builder<impl Write>,
     store: &BlobStore,
@@ -389,18 +412,19 @@ fn append_blobs(
 ) -> Result<u64, Error> {
     let to_error = |error| Error::storage("write", target, &error);
     let name = |blob: Digest| Path::new(BLOBS).join(blob.to_string());
-    let (blobs, files) = uses.without_other_files(|pack| store.contains(pack));
-    let (mut written, mut missing): (HashSet<_>, HashSet<_>) = blobs
-        .iter()
-        .copied()
+    let (whole_blobs, packed_files) = uses.without_other_files(|pack| store.contains(pack));
+    let (present, absent): (Vec<Digest>, Vec<Digest>) = whole_blobs
+        .into_iter()
         .partition(|blob| store.contains(*blob));
-    for blob in blobs.into_iter().filter(|blob| written.contains(blob)) {
+    for &blob in &present {
         tar.append_file(name(blob), &mut store.read(blob)?)
             .map_err(to_error)?;
     }
 
+    let mut written: HashSet<Digest> = present.into_iter().collect();
+    let mut missing: HashSet<Digest> = absent.into_iter().collect();
     let mut reader = ContentReader::new(store);
-    for file in files {
+    for file in packed_files {
         if written.contains(&file.hash) {
             continue;
         }
@@ -416,6 +440,7 @@ fn append_blobs(
             }
         }
     }
+    // Content that was missing in one place may have been found in another pack.
     Ok(missing.difference(&written).count() as u64)
 }
 
@@ -427,10 +452,10 @@ fn header(size: u64) -> Header {
 }
 
 /// Adds the runs in a bundle to a directory. Importing a run again changes nothing.
-pub fn import(directory: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, Error> {
-    let catalog = directory.catalog()?;
-    archiving::clean_up(&directory.project)?;
-    install(&directory.project, file, Some(catalog))
+pub fn import(backend: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, Error> {
+    let catalog = backend.catalog()?;
+    archiving::clean_up(&backend.project)?;
+    install(&backend.project, file, Some(catalog))
 }
 
 /// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
@@ -448,11 +473,11 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let project = Project::at(temp.path())?;
     project.prepare()?;
     install(&project, Path::new(file), None)?;
-    let mut directory = StandaloneBackend::new(project, notices);
-    directory.bundle = Some(file.into());
+    let mut backend = StandaloneBackend::new(project, notices);
+    backend.bundle = Some(file.into());
     Ok(OpenBundle {
-        service: directory.service(),
-        backend: directory,
+        service: backend.service(),
+        backend,
         file: file.to_owned(),
         _temp: temp,
     })
@@ -476,6 +501,8 @@ pub(crate) fn read_only(file: &str) -> Error {
         .with_help(format!("dagmar import {file}    then rerun the command"))
 }
 
+/// Adds the runs of a bundle to the project's history, and its blobs to the catalog, if one is
+/// given.
 fn install(
     project: &Project,
     file: &Path,
@@ -504,13 +531,14 @@ fn install(
     Ok(installed)
 }
 
-/// Unpacks the archives into `staging`, and the blobs into the catalog.
+/// Unpacks the archives into `staging`, and the blobs into the catalog, if one is given.
 fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<(), Error> {
     let to_error = |error| Error::storage("read", file, &error);
     let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(to_error)?));
     let mut writer = catalog.map(BlobStore::writer).transpose()?;
 
-    // An import skips nothing, so it needs no seeks and can read from a pipe.
+    // Without a catalog, seeking skips the blobs quickly. With one, every entry is read, and not
+    // seeking allows the bundle to be a pipe.
     let entries = if catalog.is_some() {
         tar.entries()
     } else {
@@ -613,28 +641,18 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     for generation in file_names(unpacked)? {
         let from = unpacked.join(&generation);
         let to = run_directory.join(&generation);
-        let record = Archive::open_verified(&from)?.manifest.record;
-        if record.run_id != *run {
-            return Err(not_a_bundle(
-                &from,
-                &format!("the record belongs to {}", record.run_id),
-            ));
-        }
-
-        if record.generation.to_string() != generation {
-            let reason = format!("the record is that of generation {}", record.generation);
-            return Err(not_a_bundle(&from, &reason));
-        }
-        let to_error = |error| Error::storage("write", &to, &error);
-        if !to.exists() {
-            // With an imported generation, the run can no longer be trusted as the user's own.
-            Stamp::Own.remove_from(&run_directory)?;
-            fs::create_dir_all(&run_directory).map_err(to_error)?;
-            fs::rename(&from, &to).map_err(to_error)?;
-            has_new = true;
+        verify_archive(&from, run, &generation)?;
+        if to.exists() {
+            check_same_run(run, &from, &to)?;
             continue;
         }
-        check_same_run(run, &from, &to)?;
+
+        // With an imported generation, the run can no longer be trusted as the user's own.
+        Stamp::Own.remove_from(&run_directory)?;
+        let to_error = |error| Error::storage("write", &to, &error);
+        fs::create_dir_all(&run_directory).map_err(to_error)?;
+        fs::rename(&from, &to).map_err(to_error)?;
+        has_new = true;
     }
 
     if let Some(archive) = Archive::newest(&history, run)?
@@ -642,6 +660,24 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     {
         files::sync_all(&[run_directory, history.runs_dir()])?;
         history.add_to_index(&archive.manifest)?;
+    }
+    Ok(())
+}
+
+/// Checks that an unpacked archive is intact, and has the run and the generation that its path
+/// names.
+fn verify_archive(directory: &Path, run: &RunId, generation: &str) -> Result<(), Error> {
+    let record = Archive::open_verified(directory)?.manifest.record;
+    if record.run_id != *run {
+        return Err(not_a_bundle(
+            directory,
+            &format!("the record belongs to {}", record.run_id),
+        ));
+    }
+
+    if record.generation.to_string() != generation {
+        let reason = format!("the record is that of generation {}", record.generation);
+        return Err(not_a_bundle(directory, &reason));
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ pub(crate) fn forecast(
                     continue;
                 };
                 let step = forecast.entry(path(task)).or_default();
-                if let Some(outputs) = count_prediction(step, cache.predict(&start)) {
+                if let Some(outputs) = record_prediction(step, cache.predict(&start)) {
                     rehearsal.succeed(fence, outputs);
                 }
             }
@@ -61,7 +61,8 @@ pub(crate) fn forecast(
         }
     }
 
-    // If the state limit has stopped the run, some items were never looked up.
+    // A run is stopped if it outgrows the memory limit of the state machine. Some items were then
+    // never looked up, so the counts would be wrong.
     let Some(view) = rehearsal
         .state()
         .run(run)
@@ -86,8 +87,8 @@ fn cached_trial(
     start.task.cache.is_some().then_some((lease.task, start))
 }
 
-/// Returns the outputs of a hit.
-fn count_prediction(
+/// Adds a prediction to the forecast of its step. Returns the cached outputs if it is a hit.
+fn record_prediction(
     step: &mut StepForecast,
     prediction: Result<CachePrediction, Error>,
 ) -> Option<Vec<OutputValue>> {
@@ -107,7 +108,8 @@ fn count_prediction(
     None
 }
 
-/// The value of a condition, or the items of a map.
+/// Evaluates the condition or the map items that a node waits for, and returns the command that
+/// reports the result. None if the result cannot be known before the run.
 fn decide(backend: &StandaloneBackend, state: &State, run: RunNo, node: u32) -> Option<Command> {
     let request = state.decision_request(run, node)?;
     if !matches!(
@@ -136,45 +138,14 @@ pub(crate) fn changed_variables(
     key: &StepKey,
     secrets: SecretLookups,
 ) -> Vec<KeyPart> {
-    let Submission {
-        run, tag, context, ..
-    } = submission;
-    // The worker computes keys from a start message, so make one up with placeholder ids.
-    let name = TrialName {
-        namespace: Namespace::DEFAULT,
-        run: RunNo::default(),
-        run_id: run.clone(),
-        origin: Default::default(),
-        tag: tag.as_str().into(),
-        scheduled_time: None,
-        path: Arc::default(),
-        node: NodeNo(0),
-        attempt: 1,
-        indices: Arc::default(),
-        maps: Arc::default(),
-        granted: LogIndex(0),
-    };
-    let start = StartTrial {
-        fence: Fence(0),
-        name,
-        task: Arc::new(task.clone()),
-        scope: initial_scope(submission),
-        kinds: Arc::default(),
-        code_snapshot: context.code_snapshot,
-        preceding_steps: None,
-        project: context.project.as_str().into(),
-        in_place_snapshot: context.in_place_snapshot,
-        reuse: Default::default(),
-        has_namespaces: false,
-        may_have_checkpoint: false,
-        outdated_checkpoint: None,
-    };
+    let start = placeholder_start(submission, task);
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     if secrets == SecretLookups::Allowed {
         cache.fetch_secrets(&start);
     }
 
-    // If the key cannot be computed, nothing in it is known to be unchanged.
+    // If the current key cannot be computed, any variable or secret (the salted parts of a key) may
+    // have changed. Reporting one of them is enough to keep the result from being reused.
     let mut changed: Vec<KeyPart> = match cache.changed_variables(&start, key) {
         Ok(changed) => changed,
         Err(_) => key
@@ -189,4 +160,40 @@ pub(crate) fn changed_variables(
         changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
     }
     changed
+}
+
+/// The worker computes cache keys from a start message, so this makes one up, with placeholder ids.
+fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
+    let Submission {
+        run, tag, context, ..
+    } = submission;
+    let name = TrialName {
+        namespace: Namespace::DEFAULT,
+        run: RunNo::default(),
+        run_id: run.clone(),
+        origin: Default::default(),
+        tag: tag.as_str().into(),
+        scheduled_time: None,
+        path: Arc::default(),
+        node: NodeNo(0),
+        attempt: 1,
+        indices: Arc::default(),
+        maps: Arc::default(),
+        granted: LogIndex(0),
+    };
+    StartTrial {
+        fence: Fence(0),
+        name,
+        task: Arc::new(task.clone()),
+        scope: initial_scope(submission),
+        kinds: Arc::default(),
+        code_snapshot: context.code_snapshot,
+        preceding_steps: None,
+        project: context.project.as_str().into(),
+        in_place_snapshot: context.in_place_snapshot,
+        reuse: Default::default(),
+        has_namespaces: false,
+        may_have_checkpoint: false,
+        outdated_checkpoint: None,
+    }
 }

@@ -44,14 +44,14 @@ impl OwnerSocket {
         tracing::debug!(path = %path.display(), "listening on the control socket");
         let (stop, stopped) = oneshot::channel();
         let socket_path = path.clone();
-        let serve = move || {
+        let thread_main = move || {
             if let Err(error) = serve(listener, socket_path, runs, stopped) {
                 tracing::warn!(%error, "other terminals cannot reach this run");
             }
         };
 
         let builder = std::thread::Builder::new().name("owner-socket".to_owned());
-        let thread = builder.spawn(serve).map_err(to_error)?;
+        let thread = builder.spawn(thread_main).map_err(to_error)?;
         Ok(OwnerSocket {
             path,
             stop: Some(stop),
@@ -75,8 +75,8 @@ impl Drop for OwnerSocket {
     }
 }
 
-/// Binds a socket under a temporary name and renames it when it is ready, so that deleting it
-/// cannot break the setup.
+/// Binds a socket under a temporary name, and renames it when it is ready. Otherwise, setting its
+/// permissions would fail if somebody deleted `path` just then.
 ///
 /// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
 fn bind(path: &Path) -> std::io::Result<UnixListener> {
@@ -130,9 +130,10 @@ fn serve(
     runtime.block_on(async move {
         let (accepted, connections) = mpsc::channel(1);
         tokio::spawn(accept(listener, path, accepted));
-        let (draining, drain_started) = oneshot::channel::<()>();
+        let (start_drain, drain_started) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
-            // Only this process's own user can connect, and there is no service for blobs.
+            // Requests may have any size: a large one cannot travel as a blob on this socket, and
+            // only this user and root can connect.
             .add_service(RunGrpc::server(runs.clone()).max_decoding_message_size(usize::MAX))
             .add_service(RunGrpc::diagram_server(runs.clone()))
             .add_service(RunGrpc::step_server(runs))
@@ -141,7 +142,7 @@ fn serve(
                 async move {
                     // Both a message and a dropped sender mean that the run is over.
                     let _ = stopped.await;
-                    drop(draining);
+                    let _ = start_drain.send(());
                 },
             );
         // A graceful shutdown waits for open streams, so a stalled client could delay the exit

@@ -12,7 +12,7 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_coordinator::raft::open::OpenError;
 use dagmar_coordinator::raft::store::StoreError;
 use dagmar_runs::deletion_hint;
-use dagmar_worker::trial_records::{DamagedWatermark, FILE, watermark_path};
+use dagmar_worker::trial_records::{DamagedWatermark, FILE as RECORDS_FILE, watermark_path};
 
 use super::live_directory::LOG;
 
@@ -79,7 +79,7 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
     }
 }
 
-/// Error for a corrupt store directory, if nothing else is known of the run.
+/// Like [`log_error`], for a caller that has only the log's directory, inside the live directory.
 pub fn store_directory_error(directory: &Path, detail: impl Into<String>) -> Error {
     log_error(directory.parent().unwrap_or(directory), directory, detail)
 }
@@ -87,7 +87,7 @@ pub fn store_directory_error(directory: &Path, detail: impl Into<String>) -> Err
 /// Error for corrupt worker records. The run can continue from the log alone.
 pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     let run = run_name(live_dir);
-    let path = live_dir.join(FILE);
+    let path = live_dir.join(RECORDS_FILE);
     if error.kind() != ErrorKind::InvalidData {
         return Error::storage("read", &path, error);
     }
@@ -107,19 +107,19 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     }
 
     let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
-    let error = Error::new(
+    let corrupt = Error::new(
         Code::Damaged,
         format!("the worker's records of {run} are corrupt"),
     );
     let abandoned = abandoned_records_path(live_dir);
     let command = format!("mv {} {}", quoted_path(&path), quoted_path(&abandoned));
-    suggest_abandoning_records(live_dir, error.with_detail(detail), &command)
+    suggest_abandoning_records(live_dir, corrupt.with_detail(detail), &command)
 }
 
 /// Error for a corrupt length file next to the records; the records themselves are intact.
 fn watermark_error(live_dir: &Path) -> Error {
     let run = run_name(live_dir);
-    let watermark = watermark_path(&live_dir.join(FILE));
+    let watermark = watermark_path(&live_dir.join(RECORDS_FILE));
     Error::new(
         Code::Damaged,
         format!("the length file for the worker's records of {run} is corrupt"),
@@ -155,7 +155,7 @@ pub fn are_records_abandoned(live_dir: &Path) -> bool {
 /// Adds the `command` after which [`are_records_abandoned`] is true.
 fn suggest_abandoning_records(live_dir: &Path, error: Error, command: &str) -> Error {
     error
-        .at(live_dir.join(FILE).display().to_string())
+        .at(live_dir.join(RECORDS_FILE).display().to_string())
         .with_detail("the records track which steps had started or just finished")
         .with_help(format!(
             "{command}    then dagmar resume {}",
@@ -172,9 +172,10 @@ fn quoted_path(path: &Path) -> String {
 }
 
 fn abandoned_records_path(live_dir: &Path) -> PathBuf {
-    live_dir.join(format!("{FILE}.damaged"))
+    live_dir.join(format!("{RECORDS_FILE}.damaged"))
 }
 
+/// `subject` ends with its verb, as in "the log of etl-7 was".
 fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Display) -> Error {
     Error::new(
         Code::Newer,

@@ -26,10 +26,12 @@ pub(crate) struct Request {
     /// Absent if a run is resumed.
     #[prost(message, tag = "1")]
     submission: Option<v1::SubmitRunRequest>,
+    /// This field and the next are the [`ImportedSteps`] of the submission, if it has any.
     #[prost(uint32, tag = "2")]
     generation: u32,
     #[prost(bytes = "vec", optional, tag = "3")]
     imported_steps: Option<Vec<u8>>,
+    /// The run to resume, if there is no submission.
     #[prost(string, tag = "4")]
     resumed_run: String,
 }
@@ -73,7 +75,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
         .with_help("rerun without --detach to see the error")
     };
 
-    match request_from_child(project, &request).map_err(|error| to_error(&error))? {
+    match ask_new_child(project, &request).map_err(|error| to_error(&error))? {
         Response {
             error: Some(error), ..
         } => Err(error.into()),
@@ -85,7 +87,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
 }
 
 /// Spawns the child, sends it the request, and waits for its response.
-fn request_from_child(project: &Project, request: &Request) -> io::Result<Response> {
+fn ask_new_child(project: &Project, request: &Request) -> io::Result<Response> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg(SUBCOMMAND)
         .current_dir(project.root())
@@ -106,10 +108,10 @@ fn request_from_child(project: &Project, request: &Request) -> io::Result<Respon
 }
 
 /// The child's side: starts the requested run, responds, and leaves the parent's terminal.
-pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
+pub fn accept(backend: &StandaloneBackend) -> Result<StartedRun, Error> {
     // This fails only for the leader of a process group, which a new child is not.
     let _ = rustix::process::setsid();
-    let started = start(directory);
+    let started = start(backend);
     let response = match &started {
         Ok(started) => Response {
             run_id: started.run.to_string(),
@@ -130,7 +132,7 @@ pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     started
 }
 
-fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
+fn start(backend: &StandaloneBackend) -> Result<StartedRun, Error> {
     let invalid = |cause: &dyn std::fmt::Display| {
         Error::new(
             Code::Internal,
@@ -143,13 +145,14 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
         .read_to_end(&mut bytes)
         .map_err(|error| invalid(&error))?;
     let request = Request::decode(&*bytes).map_err(|error| invalid(&error))?;
+    // The run is detached from the parent, but attached to this process, which executes it.
     let mode = StartMode::Attached {
         detail: WatchDetail::Steps,
         terminal: None,
     };
     let Some(submit) = request.submission else {
         let run = check_run_id(&request.resumed_run)?;
-        return directory
+        return backend
             .recover(&run, RecoveryAction::Resume(mode))?
             .ok_or_else(|| taken_over_error(&run));
     };
@@ -161,7 +164,7 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
             .imported_steps
             .map(|steps| ImportedSteps { generation, steps }),
     };
-    directory.start(launch, mode)
+    backend.start(launch, mode)
 }
 
 fn close_output() -> io::Result<()> {

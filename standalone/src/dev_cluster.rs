@@ -39,6 +39,8 @@ const ADDRESS: &str = "address";
 const TOKEN: &str = "token";
 /// The directory that several coordinators share.
 const STORE: &str = "store";
+/// The address with which the system chooses a free port.
+const ANY_PORT: &str = "127.0.0.1:0";
 /// Timeout for a process to start or stop.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -148,17 +150,19 @@ impl DevCluster {
     /// Sends a signal to the process with this name, or to the `leader`.
     pub fn kill(&self, name: &str, signal: Signal) -> Result<DevProcess, Error> {
         let mut manifest = self.manifest()?;
-        if name == "leader" {
+        let leader = if name == "leader" {
             self.record_leader(&mut manifest)?;
-        }
-        let leader = manifest.coordinators.iter().find(|process| process.leads);
+            manifest.coordinators.iter().find(|process| process.leads)
+        } else {
+            None
+        };
         let process = match leader {
-            Some(leader) if name == "leader" => leader,
-            _ => manifest.process(name)?,
+            Some(leader) => leader,
+            None => manifest.process(name)?,
         };
         self.signal(process, signal);
 
-        // Otherwise a restart would find a process that is about to exit.
+        // Wait, or an immediate restart would be refused because the process is still running.
         if [Signal::KILL, Signal::TERM, Signal::INT].contains(&signal) {
             self.wait_for_exit(std::slice::from_ref(process));
         }
@@ -177,7 +181,7 @@ impl DevCluster {
         }
 
         // Only coordinators have an address.
-        let (restarted, _) = if process.address.is_empty() {
+        let (restarted, _child) = if process.address.is_empty() {
             self.spawn_worker(name, &manifest.addresses())?
         } else {
             self.spawn_coordinator(name, &process.address, &manifest.addresses())?
@@ -247,22 +251,17 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Starts a coordinator and waits until it listens. An empty address lets the system choose.
-    /// With several coordinators, `members` has all their addresses.
+    /// Starts a coordinator and waits until it listens. `members` has the comma-separated addresses
+    /// of all coordinators, and is not used if there is only one.
     fn spawn_coordinator(
         &self,
         name: &str,
-        address: &str,
+        listen: &str,
         members: &str,
     ) -> Result<(DevProcess, Child), Error> {
         let address_file = self.directory.join(name).join(ADDRESS);
         // Remove the stale address of an earlier process.
         let _ = fs::remove_file(&address_file);
-        let listen = if address.is_empty() {
-            "127.0.0.1:0"
-        } else {
-            address
-        };
 
         let store = format!("file://{}", self.directory.join(STORE).display());
         let mut arguments = vec![
@@ -272,26 +271,35 @@ impl DevCluster {
             "--allow-any-url",
             "--allow-any-input",
         ];
-        if members.contains(',') {
+        let has_peers = members.contains(',');
+        if has_peers {
             arguments.extend(["--members", members, "--store", &store]);
         }
         let mut child = self.spawn(name, &arguments)?;
+        let address = self.wait_until_listening(name, &address_file, &mut child)?;
+        let process = DevProcess {
+            name: name.to_owned(),
+            pid: child.id(),
+            address,
+            // With several coordinators, this is only right after the next `record_leader`.
+            leads: true,
+        };
+        Ok((process, child))
+    }
+
+    /// Returns the address that a new coordinator has written, once it accepts connections there.
+    fn wait_until_listening(
+        &self,
+        name: &str,
+        address_file: &Path,
+        child: &mut Child,
+    ) -> Result<String, Error> {
         let start = Instant::now();
         loop {
-            let text = fs::read_to_string(&address_file).unwrap_or_default();
-            let address = text.trim().to_owned();
-            if !address.is_empty() && TcpStream::connect(&address).is_ok() {
-                let name = name.to_owned();
-                let pid = child.id();
-                return Ok((
-                    DevProcess {
-                        name,
-                        pid,
-                        address,
-                        leads: true,
-                    },
-                    child,
-                ));
+            let text = fs::read_to_string(address_file).unwrap_or_default();
+            let address = text.trim();
+            if !address.is_empty() && TcpStream::connect(address).is_ok() {
+                return Ok(address.to_owned());
             }
 
             if start.elapsed() > PROCESS_TIMEOUT || matches!(child.try_wait(), Ok(Some(_))) {
@@ -301,7 +309,7 @@ impl DevCluster {
         }
     }
 
-    fn spawn_worker(&self, name: &str, address: &str) -> Result<(DevProcess, Child), Error> {
+    fn spawn_worker(&self, name: &str, coordinators: &str) -> Result<(DevProcess, Child), Error> {
         // Steps in a development cluster may write and read whatever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = [
@@ -309,7 +317,7 @@ impl DevCluster {
             "--name",
             name,
             "--join",
-            address,
+            coordinators,
             "--task-user",
             &user,
         ];
@@ -372,9 +380,9 @@ impl DevCluster {
     fn wait_for_exit<'a>(&self, processes: &'a [DevProcess]) -> Option<&'a DevProcess> {
         let start = Instant::now();
         loop {
-            let running = processes.iter().find(|process| self.is_running(process))?;
-            if start.elapsed() > PROCESS_TIMEOUT {
-                return Some(running);
+            let running = processes.iter().find(|process| self.is_running(process));
+            if running.is_none() || start.elapsed() > PROCESS_TIMEOUT {
+                return running;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -477,7 +485,9 @@ impl StartedCluster {
         for (name, address) in names.iter().zip(addresses) {
             let (coordinator, child) = match cluster.spawn_coordinator(name, address, &members) {
                 // The port of the last start may be taken. Without peers, any other port will do.
-                Err(_) if names.len() == 1 => cluster.spawn_coordinator(name, "", "")?,
+                Err(_) if names.len() == 1 => {
+                    cluster.spawn_coordinator(name, ANY_PORT, &members)?
+                }
                 spawned => spawned?,
             };
             children.push(child);
@@ -538,8 +548,8 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
         .collect();
     let mut listeners = Vec::new();
     while all.len() < count {
-        let free = TcpListener::bind("127.0.0.1:0")
-            .and_then(|listener| Ok((listener.local_addr()?, listener)));
+        let free =
+            TcpListener::bind(ANY_PORT).and_then(|listener| Ok((listener.local_addr()?, listener)));
         let (address, listener) = free.map_err(|error| {
             Error::new(Code::Unreachable, "cannot find a free port").with_detail(error.to_string())
         })?;
@@ -586,7 +596,8 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
 /// A run with one no-op task, which a worker completes without starting a process.
 fn probe_submission() -> Result<Submission, Error> {
     let mut section = SectionBuilder::default();
-    section.node("probe", NodeKind::Task(TaskNo(0)), true);
+    let is_head = true;
+    section.node("probe", NodeKind::Task(TaskNo(0)), is_head);
     let graph = Graph {
         name: "readiness".to_owned(),
         tasks: vec![Task {

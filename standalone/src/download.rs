@@ -19,8 +19,10 @@ use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission, display};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
-use dagmar_runs::history::segment::EntryKind;
+use dagmar_runs::history::segment::{EntryKind, HistoryEntry};
+use dagmar_runs::history::segment_index::StoredSegment;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{RunHistory, WorkingTree as _, blobs};
 use dagmar_storage::BlobStore;
@@ -31,19 +33,20 @@ use crate::exported::ExportStore;
 use crate::stamp::Stamp;
 use crate::{Project, StandaloneBackend, logs};
 
-/// Imports an ended run of a cluster. A run that is the caller's there is the caller's here too.
+/// Imports an ended run of a cluster. If the caller has submitted it there, the copy is trusted as
+/// the caller's own run, unless it names a configuration file outside the project.
 pub fn import_run(
     source: &dyn RunService,
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     run: &RunId,
 ) -> Result<(), Error> {
-    let archive = ended_run(source, directory, run)?;
+    let archive = ended_run(source, backend, run)?;
     let record = source.run_log(run)?.record;
-    let origin = Origin::of(source, directory.project.dir(), &record)?;
+    let origin = Origin::of(source, backend.project.dir(), &record)?;
     // The directory may already have had another record under this name.
     let is_same = record.context == archive.manifest.record.context;
     if is_same && origin.own().is_some_and(OwnRecord::may_read_configuration) {
-        directory.make_own(run)?;
+        backend.make_own(run)?;
     }
     Ok(())
 }
@@ -51,10 +54,10 @@ pub fn import_run(
 /// Copies the newest generation of an ended run into a directory.
 pub(crate) fn ended_run(
     source: &dyn RunService,
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     run: &RunId,
 ) -> Result<Archive, Error> {
-    let project = &directory.project;
+    let project = &backend.project;
     let run_log = source.run_log(run)?;
     let record = run_log.record.clone();
     check_importable(&record, run)?;
@@ -84,14 +87,14 @@ pub(crate) fn ended_run(
         return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
 
-    download_blobs(source, directory.catalog()?, &archive)?;
+    download_blobs(source, backend.catalog()?, &archive)?;
     if is_new {
         history.add_to_index(&archive.manifest)?;
     }
 
     if lost_logs > 0 {
         let attempts = display::format_count(lost_logs, "attempt");
-        directory.notices.warn(format!(
+        backend.notices.warn(format!(
             "the logs of {attempts} are no longer on the cluster"
         ));
     }
@@ -99,7 +102,7 @@ pub(crate) fn ended_run(
 }
 
 fn check_importable(record: &RunRecord, run: &RunId) -> Result<(), Error> {
-    // The id becomes a path.
+    // The id in the record names the directory of the archive, so it must be the expected one.
     if record.run_id != *run {
         return Err(Error::new(
             Code::Damaged,
@@ -141,7 +144,7 @@ fn write_archive(
     let output = OutputCopier {
         fragments: source.logs(run, query)?.into_iter().peekable(),
         segments,
-        attempts: 0,
+        attempt_count: 0,
         lost: lost.clone(),
         local: Archive::newest(&history, run)?
             .map(LocalOutput::read)
@@ -194,10 +197,10 @@ fn is_missing(error: &Error) -> bool {
 /// Copies the code snapshot and the inputs of a run of one step.
 pub fn step_inputs(
     source: &dyn RunService,
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     submission: &Submission,
 ) -> Result<(), Error> {
-    let store = directory.catalog()?;
+    let store = backend.catalog()?;
     blobs::download(
         store,
         &|blobs| source.download_blobs(blobs, store),
@@ -212,40 +215,20 @@ pub fn step_inputs(
 }
 
 /// Copies the ended runs in a shared store into a directory, and returns those that are new.
-pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>, Error> {
-    let project = &directory.project;
+pub fn from_store(url: &str, backend: &StandaloneBackend) -> Result<Vec<RunId>, Error> {
+    let project = &backend.project;
     project.prepare()?;
     let history = project.history();
     let store = ExportStore::open(url, &project.catalog())?;
     let segments = store.segments();
-    let mut archives = Vec::new();
-    let mut removals = BTreeMap::new();
-    for segment in segments.list()? {
-        for entry in segments.contents(&segment)? {
-            match entry.kind {
-                EntryKind::Archive { .. } => archives.push((segment.clone(), entry)),
-                EntryKind::Removal(_) => {
-                    let removed = removals.entry(entry.run).or_insert(entry.generation);
-                    *removed = entry.generation.max(*removed);
-                }
-                EntryKind::Output(_) | EntryKind::OutputComplete => {}
-            }
-        }
-    }
 
-    // A removal covers all generations up to its own. `None`, for no removal, is less than any.
-    archives.retain(|(_, entry)| removals.get(&entry.run) < Some(&entry.generation));
-    // Earlier generations first, because the loop skips any that is not newer than the local one.
-    archives.sort_by_key(|(_, entry)| match &entry.kind {
-        EntryKind::Archive { run, .. } => (entry.generation, run.summary.ended_at),
-        _ => Default::default(),
-    });
     let mut new = Vec::new();
-    for (segment, entry) in archives {
-        // The id becomes a path.
+    for (segment, entry) in list_archives(&segments)? {
+        // The id is untrusted, and becomes the name of a directory.
         let run = check_run_id(entry.run.as_str())?;
-        let newest = history.generations(&run)?.pop();
-        if newest >= Some(entry.generation) {
+        // Earlier generations come first, so none is skipped because a later one was just copied.
+        let newest_local = history.generations(&run)?.pop();
+        if newest_local.is_some_and(|newest| newest >= entry.generation) {
             continue;
         }
 
@@ -261,23 +244,56 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             .download_referenced(&|references| blobs::follow_run(references, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
         history.add_to_index(&archive::copy_into(&history, &archive)?)?;
-        if newest.is_none() {
+        if newest_local.is_none() {
             new.push(run);
         }
     }
     Ok(new)
 }
 
+/// The archives in a store that have not been removed, ordered by generation and then by end time.
+fn list_archives(segments: &SegmentStore) -> Result<Vec<(StoredSegment, HistoryEntry)>, Error> {
+    let mut archives = Vec::new();
+    let mut removals = BTreeMap::new();
+    for segment in segments.list()? {
+        for entry in segments.contents(&segment)? {
+            match entry.kind {
+                EntryKind::Archive { .. } => archives.push((segment.clone(), entry)),
+                EntryKind::Removal(_) => {
+                    let removed = removals.entry(entry.run).or_insert(entry.generation);
+                    *removed = entry.generation.max(*removed);
+                }
+                EntryKind::Output(_) | EntryKind::OutputComplete => {}
+            }
+        }
+    }
+
+    // A removal covers all generations up to its own.
+    archives.retain(|(_, entry)| {
+        removals
+            .get(&entry.run)
+            .is_none_or(|removed| entry.generation > *removed)
+    });
+    archives.sort_by_key(|(_, entry)| match &entry.kind {
+        EntryKind::Archive { run, .. } => (entry.generation, run.summary.ended_at),
+        _ => Default::default(),
+    });
+    Ok(archives)
+}
+
 /// Rewrites the output of a remote run into local log segments, in the order of its run log.
 struct OutputCopier {
+    /// The cluster sends the output attempt by attempt, in the same order as the run log.
     fragments: Peekable<IntoIter<Result<LogFragment, Error>>>,
     segments: LogStore,
-    attempts: u64,
+    attempt_count: u64,
+    /// Counts the attempts whose output could not be copied completely.
     lost: Arc<AtomicU64>,
     local: LocalOutput,
 }
 
-/// The output that stayed in this directory when the run was sent.
+/// The output of attempts that ran in this directory before the run was sent to the cluster. The
+/// cluster does not have it.
 #[derive(Default)]
 struct LocalOutput {
     directory: PathBuf,
@@ -292,10 +308,11 @@ impl LocalOutput {
             let RunLogEntry::Node(node) = entry? else {
                 continue;
             };
-            let attempts = node.attempts.iter();
-            locations.extend(attempts.filter_map(|attempt| {
-                Some(((node.path.clone(), attempt.started_at), attempt.log?))
-            }));
+            for attempt in &node.attempts {
+                if let Some(location) = attempt.log {
+                    locations.insert((node.path.clone(), attempt.started_at), location);
+                }
+            }
         }
 
         Ok(LocalOutput {
@@ -309,7 +326,8 @@ impl LocalOutput {
 fn with_local_locations(entries: RunLogEntries, mut output: OutputCopier) -> RunLogEntries {
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
-        // Identical frames have no output, or their log locations would differ.
+        // `Repeated` entries have no output to copy. They stand for identical frames, and frames
+        // with output differ in their log locations.
         if let RunLogEntry::Node(node) = &mut entry {
             for attempt in &mut node.attempts {
                 // An attempt without output on the cluster may have run here, before the run was
@@ -328,7 +346,7 @@ impl OutputCopier {
     /// Writes the output of the next attempt, and returns its location.
     fn copy_remote(&mut self, path: &str, attempt: u32) -> Option<LogRange> {
         let fence = self.start_attempt();
-        let is_next = |fragment: &Result<LogFragment, Error>| {
+        let is_of_attempt = |fragment: &Result<LogFragment, Error>| {
             fragment
                 .as_ref()
                 .is_ok_and(|fragment| (&*fragment.path, fragment.attempt) == (path, attempt))
@@ -336,7 +354,9 @@ impl OutputCopier {
 
         let mut omitted = 0;
         let mut end = None;
-        while let (None, Some(Ok(fragment))) = (&end, self.fragments.next_if(is_next)) {
+        while let Some(Ok(fragment)) = self.fragments.next_if(is_of_attempt)
+            && end.is_none()
+        {
             omitted += fragment.omitted_bytes;
             let LogFragment {
                 stream,
@@ -362,39 +382,40 @@ impl OutputCopier {
         // Without an end marker, the cluster could not deliver all of this attempt's output.
         let Some(end) = end else {
             self.lost.fetch_add(1, Ordering::Relaxed);
-            return self.segments.finish(fence, 0, false).location;
+            return self.finish_attempt(fence, 0);
         };
-        let location = self
-            .segments
-            .finish(fence, omitted + end.dropped_bytes, false)
-            .location;
+        let location = self.finish_attempt(fence, omitted + end.dropped_bytes);
         self.segments.flush_sealed();
         location
     }
 
     /// Copies the output of an attempt that ran in this directory, and returns its location.
     fn copy_local(&mut self, path: Arc<str>, started_at: WallTime) -> Option<LogRange> {
-        let location = *self.local.locations.get(&(path, started_at))?;
+        let original = *self.local.locations.get(&(path, started_at))?;
         let fence = self.start_attempt();
-        let read = logs::read(&self.local.directory, &location, &mut |text| {
+        let read = logs::read(&self.local.directory, &original, &mut |text| {
             self.segments.append(fence, text);
             true
         });
         if read.is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
-        let location = self
-            .segments
-            .finish(fence, location.dropped_bytes, false)
-            .location;
+        let location = self.finish_attempt(fence, original.dropped_bytes);
         self.segments.flush_sealed();
         location
     }
 
     /// Log segments are keyed by fence. The copy needs only distinct ones, so it counts from 1.
     fn start_attempt(&mut self) -> Fence {
-        self.attempts += 1;
-        self.segments.start(Fence(self.attempts));
-        Fence(self.attempts)
+        self.attempt_count += 1;
+        self.segments.start(Fence(self.attempt_count));
+        Fence(self.attempt_count)
+    }
+
+    fn finish_attempt(&self, fence: Fence, dropped_bytes: u64) -> Option<LogRange> {
+        let with_last_lines = false;
+        self.segments
+            .finish(fence, dropped_bytes, with_last_lines)
+            .location
     }
 }

@@ -65,20 +65,23 @@ const SUPERVISOR_LOST: &str =
 pub struct EmbeddedConfig {
     /// The run's live directory.
     pub directory: PathBuf,
+    /// The directory in which steps run in place.
     pub project: PathBuf,
     /// The user's working tree, if `project` is a fresh directory that replaces it.
     pub working_tree: Option<PathBuf>,
+    /// None if this process executes the whole run.
     pub share: Option<ProcessShare>,
 }
 
 impl EmbeddedConfig {
-    /// Shared by all runs: this run's directory is `.dagmar/live/RUN`.
+    /// `.dagmar`, which all runs share. It is two levels above `.dagmar/live/RUN`.
     fn state_dir(&self) -> &Path {
         self.directory.ancestors().nth(2).unwrap_or(&self.directory)
     }
 }
 
-/// This process's share of a run in which each step has its own process.
+/// This process's share of an exported run. Another engine, such as Argo Workflows, starts a
+/// process for each step of such a run.
 #[derive(Clone)]
 pub struct ProcessShare {
     /// The store that all of these processes use.
@@ -99,26 +102,33 @@ pub struct SecretVariables {
 }
 
 impl ProcessShare {
-    /// Drops the trials of other processes. Their leases stay open until the cluster shuts down.
-    fn retain_own(&self, starts: &mut Vec<StartTrial>) {
-        starts.retain(|start| {
-            let is_own = (self.owns)(&start.name);
-            if !is_own {
+    /// Returns the trials that this process runs, and reports the others to `foreign_steps`. The
+    /// leases of the others stay open until the cluster shuts down.
+    fn select_own(&self, starts: Vec<StartTrial>) -> Vec<StartTrial> {
+        let mut own = Vec::new();
+        for start in starts {
+            if (self.owns)(&start.name) {
+                own.push(self.adapt_to_container(start));
+            } else {
                 // Sending fails only if the receiver has stopped waiting.
                 let _ = self.foreign_steps.send(start.name.path.clone());
             }
-            is_own
-        });
-        for start in starts {
-            // An earlier container may have been lost without a record.
-            start.may_have_checkpoint = true;
-            let task = Arc::make_mut(&mut start.task);
-            task.secrets
-                .other_sources
-                .push((SecretSource::default(), self.secrets.masked.clone()));
-            // This process already runs in the container.
-            task.environment.container = None;
         }
+        own
+    }
+
+    /// Adapts a trial to the container that the other engine has started for this process.
+    fn adapt_to_container(&self, mut start: StartTrial) -> StartTrial {
+        // An earlier container may have saved a checkpoint, and died without recording its attempt.
+        start.may_have_checkpoint = true;
+        let task = Arc::make_mut(&mut start.task);
+        // The secrets in `other_sources` are masked in the output of the task.
+        task.secrets
+            .other_sources
+            .push((SecretSource::default(), self.secrets.masked.clone()));
+        // This process already runs in the task's container, so the worker must not start another.
+        task.environment.container = None;
+        start
     }
 }
 
@@ -176,25 +186,30 @@ impl EmbeddedCluster {
         // Start the worker first: the coordinator needs to know which leases it still holds.
         let mutexes = settings.state_dir().join(MUTEXES);
         let blockers = Blockers::default();
-        let config = executor_config(settings, &mutexes);
+        let executor = executor_config(settings, &mutexes);
         let stages = stages(settings, blockers.clone())?;
         let blobs = stages.blob_source();
-        let driver = start_worker(settings, identity.clone(), config, stages, handle.clone())?;
+        let driver = start_worker(settings, identity.clone(), executor, stages, handle.clone())?;
         let segments = driver.logs().clone();
         let held = driver.held_fences();
 
-        let (sender, notices) = unbounded();
-        let alerts = LocalAlerts::new(sender.clone());
+        let (notice_sender, notices) = unbounded();
+        let alerts = LocalAlerts::new(notice_sender.clone());
         let alert_mode = match settings.share {
             None => AlertMode::Local(alerts.clone()),
             Some(_) => AlertMode::Disabled,
         };
         let fault = HostFault::default();
-        let mut transport = InProcessWorker::new(driver, sender.clone(), fault.clone());
-        transport.share = settings.share.clone();
+        let transport = InProcessWorker::new(
+            driver,
+            settings.share.clone(),
+            notice_sender.clone(),
+            fault.clone(),
+        );
         let worker = worker_hello(identity, held);
 
-        // The owner archives the run, with the output of its steps.
+        // This coordinator does not archive the run. `archiving` does, with the output of its
+        // steps.
         let config = CoordinatorConfig {
             initial_log: InitialLog::Open(Box::new(log)),
             peers: None,
@@ -219,7 +234,7 @@ impl EmbeddedCluster {
             blockers,
             fault,
             notices,
-            notice_sender: sender,
+            notice_sender,
             alerts,
         })
     }
@@ -295,7 +310,7 @@ fn open_log(live_dir: &Path, mode: OpenMode) -> Result<OpenLog, Error> {
     let log = match mode {
         OpenMode::New => OpenLog::create(&directory),
         OpenMode::Resume | OpenMode::Cancel => {
-            interrupted::check_records(live_dir)?;
+            interrupted::ensure_records(live_dir)?;
             OpenLog::open(&directory)
         }
     };
@@ -307,7 +322,6 @@ fn open_log(live_dir: &Path, mode: OpenMode) -> Result<OpenLog, Error> {
 }
 
 fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig {
-    // The supervisor re-executes this binary, so it does not inherit this process's memory.
     let mut config = ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
     config.mutexes = Some(mutexes.to_owned());
     config.terminal = live_directory::terminal(&settings.directory);
@@ -336,16 +350,16 @@ fn start_worker(
     identity: WorkerIdentity,
     config: ExecutorConfig,
     stages: Stages,
-    waker: DriverHandle,
+    coordinator: DriverHandle,
 ) -> Result<WorkerDriver, Error> {
-    let driver = waker.clone();
+    let proposer = coordinator.clone();
     stages.on_checkpoint(move |fence| {
-        // Proposing fails only if the driver has stopped.
-        let _ = driver.propose(Command::Checkpointed { fence });
+        // Proposing fails only if the coordinator has stopped.
+        let _ = proposer.propose(Command::Checkpointed { fence });
     });
     let wake = move || {
-        // Waking fails only if the driver has stopped.
-        let _ = waker.wake();
+        // Waking fails only if the coordinator has stopped.
+        let _ = coordinator.wake();
     };
     WorkerDriver::start_local(identity, config, stages, wake).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
@@ -376,8 +390,8 @@ fn stages_in_place(settings: &EmbeddedConfig, blockers: Blockers) -> Stages {
     stages
 }
 
-/// The worker's id is created with the log. Each start is a new incarnation, whose number becomes
-/// durable with the worker's hello.
+/// The worker takes its id from the Raft log, so the id stays the same when the run is resumed.
+/// Each start begins a new Raft term, whose number also serves as that of the worker's incarnation.
 fn identity(log: &OpenLog, jobs: Option<u32>) -> WorkerIdentity {
     let capacity = local_capacity(jobs);
     WorkerIdentity {
@@ -424,38 +438,46 @@ struct InProcessWorker {
     share: Option<ProcessShare>,
     notices: Sender<String>,
     fault: HostFault,
-    outputs: Vec<DriverOutput>,
+    /// New streams, which the next `exchange` reports to the leader.
     opened: Vec<StreamNo>,
-    closed: Vec<StreamNo>,
     /// The current stream.
     stream: StreamNo,
-    next_stream: u64,
+    /// The last number that `reopen` has used. It starts above those that the leader assigns.
+    last_stream_number: u64,
 }
 
 impl InProcessWorker {
-    fn new(driver: WorkerDriver, notices: Sender<String>, fault: HostFault) -> InProcessWorker {
+    fn new(
+        driver: WorkerDriver,
+        share: Option<ProcessShare>,
+        notices: Sender<String>,
+        fault: HostFault,
+    ) -> InProcessWorker {
         InProcessWorker {
             driver,
-            share: None,
+            share,
             notices,
             fault,
-            outputs: Vec::new(),
             opened: Vec::new(),
-            closed: Vec::new(),
             stream: StreamNo(FIRST_REMOTE_STREAM),
-            next_stream: FIRST_REMOTE_STREAM,
+            last_stream_number: FIRST_REMOTE_STREAM,
         }
     }
 
-    /// Opens a new stream after the agent or the leader closed the current one. If both closed it,
+    fn notify(&self, notice: String) {
+        // Sending fails if nobody follows the run.
+        let _ = self.notices.send(notice);
+    }
+
+    /// Opens a new stream after the worker or the leader closed the current one. If both closed it,
     /// the second call is ignored; otherwise each new stream would replace the previous one
     /// forever.
     fn reopen(&mut self, stream: StreamNo) {
         if stream != self.stream {
             return;
         }
-        self.next_stream += 1;
-        self.stream = StreamNo(self.next_stream);
+        self.last_stream_number += 1;
+        self.stream = StreamNo(self.last_stream_number);
         self.opened.push(self.stream);
         self.driver.connected(self.stream, None);
     }
@@ -492,7 +514,7 @@ impl WorkerTransport for InProcessWorker {
 
     fn send(&mut self, stream: StreamNo, mut message: Sequenced<ToWorker>) {
         if let (Some(share), ToWorker::Start(starts)) = (&self.share, &mut message.message) {
-            share.retain_own(starts);
+            *starts = share.select_own(std::mem::take(starts));
         }
         self.driver.received(stream, message);
     }
@@ -504,18 +526,21 @@ impl WorkerTransport for InProcessWorker {
 
     fn exchange(&mut self, arrived: &mut Vec<(StreamNo, StreamEvent)>) -> io::Result<()> {
         let now = clock::now();
-        self.driver.tick(now, &mut self.outputs)?;
+        let mut outputs = Vec::new();
+        self.driver.tick(now, &mut outputs)?;
         arrived.extend(
             self.opened
                 .drain(..)
                 .map(|stream| (stream, StreamEvent::Opened)),
         );
-        for output in std::mem::take(&mut self.outputs) {
+
+        let mut closed = Vec::new();
+        for output in outputs {
             match output {
                 DriverOutput::Message { stream, message } => {
                     arrived.push((stream, StreamEvent::Message(message)));
                 }
-                DriverOutput::Closed { stream } => self.closed.push(stream),
+                DriverOutput::Closed { stream } => closed.push(stream),
                 // This worker has the same lifetime as its only coordinator.
                 DriverOutput::Rejected => {}
                 DriverOutput::HostFault(fault) => {
@@ -523,20 +548,19 @@ impl WorkerTransport for InProcessWorker {
                         Some(reason) => format!("cannot start steps: {reason}; retrying"),
                         None => "steps can start again".to_owned(),
                     };
-                    let _ = self.notices.send(notice);
+                    self.notify(notice);
                     *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
                 }
                 DriverOutput::StagingFailed(reason) => {
-                    let _ = self.notices.send(format!("cannot start a step: {reason}"));
+                    self.notify(format!("cannot start a step: {reason}"));
                 }
                 DriverOutput::SupervisorLost => {
-                    // Sending fails if nobody follows the run.
-                    let _ = self.notices.send(SUPERVISOR_LOST.to_owned());
+                    self.notify(SUPERVISOR_LOST.to_owned());
                 }
             }
         }
 
-        for stream in std::mem::take(&mut self.closed) {
+        for stream in closed {
             arrived.push((stream, StreamEvent::Closed));
             self.reopen(stream);
         }
@@ -548,7 +572,7 @@ impl WorkerTransport for InProcessWorker {
     }
 }
 
-/// The output of attempts, from the segments of the worker in this process.
+/// What only the worker in this process knows: the output of attempts, and why steps are waiting.
 struct WorkerLogs {
     segments: Arc<LogStore>,
     mutexes: PathBuf,

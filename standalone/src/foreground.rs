@@ -42,15 +42,16 @@ pub enum FirstCommand {
 
 /// Claims a live directory for a new run or generation, and starts it.
 pub(crate) fn launch(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     mut launch: RunLaunch,
     detail: WatchDetail,
     terminal: Option<&Path>,
 ) -> Result<StartedRun, Error> {
-    let project = &directory.project;
+    let project = &backend.project;
     let submission = &mut launch.submission;
-    python_path::check_inherited(directory, &submission.graph, &submission.context)?;
+    python_path::check_inherited(backend, &submission.graph, &submission.context)?;
 
+    // A later generation is a retry. A new run can import steps too, but it has generation 0.
     let live = match launch.import {
         Some(ImportedSteps {
             generation: generation @ 1..,
@@ -70,20 +71,25 @@ pub(crate) fn launch(
     live.record_terminal(terminal)?;
     if let Some(contents) = &submission.context.fresh_directory
         && let Err(error) =
-            crate::fresh_directory::create(directory, &live, contents, &submission.context.base_dir)
+            crate::fresh_directory::create(backend, &live, contents, &submission.context.base_dir)
     {
-        // If this fails, the next run in this directory removes it.
-        let _ = live.remove();
-        return Err(error.with_detail("nothing was submitted"));
+        return Err(abandon_launch(live, error));
     }
 
     enter_base_dir(project, &submission.context);
     start(
-        directory,
+        backend,
         live,
         FirstCommand::Launch(Box::new(launch)),
         detail,
     )
+}
+
+/// Removes the live directory of a run that could not be submitted, and says so in the error.
+fn abandon_launch(live: LiveRun, error: Error) -> Error {
+    // If this fails, the next run in this project removes the directory.
+    let _ = live.remove();
+    error.with_detail("nothing was submitted")
 }
 
 /// Moves this process to the directory from which its run was submitted, because the settings of
@@ -98,7 +104,8 @@ fn enter_base_dir(project: &Project, context: &RunContext) {
     }
 }
 
-/// A new run has the caller's pipeline, unless it repeats the record of somebody else.
+/// Whether the pipeline of a new run comes from the caller. That of a reproduction comes from the
+/// original run, which may be somebody else's, unless the reproduction uses the caller's changes.
 fn has_own_pipeline(project: &Project, context: &RunContext) -> bool {
     context.reproduction.as_ref().is_none_or(|reproduction| {
         reproduction.with_changes
@@ -131,13 +138,13 @@ fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<L
 
 /// Opens the engine on a live directory, and gives it its first command.
 pub fn start(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     live: LiveRun,
     command: FirstCommand,
     detail: WatchDetail,
 ) -> Result<StartedRun, Error> {
     let interrupts = signals::listen();
-    let code = RecordedCode::at_start(directory, &live, &command)?;
+    let code = RecordedCode::at_start(backend, &live, &command)?;
     let run = live.run().clone();
     let mode = command.open_mode();
     let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
@@ -149,28 +156,24 @@ pub fn start(
     let (engine, changes) = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Err(discard_unaccepted(live)),
-        Err(error) if mode == OpenMode::New => {
-            // If this fails, the next run in this directory removes it.
-            let _ = live.remove();
-            return Err(error.with_detail("nothing was submitted"));
-        }
+        Err(error) if mode == OpenMode::New => return Err(abandon_launch(live, error)),
         Err(error) => return Err(error),
     };
 
     let runs = engine.runs();
-    if let Err(error) = record_start(directory, &live, &runs, mode) {
+    if let Err(error) = complete_start(backend, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
     }
     for warning in engine.notifier_warnings().iter() {
-        directory.notices.warn(warning);
+        backend.notices.warn(warning);
     }
 
-    let service = Registration::open(directory, &live, runs);
-    let code = code.and_then(|code| code.watch(directory, &live, engine.notice_sender()));
+    let registration = Registration::open(backend, &live, runs);
+    let code_watch = code.and_then(|code| code.watch(backend, &live, engine.notice_sender()));
     let foreground = LocalRun {
-        service,
+        registration,
         engine,
-        code,
+        code_watch,
         live,
         changes,
         interrupts,
@@ -190,7 +193,8 @@ impl FirstCommand {
         }
     }
 
-    /// Returns false if the log of an interrupted run has no submission.
+    /// Sends the command, and returns whether the engine has the run. It does not if an earlier
+    /// process died before the submission reached the log.
     fn apply(self, runs: &LiveRuns, run: &RunId) -> Result<bool, Error> {
         let result = match self {
             FirstCommand::Launch(launch) => return runs.launch(&launch, None).map(|_| true),
@@ -198,6 +202,7 @@ impl FirstCommand {
                 if summary.state() != RunState::Paused {
                     return Ok(());
                 }
+                // Without a user, `pause` ends the pause.
                 runs.pause(run, new_request_id()?, None)
             }),
             FirstCommand::Cancel { reason } => runs.cancel(run, new_request_id()?, &reason),
@@ -213,9 +218,10 @@ impl FirstCommand {
     }
 }
 
-/// Records the pipeline's name for `ls`, and reports if a resumed run's pipeline has changed.
-fn record_start(
-    directory: &StandaloneBackend,
+/// Records the pipeline's name for `ls`. For a resumed run, also enters the directory from which it
+/// was submitted, and tells the user if the pipeline file has changed since.
+fn complete_start(
+    backend: &StandaloneBackend,
     live: &LiveRun,
     runs: &LiveRuns,
     mode: OpenMode,
@@ -227,12 +233,12 @@ fn record_start(
     }
 
     let record = runs.run_log(run)?.record;
-    enter_base_dir(&directory.project, &record.context);
-    let project = directory.project.dir();
-    if let Origin::Own(own) = Origin::of(&*directory.service(), project, &record)?
+    enter_base_dir(&backend.project, &record.context);
+    let project = backend.project.dir();
+    if let Origin::Own(own) = Origin::of(&*backend.service(), project, &record)?
         && let Some(changed) = pipeline_files::changed_file(project.root(), own)
     {
-        directory.notices.info(format!(
+        backend.notices.info(format!(
             "{changed}; {run} continues with the submitted version"
         ));
     }
@@ -262,20 +268,20 @@ pub(crate) fn discard_unaccepted(live: LiveRun) -> Error {
 
 /// Makes a run reachable, in this process and for others, until it is dropped.
 struct Registration {
-    directory: StandaloneBackend,
+    backend: StandaloneBackend,
     run: RunId,
     socket: Option<OwnerSocket>,
 }
 
 impl Registration {
-    fn open(directory: &StandaloneBackend, live: &LiveRun, runs: LiveRuns) -> Self {
-        directory.owned().insert(live.run().clone(), Arc::new(runs));
+    fn open(backend: &StandaloneBackend, live: &LiveRun, runs: LiveRuns) -> Self {
+        backend.owned().insert(live.run().clone(), Arc::new(runs));
         // The run itself does not need the socket.
-        let socket = OwnerSocket::open(live, directory.service())
-            .inspect_err(|error| directory.notices.warn(error))
+        let socket = OwnerSocket::open(live, backend.service())
+            .inspect_err(|error| backend.notices.warn(error))
             .ok();
         Registration {
-            directory: directory.clone(),
+            backend: backend.clone(),
             run: live.run().clone(),
             socket,
         }
@@ -284,17 +290,19 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // Close the socket first, or a late request would be forwarded to the socket itself.
+        // Close the socket first. The backend forwards requests for runs that it does not own to
+        // their sockets, so a late request would otherwise be forwarded to this same socket.
         self.socket = None;
-        self.directory.owned().remove(&self.run);
+        self.backend.owned().remove(&self.run);
     }
 }
 
-/// Fields are dropped in this order: the lock on the live directory is released last.
+/// Fields are dropped in this order, so `live` keeps the directory locked until nothing writes to
+/// it.
 struct LocalRun {
-    service: Registration,
+    registration: Registration,
     engine: EmbeddedCluster,
-    code: Option<CodeWatch>,
+    code_watch: Option<CodeWatch>,
     live: LiveRun,
     changes: Receiver<RunChange>,
     interrupts: Receiver<()>,
@@ -320,21 +328,21 @@ impl ForegroundRun for LocalRun {
 
     fn finish(self: Box<Self>) -> Result<CompletedRun, Error> {
         let LocalRun {
-            service,
+            registration,
             engine,
             live,
-            code,
+            code_watch,
             ..
         } = *self;
-        let checked = code.map_or(Ok(()), CodeWatch::finish);
+        let checked = code_watch.map_or(Ok(()), CodeWatch::finish);
         let archived = checked
             .and_then(|()| engine.runs().run_log(live.run()))
             .and_then(|run_log| {
-                let project = &service.directory.project;
+                let project = &registration.backend.project;
                 archiving::archive(project, &live, run_log, engine.lost_output())
             });
         let undelivered = engine.flush_alerts();
-        drop((service, engine));
+        drop((registration, engine));
 
         // Without an archive the live directory is the only copy, so it stays.
         let mut completion = archived.map_err(|error| not_archived(&live, error))?;

@@ -1,11 +1,10 @@
-//! The directory in which a run with recorded code runs in place, instead of the working tree.
-//!
-//! It is part of the run's live directory, so it survives an interruption and ends with the run.
-//! It has the path of the working tree below a root of its own, so that a relative path that leaves
-//! it finds only what was put there.
+//! A *fresh directory* replaces the working tree for a run that uses recorded code.
 //!
 //! For example, a reproduction of `/home/a/project` runs in
-//! `.dagmar/live/RUN/project/home/a/project`.
+//! `.dagmar/live/RUN/project/home/a/project`. Here `.dagmar/live/RUN/project` is the *root*, which
+//! stands for `/`. So a path such as `../data` finds only what was put below the root for this run.
+//!
+//! The root is in the run's live directory, so it survives an interruption and ends with the run.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -23,10 +22,12 @@ use dagmar_storage::{BlobSource, files, hash, regular_file};
 
 use crate::live_directory::LiveRun;
 
+/// The name of the root in the live directory.
 pub(crate) const DIRECTORY: &str = "project";
 
-/// Has the path of the directory below [`DIRECTORY`]. A file of its own, so that a step that deletes
-/// the directory does not lead `resume` to the working tree.
+/// The file that holds the path of the fresh directory, relative to the root. It also shows that
+/// the run has a fresh directory: even if a step deletes that, `resume` must not use the working
+/// tree.
 const MARKER: &str = "fresh";
 
 /// The directory in which steps without a code snapshot run.
@@ -37,6 +38,7 @@ pub(crate) fn steps_directory(live: &LiveRun) -> PathBuf {
     }
     let path = PathBuf::from(OsString::from_vec(fs::read(marker).unwrap_or_default()));
     let root = live.dir().join(DIRECTORY);
+    // A damaged or forged marker must not lead out of the root.
     if is_plain_path(&path) {
         root.join(path)
     } else {
@@ -55,25 +57,30 @@ pub(crate) fn create(
             .map_err(|error| Error::storage("find", path, &error))
     };
     let working_tree = canonical(live.project())?;
-    let nested = working_tree.strip_prefix("/").unwrap_or(&working_tree);
-    files::replace_durably(&live.dir().join(MARKER), nested.as_os_str().as_bytes())?;
+    let path_in_root = working_tree.strip_prefix("/").unwrap_or(&working_tree);
+    files::replace_durably(
+        &live.dir().join(MARKER),
+        path_in_root.as_os_str().as_bytes(),
+    )?;
     let root = canonical(live.dir())?.join(DIRECTORY);
-    if let Some(files) = contents.outside_files {
+    if let Some(outside_files) = contents.outside_files {
         Unpacker::new(blobs, Existing::ReplaceAll)
-            .unpack(&Tree::load_root(blobs, files)?, &root)?;
+            .unpack(&Tree::load_root(blobs, outside_files)?, &root)?;
     }
 
-    files::create_dir_all(root.join(nested).parent().unwrap_or(&root))?;
-    fill(blobs, contents, &working_tree, &root.join(nested))?;
-    create_base_dir(blobs, &root.join(nested), base_dir)?;
+    let directory = root.join(path_in_root);
+    files::create_dir_all(directory.parent().unwrap_or(&root))?;
+    fill(blobs, contents, &working_tree, &directory)?;
+    create_base_dir(blobs, &directory, base_dir)?;
     for path in &contents.outside_links {
-        let link = new_path(&root, Path::new(path))?;
+        let link = prepare_path(&root, Path::new(path))?;
         symlink(Path::new("/").join(path), &link)
             .map_err(|error| Error::storage("create", &link, &error))?;
     }
     Ok(())
 }
 
+/// Creates the files and the links of the project in `directory`.
 fn fill(
     blobs: &dyn BlobSource,
     contents: &FreshDirectory,
@@ -85,7 +92,7 @@ fn fill(
         .map(|root| Tree::load_root(blobs, root))
         .transpose()?;
     let entries = tree.unwrap_or_default().into_entries().into_iter();
-    let (stored, hashed): (Vec<_>, Vec<_>) =
+    let (stored, hash_only): (Vec<_>, Vec<_>) =
         entries.partition(|entry| entry.content().is_none_or(|content| content.is_available()));
     Unpacker::new(blobs, Existing::ReplaceAll).unpack(&Tree::new(stored)?, directory)?;
     let directory = directory
@@ -94,16 +101,14 @@ fn fill(
 
     // Files that were recorded only by hash come from the working tree. Hash the copy, since the
     // original could change at any moment.
-    for (path, content) in Tree::new(hashed)?.files() {
+    for (path, content) in Tree::new(hash_only)?.files() {
         let from = working_tree.join(path);
-        let to = new_path(&directory, path)?;
-        let copied = copy(
-            &from,
-            &to,
-            if content.is_executable { 0o777 } else { 0o666 },
-        );
-        let found = copied.and_then(|()| hash(File::open(&to)?));
-        if found.map_err(|error| Error::storage("copy", &from, &error))? != content.hash {
+        let to = prepare_path(&directory, path)?;
+        let mode = if content.is_executable { 0o777 } else { 0o666 };
+        let copied_hash = copy(&from, &to, mode)
+            .and_then(|()| hash(File::open(&to)?))
+            .map_err(|error| Error::storage("copy", &from, &error))?;
+        if copied_hash != content.hash {
             let message = format!("{} has changed, and is not stored", display_path(path));
             return Err(Error::new(Code::FilesMissing, message));
         }
@@ -114,17 +119,17 @@ fn fill(
     }
     // These links leave the project. They come last, so that no file is written through them.
     for (path, target) in &contents.links {
-        let link = new_path(&directory, Path::new(path))?;
+        let link = prepare_path(&directory, Path::new(path))?;
         symlink(target, &link).map_err(|error| Error::storage("create", &link, &error))?;
     }
     Ok(())
 }
 
-/// Copies a file or a directory, unless the working tree lacks it or the snapshot has it.
+/// Copies a file or a directory, unless it is missing or unreadable, or `directory` already has it.
 fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Result<(), Error> {
     let from = working_tree.join(path);
     if from.is_file() {
-        return match copy(&from, &new_path(directory, path)?, 0o600) {
+        return match copy(&from, &prepare_path(directory, path)?, 0o600) {
             Err(error)
                 if matches!(
                     error.kind(),
@@ -137,7 +142,10 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
         };
     }
 
-    for entry in fs::read_dir(&from).into_iter().flatten().flatten() {
+    let Ok(entries) = fs::read_dir(&from) else {
+        return Ok(());
+    };
+    for entry in entries.flatten() {
         // A link to a directory could lead in a circle.
         if entry.path().is_symlink() && entry.path().is_dir() {
             continue;
@@ -147,15 +155,17 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
     Ok(())
 }
 
-/// Creates the parents of a path in the canonical `directory`. The path may come from an imported
-/// run, so it must not lead elsewhere.
-fn new_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
+/// Joins `path` to the canonical `directory`, and creates the parents of the result. The path may
+/// come from an imported run, so it is refused if `..` or a link leads out of `directory`.
+fn prepare_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
     let location = directory.join(path);
-    let nearest = location
+    let existing_ancestor = location
         .ancestors()
         .skip(1)
         .find_map(|parent| parent.canonicalize().ok());
-    if !is_plain_path(path) || !nearest.is_some_and(|parent| parent.starts_with(directory)) {
+    if !is_plain_path(path)
+        || !existing_ancestor.is_some_and(|parent| parent.starts_with(directory))
+    {
         return Err(escapes_directory(path));
     }
     files::create_dir_all(location.parent().unwrap_or(directory))?;

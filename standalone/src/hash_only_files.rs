@@ -67,6 +67,7 @@ impl Omissions {
     }
 }
 
+/// `size` is the first field, so that files are ordered by size.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct HashOnlyFile {
     pub size: u64,
@@ -74,9 +75,11 @@ pub struct HashOnlyFile {
     pub hash: Digest,
 }
 
+/// The result of [`HashOnlyFiles::select_stored`].
 #[derive(Default)]
 pub struct StoredInputs {
     pub included: BTreeSet<PathBuf>,
+    /// The contents to leave out. No included file has any of them.
     pub omitted: HashSet<Digest>,
 }
 
@@ -88,12 +91,13 @@ pub struct HashOnlyFiles<'a> {
     external: &'a [PathBuf],
     /// The smallest first.
     files: BTreeSet<HashOnlyFile>,
-    /// Contents that steps of the run have written, and will write again.
+    /// Contents that steps have written. They are not needed, since a rerun writes them again.
     produced: HashSet<Digest>,
+    /// The traces, and the lists of inputs that traces share, that have been read.
     visited: HashSet<Digest>,
-    /// The hashes of imported modules, and the modules that snapshots have. The trace of a cache hit
-    /// can name an older version than the run has used.
-    modules: HashSet<Digest>,
+    /// The contents of the Python modules that steps have imported.
+    imported_modules: HashSet<Digest>,
+    /// The Python files whose contents are in a snapshot.
     stored_modules: HashSet<PathBuf>,
     pub omissions: Omissions,
 }
@@ -108,7 +112,7 @@ impl<'a> HashOnlyFiles<'a> {
             files: Default::default(),
             produced: Default::default(),
             visited: Default::default(),
-            modules: Default::default(),
+            imported_modules: Default::default(),
             stored_modules: Default::default(),
             omissions: Default::default(),
         }
@@ -169,22 +173,18 @@ impl<'a> HashOnlyFiles<'a> {
             return;
         }
 
+        // Empty files and empty modules are skipped, because they need no blob.
         let (hash, size) = match observed {
             Observation::State(FileState::File {
                 hash,
                 size: size @ 1..,
                 ..
             }) => (*hash, *size),
-            // A trace does not have the size of a module.
             Observation::Module(hash) if *hash != Digest::of(b"") => {
-                self.modules.insert(*hash);
-                (
-                    *hash,
-                    self.root
-                        .join(path)
-                        .metadata()
-                        .map_or(0, |metadata| metadata.len()),
-                )
+                self.imported_modules.insert(*hash);
+                // A trace does not have the size of a module.
+                let metadata = self.root.join(path).metadata();
+                (*hash, metadata.map_or(0, |metadata| metadata.len()))
             }
             Observation::State(FileState::Credential(_)) => {
                 if !self.is_installed(path) {
@@ -202,8 +202,10 @@ impl<'a> HashOnlyFiles<'a> {
         });
     }
 
-    /// Selects among the inputs whose contents the traces have `stored`, and charges them to
-    /// `remaining_bytes`. [`Self::collect`] then ignores all of them.
+    /// Some inputs in the project were stored with their traces; `stored` has their hashes.
+    /// Includes those that are not private and fit into `remaining_bytes`, and subtracts their
+    /// sizes from it. Call this before [`Self::collect`], which handles only the files that are
+    /// left.
     pub fn select_stored(
         &mut self,
         stored: &HashSet<Digest>,
@@ -234,13 +236,14 @@ impl<'a> HashOnlyFiles<'a> {
                 selection.included.insert(path);
             }
         }
+        // An omitted file can have the same content as an included one.
         selection.omitted.retain(|hash| !taken.contains(hash));
         selection
     }
 
     /// Passes each available content to `take` once, up to `bytes_max` in total, and returns what
-    /// is left out. `is_stored` accepts the contents that are not needed, and `is_secret` the files
-    /// from which the run reads secrets.
+    /// is left out. `is_stored` says whether the caller already has a content, and `is_secret`
+    /// whether the run reads secrets from a file.
     pub fn collect(
         mut self,
         bytes_max: u64,
@@ -252,23 +255,13 @@ impl<'a> HashOnlyFiles<'a> {
         let mut remaining = bytes_max;
         for mut file in std::mem::take(&mut self.files) {
             let HashOnlyFile { path, hash, .. } = &file;
-            let is_requested = self.external.iter().any(|above| path.starts_with(above));
-            let is_stored_module =
-                self.modules.contains(hash) && self.stored_modules.contains(path);
-            if taken.contains(hash)
-                || is_stored(*hash)
-                || self.produced.contains(hash)
-                || is_stored_module
-            {
-                continue;
-            }
-            if !is_requested && self.is_installed(path) {
+            if taken.contains(hash) || is_stored(*hash) || !self.is_needed(&file) {
                 continue;
             }
 
             let opened = if self.is_private(path) || is_secret(&self.root.join(path)) {
                 Err(Omission::Private)
-            } else if path.is_absolute() && !is_requested {
+            } else if path.is_absolute() && !self.is_requested(path) {
                 Err(Omission::External)
             } else {
                 self.open(&file, remaining)
@@ -287,12 +280,30 @@ impl<'a> HashOnlyFiles<'a> {
         Ok(self.omissions)
     }
 
-    /// Whether a file belongs to the system or to an environment, which is rebuilt instead.
+    /// False for a file that a rerun gets in another way. It is not reported as an omission.
+    fn is_needed(&self, file: &HashOnlyFile) -> bool {
+        let HashOnlyFile { path, hash, .. } = file;
+        // The trace of a cache hit can name an older version of a module. The version that this run
+        // has used is the one in its snapshot.
+        let is_stored_module =
+            self.imported_modules.contains(hash) && self.stored_modules.contains(path);
+        if self.produced.contains(hash) || is_stored_module {
+            return false;
+        }
+        self.is_requested(path) || !self.is_installed(path)
+    }
+
+    fn is_requested(&self, path: &Path) -> bool {
+        self.external.iter().any(|above| path.starts_with(above))
+    }
+
+    /// Whether a file belongs to the system or to a Python environment, which is not copied.
     fn is_installed(&self, path: &Path) -> bool {
         let is_environment = |dir: &Path| {
             let has = |name: &str| self.root.join(dir).join(name).exists();
             has("pyvenv.cfg") || has("conda-meta") || (has("bin/python3") && has("include"))
         };
+        // The ancestor without a parent is the project itself or `/`, and is not an environment.
         SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
             || path.iter().any(|name| name == "site-packages")
             || path
@@ -309,15 +320,16 @@ impl<'a> HashOnlyFiles<'a> {
             || has_password(&self.root.join(path))
     }
 
-    /// Returns the content with its size: from the store if the run was imported with it.
+    /// Opens a content, and returns it with its size. The store has it if it came with an imported
+    /// run. Otherwise the original file is opened, and must still have the recorded hash.
     fn open(&self, wanted: &HashOnlyFile, bytes_max: u64) -> Result<(File, u64), Omission> {
         let to_omission = |error: std::io::Error| match error.kind() {
             ErrorKind::NotFound => Omission::Missing,
             _ => Omission::Unreadable,
         };
         let stored = self.store.read(wanted.hash).ok();
-        let is_verified = stored.is_some();
-        if !is_verified && !self.may_read_working_tree {
+        let is_from_store = stored.is_some();
+        if !is_from_store && !self.may_read_working_tree {
             return Err(Omission::Foreign);
         }
 
@@ -327,13 +339,13 @@ impl<'a> HashOnlyFiles<'a> {
         };
         let size = file.metadata().map_err(to_omission)?.len();
         // Check the size first, to avoid hashing a large file in vain.
-        if !is_verified && size != wanted.size {
+        if !is_from_store && size != wanted.size {
             return Err(Omission::Changed);
         }
         if size > bytes_max {
             return Err(Omission::TooLarge);
         }
-        if !is_verified && hash(&file).map_err(to_omission)? != wanted.hash {
+        if !is_from_store && hash(&file).map_err(to_omission)? != wanted.hash {
             return Err(Omission::Changed);
         }
         file.rewind().map_err(to_omission)?;

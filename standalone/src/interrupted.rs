@@ -1,4 +1,4 @@
-//! Read-only view of an interrupted run: replays its log, starts and writes nothing.
+//! Reads an interrupted run by replaying its log, without starting any step.
 //!
 //! A run is interrupted if its process died before archiving it. Its Raft log says which attempts
 //! were leased, and the worker's records (the *leftovers*) say which of them really started. That
@@ -18,14 +18,15 @@ use dagmar_worker::trial_records::{self, Leftovers, OpenTrial};
 use super::live_directory::{LOG, LOGS};
 use super::{corruption, logs};
 
-/// Opens the view. Output of steps is read from the live directory on demand.
+/// Opens a read-only view. Output of steps is read from the live directory on demand.
 pub fn open(live_dir: &Path) -> Result<InterruptedRuns, Error> {
     replay(live_dir, read_leftovers(live_dir)?)
 }
 
-/// Checks that the worker's records exist. If they are lost and the user has accepted that, marks
-/// all at-most-once steps as possibly started.
-pub fn check_records(live_dir: &Path) -> Result<(), Error> {
+/// Prepares the worker's records before an engine is opened on the run. If they are lost and there
+/// are guarded leases, this fails until the user has abandoned the records. It then writes new
+/// ones, in which all guarded leases may have started.
+pub fn ensure_records(live_dir: &Path) -> Result<(), Error> {
     let leftovers = read_leftovers(live_dir)?;
     if leftovers.has_records {
         return Ok(());
@@ -38,16 +39,17 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
     trial_records::recreate(&path, &guarded).map_err(|error| Error::storage("write", &path, &error))
 }
 
+/// Fails if there are guarded leases, and the worker's records are lost but not abandoned.
 fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Error> {
     let opened = open::read_only(&live_dir.join(LOG));
     let (recovered, state) =
         opened.map_err(|error| corruption::open_log_error(live_dir, &error))?;
     let logs = Arc::new(StoredLogs(live_dir.join(LOGS)));
-    let has_started = |open: &OpenTrial| open.process.is_some() || open.outcome.is_some();
+    let has_started = |trial: &OpenTrial| trial.process.is_some() || trial.outcome.is_some();
     let started = leftovers
         .open
         .iter()
-        .filter(|(_, open)| has_started(open))
+        .filter(|(_, trial)| has_started(trial))
         .map(|(fence, _)| *fence);
     // Without the worker's records, any leased attempt may have started.
     let was_requested = |fence| !leftovers.has_records || leftovers.open.contains_key(&fence);

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use dagmar_api::Notices;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::AttemptRecord;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::RetryPlan;
@@ -28,7 +29,8 @@ use dagmar_storage::tree::{Entry, Existing, StoredContents, Tree, Unpacker};
 use crate::Project;
 use crate::overwrite_checks::{edited_error, modified_at};
 
-/// More files are restored under the lock of their whole directories.
+/// If more files than this are restored, their top-level directories are locked instead of each
+/// file.
 const LOCKED_FILES_MAX: usize = 1_000;
 /// How far the modification times of files can differ from the clock, in microseconds.
 const FILE_TIME_SLACK_MICROS: i64 = 10_000;
@@ -38,8 +40,9 @@ const SEARCHED_RUNS_MAX: usize = 100;
 /// The changes that make the working tree look as the kept steps left it.
 #[derive(Default)]
 pub(crate) struct KeptFiles {
+    /// The files that tracing saw the steps write.
     traced: Restoration,
-    /// By the working directory of their steps.
+    /// The files that steps have `put`, by the working directory of those steps.
     artifacts: BTreeMap<PathBuf, Vec<Entry>>,
     /// Files that are overwritten, and whose content the catalog lacks.
     unsaved: Vec<TracedPath>,
@@ -65,10 +68,10 @@ impl KeptFiles {
         unknown: UnknownFile,
     ) -> Result<KeptFiles, Error> {
         let run = &recorded.record.run_id;
-        let written = recorded.writes()?;
-        let writes =
-            written.last_writes(|write| write.has_succeeded && !plan.discards(&write.step));
-        if writes.is_empty() {
+        let all_writes = recorded.writes()?;
+        let kept_writes =
+            all_writes.last_writes(|write| write.has_succeeded && !plan.discards(&write.step));
+        if kept_writes.is_empty() {
             return Ok(KeptFiles::default());
         }
 
@@ -78,17 +81,18 @@ impl KeptFiles {
             hashes,
         };
         let mut kept = KeptFiles::default();
-        let mut traced = Vec::new();
-        let mut stored = Vec::new();
-        let mut overwriting = Overwriting::new(project, recorded, written, plan, unknown, &store);
-        for (path, write) in writes {
-            if !is_restored(path, write) {
+        let mut traced_writes = Vec::new();
+        let mut traced_contents = Vec::new();
+        let mut overwriting =
+            Overwriting::new(project, recorded, all_writes, plan, unknown, &store);
+        for (path, write) in kept_writes {
+            if !is_step_output(path, write) {
                 continue;
             }
             let current = live.state(path).unwrap_or(FileState::Unreadable);
-            if write.state.matches(&current, None) != Some(false)
-                || !overwriting.should_restore(path, write, &current)?
-            {
+            // A credential file cannot be compared without the salt of its hash, and is left alone.
+            let has_changed = write.state.matches(&current, None) == Some(false);
+            if !has_changed || !overwriting.should_restore(path, write, &current)? {
                 continue;
             }
 
@@ -101,20 +105,27 @@ impl KeptFiles {
                     mode,
                     stored: entry,
                 } => {
-                    traced.push(Write {
+                    traced_writes.push(Write {
                         path: path.clone(),
                         state: write.state.clone(),
                         mode: *mode,
                     });
-                    stored.extend(entry.clone());
+                    traced_contents.extend(entry.clone());
                 }
                 WriteOrigin::Update => {}
             }
         }
 
         kept.unsaved = overwriting.unsaved;
-        let restoration =
-            Restoration::plan(&traced, &Tree::new(stored)?, &live, None, &|_, _| true);
+        // `should_restore` has made sure that each file is in the catalog before it is replaced.
+        let is_in_catalog = |_: &TracedPath, _: Digest| true;
+        let restoration = Restoration::plan(
+            &traced_writes,
+            &Tree::new(traced_contents)?,
+            &live,
+            None,
+            &is_in_catalog,
+        );
         kept.traced = restoration.map_err(|conflict| conflict_error(&conflict, run))?;
         Ok(kept)
     }
@@ -130,7 +141,8 @@ impl KeptFiles {
         let mut paths: Vec<(&Path, &Path)> = traced.chain(artifacts).collect();
         if paths.len() > LOCKED_FILES_MAX {
             for (_, path) in &mut paths {
-                *path = path.iter().next().map_or(*path, Path::new);
+                let top_level = path.iter().next();
+                *path = top_level.map_or(*path, Path::new);
             }
             paths.dedup();
         }
@@ -178,7 +190,8 @@ impl KeptFiles {
     }
 }
 
-fn is_restored(path: &TracedPath, write: &FileWrite) -> bool {
+/// Only outputs are restored: not files outside the project, nor files that a step merely updated.
+fn is_step_output(path: &TracedPath, write: &FileWrite) -> bool {
     match write.origin {
         WriteOrigin::Put { .. } => true,
         WriteOrigin::Traced { .. } => path.is_in_project(),
@@ -196,17 +209,22 @@ struct Overwriting<'a> {
     contents: StoredContents<'a>,
     /// The contents that steps wrote, in this run and in those that were searched.
     outputs: HashSet<Digest>,
-    /// The other runs, oldest first.
+    /// The recent runs whose writes are not in `outputs` yet, oldest first. Loaded on first use.
     unsearched: Option<Vec<RunId>>,
+    /// Caches the results of `writer_at`.
     writers: HashMap<WallTime, Writer>,
     unsaved: Vec<TracedPath>,
 }
 
-/// The steps of the run that were running when a file was last modified.
+/// Who has probably written a file, judged by which steps were running when it was last modified.
+/// If several steps were, the greatest variant applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Writer {
-    None,
+    /// No step of this run.
+    Unknown,
+    /// A step whose result is kept.
     Kept,
+    /// A step whose result is discarded, so the file may be invalid.
     Discarded,
 }
 
@@ -236,13 +254,17 @@ impl<'a> Overwriting<'a> {
         }
     }
 
+    /// Whether to repeat `write` at a path that now has the state `current`. Adds the path to
+    /// `unsaved` if it needs a copy first. Fails if the path can be neither restored nor left
+    /// alone.
     fn should_restore(
         &mut self,
         path: &TracedPath,
         write: &FileWrite,
         current: &FileState,
     ) -> Result<bool, Error> {
-        // A missing file that cannot be restored is noticed by the steps that need it.
+        // If no file is in the way, nothing can be lost. A file that cannot be restored then stays
+        // missing, which only matters to the steps that need it.
         let metadata = match fs::symlink_metadata(self.project.root().join(path.as_path())) {
             Ok(metadata) if *current != FileState::Directory => metadata,
             _ => return Ok(write.is_restorable()),
@@ -252,31 +274,36 @@ impl<'a> Overwriting<'a> {
             return Ok(true);
         }
 
-        match self.writer_at(modified_at(&metadata))? {
-            // A later step has changed the file without storing it.
-            Writer::Kept => Ok(false),
-            _ if !write.is_restorable() => Err(overwritten_error(path, &write.step, run)),
-            Writer::Discarded if self.plan_to_save(path, current) => Ok(true),
-            Writer::None
-                if self.unknown == UnknownFile::Save && self.plan_to_save(path, current) =>
-            {
-                Ok(true)
-            }
-            Writer::Discarded | Writer::None => Err(edited_error(&path.to_string(), run)),
+        let may_replace = match self.writer_at(modified_at(&metadata))? {
+            // A later step that is also kept has changed the file without storing it.
+            Writer::Kept => return Ok(false),
+            Writer::Discarded => true,
+            Writer::Unknown => self.unknown == UnknownFile::Save,
+        };
+        if !write.is_restorable() {
+            return Err(overwritten_error(path, &write.step, run));
         }
+        if !may_replace {
+            return Err(edited_error(&path.to_string(), run));
+        }
+        self.plan_to_save(path, current)?;
+        Ok(true)
     }
 
     /// Arranges for a copy of a file before it is overwritten. Even a file that changed while a
-    /// step ran may be the user's edit. Returns false if its content cannot be stored.
-    fn plan_to_save(&mut self, path: &TracedPath, current: &FileState) -> bool {
+    /// step ran may be the user's edit. Fails if its content cannot be stored.
+    fn plan_to_save(&mut self, path: &TracedPath, current: &FileState) -> Result<(), Error> {
         match current {
-            FileState::Link(_) => true,
-            FileState::File { hash, .. } if self.contents.holds(*hash) => true,
+            FileState::Link(_) => Ok(()),
+            FileState::File { hash, .. } if self.contents.holds(*hash) => Ok(()),
             FileState::File { .. } if !is_credential(self.project.root(), path.as_path()) => {
                 self.unsaved.push(path.clone());
-                true
+                Ok(())
             }
-            _ => false,
+            _ => Err(edited_error(
+                &path.to_string(),
+                &self.recorded.record.run_id,
+            )),
         }
     }
 
@@ -296,9 +323,14 @@ impl<'a> Overwriting<'a> {
             self.unsearched = Some(runs.into_iter().rev().map(|run| run.run_id).collect());
         }
 
+        // An empty file has no edits to lose, whoever has written it.
+        if hash == Digest::of(b"") {
+            return Ok(true);
+        }
+
         // Reading the writes of a run is expensive, so go newest first, and stop at the first
         // match.
-        while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
+        while !self.outputs.contains(&hash) {
             let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else {
                 return Ok(false);
             };
@@ -319,20 +351,14 @@ impl<'a> Overwriting<'a> {
         if let Some(known) = self.writers.get(&time) {
             return Ok(*known);
         }
-        let mut writer = Writer::None;
+        let mut writer = Writer::Unknown;
         self.recorded.for_each_step(|step| {
-            let was_running = step.attempts.iter().any(|attempt| {
-                let start = attempt.started_at.0.saturating_sub(FILE_TIME_SLACK_MICROS);
-                let end = attempt
-                    .started_at
-                    .0
-                    .saturating_add_unsigned(attempt.duration.0);
-                (start..=end.saturating_add(FILE_TIME_SLACK_MICROS)).contains(&time.0)
-            });
-            if was_running {
+            if step
+                .attempts
+                .iter()
+                .any(|attempt| was_running_at(attempt, time))
+            {
                 let is_discarded = self.plan.discards(&step.path);
-                // If kept and discarded steps overlapped, `Discarded` wins: the file may be
-                // invalid.
                 writer = writer.max(if is_discarded {
                     Writer::Discarded
                 } else {
@@ -344,6 +370,14 @@ impl<'a> Overwriting<'a> {
         self.writers.insert(time, writer);
         Ok(writer)
     }
+}
+
+fn was_running_at(attempt: &AttemptRecord, file_time: WallTime) -> bool {
+    let start = attempt.started_at.0;
+    let end = start.saturating_add_unsigned(attempt.duration.0);
+    let earliest = start.saturating_sub(FILE_TIME_SLACK_MICROS);
+    let latest = end.saturating_add(FILE_TIME_SLACK_MICROS);
+    (earliest..=latest).contains(&file_time.0)
 }
 
 fn conflict_error(conflict: &Conflict, run: &RunId) -> Error {

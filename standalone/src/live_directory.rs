@@ -21,6 +21,31 @@ use super::{Project, checkpoints, private_files, sent_marker};
 use crate::project::CATALOG;
 use crate::stamp::Stamp;
 
+/// Timeout for readers, which hold the lock only briefly.
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The coordinator's log in a live directory.
+pub const LOG: &str = "log";
+/// The owner's socket in a live directory.
+const SOCKET: &str = "socket";
+const OWNER: &str = "owner.json";
+const LOCK: &str = "lock";
+/// The lock on all claims, beside the live directories.
+const CLAIMS: &str = ".claims";
+/// File with the pipeline's name in a live directory.
+const PIPELINE: &str = "pipeline";
+/// File with the run's CPU limit in a live directory.
+const JOBS: &str = "jobs";
+/// File with the path of the terminal of a step in a live directory.
+const TERMINAL: &str = "terminal";
+/// File with the generation of a retried run in a live directory.
+const GENERATION: &str = "generation";
+/// Prefix of a live directory that is being removed.
+const ENDED_PREFIX: &str = ".ended-";
+/// The log segments in a live directory and in an archive.
+pub const LOGS: &str = "logs";
+
 /// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
 #[derive(Debug)]
 pub struct LiveRun {
@@ -68,7 +93,7 @@ impl LiveRun {
     /// Claims a name; None if a live run or an archive has it.
     pub fn claim(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         project.prepare()?;
-        let _claims = lock_claims(project, LockMode::Exclusive)?;
+        let _claims = lock_claims(project)?;
         let dir = project.live_dir(run);
         if project.history().contains(run)? {
             return Ok(None);
@@ -91,7 +116,7 @@ impl LiveRun {
         run: &RunId,
         generation: u32,
     ) -> Result<Option<LiveRun>, Error> {
-        let _claims = lock_claims(project, LockMode::Exclusive)?;
+        let _claims = lock_claims(project)?;
         let dir = project.live_dir(run);
         sent_marker::check_not_sent(project, run)?;
         let archive = project
@@ -116,13 +141,12 @@ impl LiveRun {
     pub fn adopt(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         let started_at = Instant::now();
         loop {
-            let claims = lock_claims(project, LockMode::Exclusive)?;
+            let claims = lock_claims(project)?;
             if let Some(live) = lock_run(project, run)? {
                 return Ok(Some(live));
             }
-            // If a shared lock is possible, only readers are in the way, and they are worth waiting
-            // for.
-            let is_owned = matches!(lock_to_read(&project.live_dir(run))?, ReadLock::Denied);
+            // If there is no owner, only readers are in the way, and they are worth waiting for.
+            let is_owned = has_owner(&project.live_dir(run))?;
             if is_owned || started_at.elapsed() >= READERS_TIMEOUT {
                 return Ok(None);
             }
@@ -184,6 +208,7 @@ impl LiveRun {
 
     /// Removes the live directory, once the archive is durable.
     pub fn remove(self) -> Result<(), Error> {
+        // `self.dir` is `STATE/live/RUN`.
         if Stamp::Local.is_on(&self.dir)
             && let Some(state) = self.dir.ancestors().nth(2)
         {
@@ -203,7 +228,8 @@ impl LiveRun {
     /// Keeps the run's unpacked inputs as *spares* for later runs. They only save work, so errors
     /// are ignored.
     fn keep_spares(&self, catalog: &Path) {
-        // A run that starts holds this lock while it discards spares without a stamp.
+        // Without the claims lock, a run that starts between the move and the stamp would discard
+        // the spares as foreign.
         let Ok(claims) = private_files::open(&self.dir.with_file_name(CLAIMS)) else {
             return;
         };
@@ -213,7 +239,8 @@ impl LiveRun {
     }
 }
 
-/// Creates a live directory; false if it already belongs to a run.
+/// Creates a live directory; false if it already belongs to a run. The caller must hold the claims
+/// lock, or a claim in progress would look abandoned.
 fn create_live_dir(dir: &Path) -> Result<bool, Error> {
     match fs::create_dir(dir) {
         Ok(()) => return Ok(true),
@@ -229,36 +256,11 @@ fn create_live_dir(dir: &Path) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Timeout for readers, which hold the lock only briefly.
-const READERS_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The coordinator's log in a live directory.
-pub const LOG: &str = "log";
-/// The owner's socket in a live directory.
-const SOCKET: &str = "socket";
-const OWNER: &str = "owner.json";
-const LOCK: &str = "lock";
-/// The lock on all claims, beside the live directories.
-const CLAIMS: &str = ".claims";
-/// File with the pipeline's name in a live directory.
-const PIPELINE: &str = "pipeline";
-/// File with the run's CPU limit in a live directory.
-const JOBS: &str = "jobs";
-/// File with the path of the terminal of a step in a live directory.
-const TERMINAL: &str = "terminal";
-/// File with the generation of a retried run in a live directory.
-const GENERATION: &str = "generation";
-/// Prefix of a live directory that is being removed.
-const ENDED_PREFIX: &str = ".ended-";
-/// The log segments in a live directory and in an archive.
-pub const LOGS: &str = "logs";
-
 /// Returns the state of one run; None if there is no such run here.
 pub fn presence_of(project: &Project, run: &RunId) -> Result<Option<RunPresence>, Error> {
     let dir = project.live_dir(run);
     if dir.is_dir() {
-        let _claims = lock_claims(project, LockMode::Shared)?;
+        let _claims = lock_claims_to_read(project)?;
         if let Some(presence) = presence_in(&dir)? {
             return Ok(Some(presence));
         }
@@ -279,8 +281,8 @@ pub fn with_interrupted_run<T>(
     let dir = project.live_dir(run);
     match lock_to_read(&dir)? {
         ReadLock::Denied => Ok(None),
-        // The binding holds the lock until `read` returns.
-        _shared => read(&dir).map(Some),
+        ReadLock::NotNeeded => read(&dir).map(Some),
+        ReadLock::Held(_lock) => read(&dir).map(Some),
     }
 }
 
@@ -314,7 +316,8 @@ pub fn generation(project: &Project, run: &RunId) -> u32 {
     let path = project.live_dir(run).join(GENERATION);
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => 0,
-        // Newer than any archive, so that the run is not mistaken for an ended one.
+        // If the file is unreadable, the run counts as newer than any archive, so that it is not
+        // mistaken for an ended one.
         text => text
             .ok()
             .and_then(|text| text.parse().ok())
@@ -334,7 +337,7 @@ pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
         Err(error) => return Err(Error::storage("read", &live, &error)),
     };
 
-    let _claims = lock_claims(project, LockMode::Shared)?;
+    let _claims = lock_claims_to_read(project)?;
     let mut runs = Vec::new();
     for entry in entries.flatten() {
         let Some(run) = entry
@@ -352,36 +355,30 @@ pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
     Ok(runs)
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LockMode {
-    Exclusive,
-    Shared,
+/// Takes the claims lock exclusively, so that no other process sees a run between `mkdir` and the
+/// owner's lock.
+fn lock_claims(project: &Project) -> Result<File, Error> {
+    let path = project.live().join(CLAIMS);
+    let file = private_files::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
+    file.lock()
+        .map_err(|error| Error::storage("lock", &path, &error))?;
+    Ok(file)
 }
 
-/// Takes the directory-wide claim lock, so that no reader sees a run between `mkdir` and the
-/// owner's lock.
-fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
+/// Takes the claims lock in shared mode. None if its file cannot be opened, usually because no run
+/// was ever claimed here. The caller then reads without the lock.
+fn lock_claims_to_read(project: &Project) -> Result<Option<File>, Error> {
     let path = project.live().join(CLAIMS);
-    let opened = match mode {
-        LockMode::Exclusive => private_files::open(&path),
-        LockMode::Shared => File::open(&path),
+    let Ok(file) = File::open(&path) else {
+        return Ok(None);
     };
-    let file = match (opened, mode) {
-        (Ok(file), _) => file,
-        // Without the file nothing was claimed yet; if it is only readable, we cannot claim either.
-        (Err(_), LockMode::Shared) => return Ok(None),
-        (Err(error), LockMode::Exclusive) => return Err(Error::storage("open", &path, &error)),
-    };
-
-    let locked = match mode {
-        LockMode::Exclusive => file.lock(),
-        LockMode::Shared => file.lock_shared(),
-    };
-    locked.map_err(|error| Error::storage("lock", &path, &error))?;
+    file.lock_shared()
+        .map_err(|error| Error::storage("lock", &path, &error))?;
     Ok(Some(file))
 }
 
-/// Locks a live directory and writes `owner.json`; None if another process holds the lock.
+/// Locks a live directory and writes `owner.json`; None if another process holds the lock. The
+/// caller must hold the claims lock.
 fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     let dir = project.live_dir(run);
     let path = dir.join(LOCK);
@@ -426,7 +423,7 @@ fn discard_foreign_spares(project: &Project) -> Result<(), Error> {
 /// A reader's lock on a live directory.
 enum ReadLock {
     /// Held as long as the directory is read.
-    Held(#[expect(dead_code, reason = "held, never read")] File),
+    Held(File),
     /// There is no lock file, so no owner.
     NotNeeded,
     /// The run has an owner.
@@ -447,27 +444,35 @@ fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
     }
 }
 
+fn has_owner(dir: &Path) -> Result<bool, Error> {
+    Ok(matches!(lock_to_read(dir)?, ReadLock::Denied))
+}
+
 /// Removes claims whose processes died before the submission was acknowledged, and directories
 /// whose removal was interrupted.
 pub fn remove_stale(project: &Project) -> Result<(), Error> {
     let Ok(entries) = fs::read_dir(project.live()) else {
         return Ok(());
     };
-    let _claims = lock_claims(project, LockMode::Exclusive)?;
+    let _claims = lock_claims(project)?;
     for entry in entries.flatten() {
-        let name = entry.file_name();
-        let is_run = name.to_str().is_some_and(|name| check_run_id(name).is_ok());
-        let has_ended = name
-            .to_str()
-            .is_some_and(|name| name.starts_with(ENDED_PREFIX));
-        if has_ended && !matches!(lock_to_read(&entry.path()), Ok(ReadLock::Denied)) {
-            try_remove_dir(&entry.path());
-        }
-        if is_run && entry.path().is_dir() && presence_in(&entry.path()) == Ok(None) {
+        if is_stale(&entry) {
             try_remove_dir(&entry.path());
         }
     }
     Ok(())
+}
+
+fn is_stale(entry: &fs::DirEntry) -> bool {
+    let Ok(name) = entry.file_name().into_string() else {
+        return false;
+    };
+    let dir = entry.path();
+    if name.starts_with(ENDED_PREFIX) {
+        // An owner that is still alive is removing the directory itself.
+        return has_owner(&dir) != Ok(true);
+    }
+    check_run_id(&name).is_ok() && dir.is_dir() && presence_in(&dir) == Ok(None)
 }
 
 /// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
@@ -490,9 +495,9 @@ fn remove_dir(dir: &Path) -> Result<(), Error> {
 
 /// Reads the state of a directory; None if its process died before the submission was acknowledged.
 fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
-    let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
+    let is_owned = has_owner(dir)?;
     let owner = files::read_if_exists(&dir.join(OWNER))?;
-    Ok(match (owner, is_held) {
+    Ok(match (owner, is_owned) {
         (Some(owner), true) => Some(RunPresence::Owned(parse_owner(dir, &owner)?)),
         // Only the log shows whether a submission was acknowledged; the owner file can be missing.
         (_, false) if !LocalLogStore::is_uninitialized(&dir.join(LOG)) => {

@@ -29,10 +29,10 @@ pub fn read(
     location: &LogRange,
     consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
 ) -> Result<(), Error> {
-    let mut is_open = true;
+    let mut wants_more = true;
     let visit = &mut |text: LogText<&[u8]>| {
-        if is_open {
-            is_open = consume(text);
+        if wants_more {
+            wants_more = consume(text);
         }
     };
     let read = if location.is_truncated() {
@@ -43,15 +43,17 @@ pub fn read(
     read.map_err(|error| read_error(directory, &error))
 }
 
-/// Fills in the log locations of attempts that died before recording them. `lost` counts the
-/// attempts whose process exited before all output was on disk. Their locations cover what was
-/// written, and the rest counts as dropped.
+/// Repairs the log locations of attempts after a crash, as the entries are iterated.
+///
+/// A location that was never recorded is searched for. One that reaches beyond the end of its
+/// segment is shortened, and the rest counts as dropped output. `incomplete_logs` counts the
+/// shortened locations, so it is final only when all entries have been consumed.
 pub fn with_locations(
     entries: RunLogEntries,
     directory: PathBuf,
-    lost: Arc<AtomicU64>,
+    incomplete_logs: Arc<AtomicU64>,
 ) -> RunLogEntries {
-    let mut lengths = BTreeMap::new();
+    let mut segment_sizes = BTreeMap::new();
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         let nodes = match &mut entry {
@@ -70,9 +72,9 @@ pub fn with_locations(
             let Some(location) = &mut attempt.log else {
                 continue;
             };
-            let missing = missing_bytes(&directory, location, &mut lengths);
+            let missing = missing_bytes(&directory, location, &mut segment_sizes);
             if missing > 0 {
-                lost.fetch_add(1, Ordering::Relaxed);
+                incomplete_logs.fetch_add(1, Ordering::Relaxed);
                 let found = log_segments::locate(&directory, location.fence).unwrap_or(None);
                 location.length = found.map_or(0, |found| found.length);
                 location.dropped_bytes += missing;
@@ -82,16 +84,20 @@ pub fn with_locations(
     }))
 }
 
-/// How much of a range lies beyond the end of its segment. `lengths` caches the sizes of segments.
-fn missing_bytes(directory: &Path, location: &LogRange, lengths: &mut BTreeMap<u32, u64>) -> u64 {
+/// How much of a range lies beyond the end of its segment. `segment_sizes` is a cache.
+fn missing_bytes(
+    directory: &Path,
+    location: &LogRange,
+    segment_sizes: &mut BTreeMap<u32, u64>,
+) -> u64 {
     let path = log_segments::segment_path(directory, location.segment);
-    let length = lengths
+    let segment_size = segment_sizes
         .entry(location.segment)
         .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
     location
         .offset
         .saturating_add(location.length)
-        .saturating_sub(*length)
+        .saturating_sub(*segment_size)
         .min(location.length)
 }
 

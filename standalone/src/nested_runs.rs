@@ -30,8 +30,8 @@ pub fn check_detachable() -> Result<(), Error> {
         .with_help("rerun without --detach, so that the step waits for the run"))
 }
 
-/// Refuses a run inside a cluster step that is local only by default: its record would be deleted
-/// with the step's workspace.
+/// Refuses to start a local run inside a step on a cluster, because its record would be deleted
+/// with the step's workspace. Call it only if the user has given neither `--on` nor `--local`.
 pub fn check_not_on_cluster() -> Result<(), Error> {
     let step = enclosing_step().filter(|step| step.is_on_cluster);
     let Some(step) = step else { return Ok(()) };
@@ -85,14 +85,14 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
     };
 
     // Pools name their holders without the attempt, which follows the last colon.
-    let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
+    let enclosing_holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |pool: &PoolId| {
         let occupancy = pool_locks::occupancy(&project.mutexes(), pool);
         occupancy.size == Some(1)
             && occupancy
                 .holders
                 .iter()
-                .any(|trial| Some(&**trial) == holder)
+                .any(|holder| Some(holder.as_str()) == enclosing_holder)
     };
     let Some(pool) = required.into_iter().find(is_held_by_enclosing) else {
         return Ok(());
@@ -114,7 +114,8 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
 /// Refuses a pipeline with a step of `type: run`: a directory has no deployed pipelines.
 pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     let is_child = |wait: &Wait| matches!(wait, Wait::Run { .. });
-    // A malformed graph is reported when it is submitted.
+    // Most graphs have no such step, so decode only the waits at first. A malformed graph is
+    // reported when it is submitted.
     let waits = graph::decode_waits(&submission.graph).unwrap_or_default();
     if submission.context.is_mocked() || !waits.iter().any(is_child) {
         return Ok(());
@@ -122,6 +123,7 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
 
     let graph = submission.decode_graph()?;
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        // A disabled node has a condition without an expression.
         let is_enabled = |node| {
             graph
                 .condition(number, node)

@@ -37,6 +37,7 @@ pub(crate) fn check_live_retry(
     run_log: RunLog,
     selection: &RetrySelection,
 ) -> Result<(), Error> {
+    // Steps that run in a copy of the project overwrite nothing in the working tree.
     if run_log.record.context.code_snapshot.is_some() {
         return Ok(());
     }

@@ -56,7 +56,7 @@ impl PoolService for StandaloneBackend {
             .collect())
     }
 
-    /// The files of the slots stay, since running steps may hold them.
+    /// Removes only the size. The lock files of the slots stay, since running steps may hold them.
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         pool::check_name(name)?;
         let directory = pool_locks::path(&self.project.mutexes(), &PoolId::pool(name));
@@ -68,7 +68,7 @@ impl PoolService for StandaloneBackend {
     }
 }
 
-/// One line for each pool of the graph that does not limit its steps, or holds all of them.
+/// A warning for each pool that the graph uses, and that is undefined here or has no slots.
 pub(crate) fn warnings(project: &Project, graph: &Graph) -> Vec<String> {
     let names: BTreeSet<_> = graph
         .tasks

@@ -116,7 +116,6 @@ mod tests {
 
     #[test]
     fn a_directory_of_another_user_is_refused_with_a_hint() {
-        // Every file in /proc/1 is root's, and every user can look at them.
         let error = foreign_directory(Path::new("/srv/x/.dagmar"), 1_000, 0);
         assert_eq!(error.code, Code::Forbidden);
         assert!(

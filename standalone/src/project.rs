@@ -40,7 +40,7 @@ impl Project {
     pub fn open(dir: ProjectDir) -> Result<Self, Error> {
         let project = Project { dir };
         state_directory::check(&project)?;
-        prerelease::check_directory(project.state_dir(), project.sample_files())?;
+        prerelease::check_directory(project.state_dir(), project.format_samples())?;
         // This check changes permissions, so it comes last.
         private_files::check_owner(project.state_dir())?;
         Ok(project)
@@ -93,7 +93,8 @@ impl Project {
     /// Whether a run was submitted here. Runs that came with an import, or with a copy of the
     /// directory, were not.
     pub(crate) fn is_own(&self, run: &RunId) -> bool {
-        // A run that ends is stamped in the history before its live directory is removed.
+        // The order matters if the run is just ending: it is stamped in the history before its live
+        // directory is removed, so one of the two checks finds the stamp.
         Stamp::Own.is_on(&self.live_dir(run))
             || self
                 .history()
@@ -125,9 +126,10 @@ impl Project {
         .with_help(format!("dagmar dev --data {name}    if you trust it")))
     }
 
-    /// A file of each live run and of one archive. One is enough, since this build never adds to a
-    /// directory that it refuses.
-    fn sample_files(&self) -> impl Iterator<Item = PathBuf> {
+    /// Files whose format shows whether a pre-release build has written the state directory: one of
+    /// each live run, and one of any archive. A single archive is enough, since this build never
+    /// adds its own archives to those of a pre-release.
+    fn format_samples(&self) -> impl Iterator<Item = PathBuf> {
         let entries = |directory: PathBuf| {
             std::fs::read_dir(directory)
                 .into_iter()

@@ -1,6 +1,9 @@
-//! Makes Python import the project's packages from a fresh directory, although `pip install -e` or
-//! `PYTHONPATH` point to the working tree. Where each step has its own copy, such a `PYTHONPATH` is
-//! refused.
+//! Keeps steps that run in a copy of the project from importing Python code from the working tree.
+//!
+//! `PYTHONPATH` and `pip install -e` can name directories of the working tree by absolute path. If
+//! all steps share one copy, [`redirect`] points `PYTHONPATH` to the same directories in that copy.
+//! If each step has its own copy, [`check_inherited`] refuses a `PYTHONPATH` that leads to the
+//! project's files in the working tree.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -20,35 +23,36 @@ const VARIABLE: &str = "PYTHONPATH";
 
 /// Refuses an inherited `PYTHONPATH` with which isolated steps would import from the working tree.
 pub(crate) fn check_inherited(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     graph: &[u8],
     context: &RunContext,
 ) -> Result<(), Error> {
-    let Some(root) = context.code_snapshot else {
+    let Some(snapshot) = context.code_snapshot else {
         return Ok(());
     };
-    let Ok(working_tree) = directory.project.root().canonicalize() else {
+    let Ok(working_tree) = backend.project.root().canonicalize() else {
         return Ok(());
     };
 
     for entry in paths_in(&env::var_os(VARIABLE).unwrap_or_default()) {
-        let Some(inside) = path_inside(&entry, &working_tree) else {
+        let Some(relative) = path_inside(&entry, &working_tree) else {
             continue;
         };
-        // Steps may use what is not copied, such as the packages of a virtual environment.
-        if Tree::load_root(directory, root)?.below(&inside).is_empty() {
+        // Steps may import from a directory that the snapshot omits, such as a virtual environment.
+        if Tree::load_root(backend, snapshot)?
+            .below(&relative)
+            .is_empty()
+        {
             continue;
         }
         let graph =
             graph::decode(graph).map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
-        for task in &graph.tasks {
-            if inherits_path(task) {
-                return Err(python_path_error(
-                    &entry.to_string_lossy(),
-                    &inside,
-                    &context.base_dir,
-                ));
-            }
+        if graph.tasks.iter().any(inherits_path) {
+            return Err(python_path_error(
+                &entry.to_string_lossy(),
+                &relative,
+                &context.base_dir,
+            ));
         }
     }
     Ok(())
@@ -65,9 +69,9 @@ pub(crate) fn redirect(config: &mut ExecutorConfig, working_tree: &Path) {
     let Ok(working_tree) = working_tree.canonicalize() else {
         return;
     };
-    let directory = config.directory.clone();
+    let copy_root = config.directory.clone();
     let editable = editable_dirs();
-    let redirect = move |path: &OsStr| redirected(path, &editable, &working_tree, &directory);
+    let redirect = move |path: &OsStr| redirected(path, &editable, &working_tree, &copy_root);
 
     let inherited = env::var_os(VARIABLE).unwrap_or_default();
     let path = redirect(&inherited);
@@ -78,31 +82,34 @@ pub(crate) fn redirect(config: &mut ExecutorConfig, working_tree: &Path) {
     config.pass_env.redirect_python_path = Some(Arc::new(redirect));
 }
 
-/// The search path for steps that run in `directory`.
+/// The `PYTHONPATH` for steps that run in `copy_root`. The copies of the `editable` directories are
+/// appended, so that Python finds them before the originals that `site-packages` points to.
 fn redirected(
     original: &OsStr,
     editable: &[PathBuf],
     working_tree: &Path,
-    directory: &Path,
+    copy_root: &Path,
 ) -> OsString {
     let mut paths = Vec::new();
     for path in paths_in(original) {
-        paths.push(counterpart(&path, working_tree, directory).unwrap_or(path));
+        paths.push(counterpart(&path, working_tree, copy_root).unwrap_or(path));
     }
     for path in editable {
-        paths.extend(counterpart(path, working_tree, directory));
+        paths.extend(counterpart(path, working_tree, copy_root));
     }
     env::join_paths(&paths).unwrap_or_else(|_| original.to_owned())
 }
 
-/// The copy in `directory` of a directory in the canonical `working_tree`, if it exists.
-fn counterpart(path: &Path, working_tree: &Path, directory: &Path) -> Option<PathBuf> {
+/// The copy in `copy_root` of a directory in the canonical `working_tree`, if it exists.
+fn counterpart(path: &Path, working_tree: &Path, copy_root: &Path) -> Option<PathBuf> {
     let relative = path_inside(path, working_tree)?;
-    let copy: PathBuf = directory.join(relative).components().collect();
+    // Collecting the components removes the trailing slash that an empty `relative` leaves.
+    let copy: PathBuf = copy_root.join(relative).components().collect();
     copy.is_dir().then_some(copy)
 }
 
-/// Where an absolute path leads in the canonical `working_tree`.
+/// An absolute `path` made relative to the canonical `working_tree`. None if it leads elsewhere, or
+/// is relative already.
 fn path_inside(path: &Path, working_tree: &Path) -> Option<PathBuf> {
     if !path.is_absolute() {
         return None;
@@ -113,13 +120,17 @@ fn path_inside(path: &Path, working_tree: &Path) -> Option<PathBuf> {
 
 /// The source directories of the editable packages of the first Python in `PATH`.
 fn editable_dirs() -> Vec<PathBuf> {
-    let programs = paths_in(&env::var_os("PATH").unwrap_or_default())
+    let Some(bin) = paths_in(&env::var_os("PATH").unwrap_or_default())
         .into_iter()
-        .find(|dir| dir.join("python3").exists());
-    let libraries = programs
+        .find(|dir| dir.join("python3").exists())
+    else {
+        return Vec::new();
+    };
+    // The packages of `PREFIX/bin/python3` are in `PREFIX/lib/python3.N/site-packages`.
+    let files = entries(&bin.with_file_name("lib"))
         .into_iter()
-        .flat_map(|dir| entries(&dir.with_file_name("lib")));
-    let files = libraries.flat_map(|python| entries(&python.join("site-packages")));
+        .flat_map(|library| entries(&library.join("site-packages")));
+
     let mut dirs = Vec::new();
     for file in files {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -133,21 +144,25 @@ fn editable_dirs() -> Vec<PathBuf> {
     dirs
 }
 
-/// The directories that have the packages in a finder of setuptools, whose line is
-/// `MAPPING = {'name': '/path/name'}`.
+/// The parent directories of the packages in a finder module, which setuptools generates for an
+/// editable install. For its line `MAPPING = {'name': '/path/name'}`, that is `/path`.
 fn mapped_dirs(finder: &str) -> Vec<PathBuf> {
     let line = finder
         .lines()
         .find(|line| line.starts_with("MAPPING"))
         .unwrap_or_default();
     // Every second piece is inside quotes: a name, its path, the next name, and so on.
-    let texts: Vec<&str> = line.split('\'').skip(1).step_by(2).collect();
-    let pairs = texts
-        .chunks_exact(2)
-        .filter(|pair| Path::new(pair[1]).ends_with(pair[0]));
-    pairs
-        .filter_map(|pair| Some(Path::new(pair[1]).parent()?.to_owned()))
-        .collect()
+    let mut quoted = line.split('\'').skip(1).step_by(2);
+    let mut dirs = Vec::new();
+    while let Some(package) = quoted.next()
+        && let Some(path) = quoted.next().map(Path::new)
+    {
+        // A search path cannot lead to a package whose directory has another name.
+        if path.ends_with(package) {
+            dirs.extend(path.parent().map(Path::to_owned));
+        }
+    }
+    dirs
 }
 
 fn paths_in(list: &OsStr) -> Vec<PathBuf> {

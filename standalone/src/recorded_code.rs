@@ -1,5 +1,6 @@
-//! The code of a live run in place: a new snapshot for each `resume`, and changes of the working
-//! tree while steps run (decisions 0061 and 0108).
+//! Records which code a live run executes when its steps run *in place*, in the working tree, where
+//! the user can edit files at any time (decisions 0061 and 0108). Each `resume` takes a new
+//! snapshot, and a thread compares the working tree with the snapshot while steps run.
 //!
 //! The context in a run's log is immutable. What is learned later is kept in the live directory,
 //! and replaces that part of the context in run logs and in the archive.
@@ -28,9 +29,9 @@ use crate::foreground::FirstCommand;
 use crate::live_directory::LiveRun;
 use crate::{StandaloneBackend, interrupted};
 
-/// The checksum of a context, and the context.
+/// File in the live directory with a checksum, followed by the updated context.
 const CONTEXT_FILE: &str = "code";
-/// The last time at which the working tree matched the snapshot, apart from the recorded edits.
+/// File in the live directory with `Checker::verified_at`.
 const VERIFIED_FILE: &str = "code-verified";
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
@@ -48,7 +49,7 @@ impl RecordedCode {
     /// Call it before the engine opens. None if the log of an interrupted run cannot be read, which
     /// the engine reports.
     pub fn at_start(
-        directory: &StandaloneBackend,
+        backend: &StandaloneBackend,
         live: &LiveRun,
         command: &FirstCommand,
     ) -> Result<Option<RecordedCode>, Error> {
@@ -70,17 +71,18 @@ impl RecordedCode {
         let continues =
             matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running;
         if continues {
-            crate::python_path::check_inherited(directory, &code.graph, &code.context)?;
+            crate::python_path::check_inherited(backend, &code.graph, &code.context)?;
         }
         if runs_in_working_tree(&code.context) {
             apply(live.dir(), &mut code.context)?;
-            check_interrupted(directory, live.run(), &code.graph, &mut code.context);
+            check_interrupted(backend, live.run(), &code.graph, &mut code.context);
             if continues {
-                replace_snapshot(directory, &code.graph, &mut code.context)?;
+                replace_snapshot(backend, &code.graph, &mut code.context)?;
             }
             let saved = save(live.dir(), &code.context);
-            // The file now protects the snapshot from garbage collection.
-            drop(directory.take_submission_lock());
+            // The submission lock has protected the new snapshot from garbage collection. From now
+            // on the saved context does.
+            drop(backend.take_submission_lock());
             saved?;
         }
         Ok(Some(code))
@@ -89,12 +91,12 @@ impl RecordedCode {
     /// Starts to look for changes of the working tree, if steps run in it.
     pub fn watch(
         self,
-        directory: &StandaloneBackend,
+        backend: &StandaloneBackend,
         live: &LiveRun,
         notices: Sender<String>,
     ) -> Option<CodeWatch> {
         let RecordedCode { context, graph } = self;
-        let checker = Checker::new(directory, live.dir(), graph, context)?;
+        let checker = Checker::new(backend, live.dir(), graph, context)?;
         let checker = Arc::new(Mutex::new(Some(checker)));
         let (stop, stopped) = bounded::<()>(0);
         let shared = checker.clone();
@@ -121,12 +123,13 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
         let Some(checker) = checker.as_mut() else {
             return;
         };
+        // Load before the check is timed, so that this one-time cost does not lengthen the pause.
         checker.load_files();
         let check_started = Instant::now();
-        let known = checker.edited_code.len();
+        let reported_count = checker.edited_code.len();
         // The check at the end of the run tries again, and reports the error.
         let _ = checker.check_and_save();
-        if let Some(names) = list_paths(&checker.edited_code[known..]) {
+        if let Some(names) = list_paths(&checker.edited_code[reported_count..]) {
             // Sending fails if nobody follows the run.
             let _ = notices.send(format!("{names} changed; steps use the files on disk"));
         }
@@ -141,17 +144,18 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
 /// Takes a snapshot of the working tree if a submission has none, as when it is made from the
 /// record of a run without a snapshot.
 pub fn ensure_snapshot(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     submission: &mut Submission,
 ) -> Result<(), Error> {
     let Submission { graph, context, .. } = submission;
+    // A time without a snapshot means that one was attempted, but nothing could be stored.
     if !runs_in_working_tree(context)
         || context.snapshot().is_some()
         || context.snapshot_time.is_some()
     {
         return Ok(());
     }
-    replace_snapshot(directory, graph, context)
+    replace_snapshot(backend, graph, context)
 }
 
 fn runs_in_working_tree(context: &RunContext) -> bool {
@@ -160,52 +164,58 @@ fn runs_in_working_tree(context: &RunContext) -> bool {
 
 /// Takes a new snapshot. The attempts so far keep the one that they had.
 pub(crate) fn replace_snapshot(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     graph: &[u8],
     context: &mut RunContext,
 ) -> Result<(), Error> {
-    let until = clock::wall();
-    let snapshot = context.in_place_snapshot;
-    let earlier = context.code_identities.clone();
-    let service = directory.service();
-    let project = directory.project.dir();
-    in_place_snapshot::record(&*service, project, graph, context, &directory.notices)?;
-    if context.in_place_snapshot != snapshot && !earlier.is_empty() {
-        // Nothing shows when an interrupted attempt ended, and so which of the changes it made.
+    let replaced_at = clock::wall();
+    // `record` overwrites both of these fields.
+    let old_snapshot = context.in_place_snapshot;
+    let old_identities = context.code_identities.clone();
+    let service = backend.service();
+    let project = backend.project.dir();
+    in_place_snapshot::record(&*service, project, graph, context, &backend.notices)?;
+
+    let had_recorded_code = !old_identities.is_empty();
+    if had_recorded_code && context.in_place_snapshot != old_snapshot {
+        // No changes are attributed to steps: nothing shows when an interrupted attempt ended, and
+        // so which of the changes it made.
         let replaced = ReplacedSnapshot {
-            until: Some(until),
-            snapshot,
+            until: Some(replaced_at),
+            snapshot: old_snapshot,
             ..Default::default()
         };
         context.replaced_snapshots.push(replaced);
     }
-    context.end_edits(until);
-    context.code_identities.splice(..0, earlier);
+    context.end_edits(replaced_at);
+    context.code_identities.splice(..0, old_identities);
     Ok(())
 }
 
 /// Compares the working tree with the run's snapshot from time to time, until it is dropped.
 pub struct CodeWatch {
+    /// Shared with the polling thread. None once the watch has ended.
     checker: Arc<Mutex<Option<Checker>>>,
+    /// Dropping this wakes the polling thread, which then exits.
     _stop: Sender<()>,
 }
 
 impl CodeWatch {
     /// Checks for the last time, when all attempts have ended.
     pub fn finish(self) -> Result<(), Error> {
-        let Some(mut checker) = self.take() else {
+        let Some(mut checker) = self.take_checker() else {
             return Ok(());
         };
         checker.check();
         if let Some(names) = list_paths(&checker.edited_code) {
-            checker.directory.notices.warn(format!(
+            checker.backend.notices.warn(format!(
                 "{names} changed during the run, so steps may have run other code than was recorded"
             ));
         }
         checker.save_changes()
     }
 
-    fn take(&self) -> Option<Checker> {
+    fn take_checker(&self) -> Option<Checker> {
         self.checker
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -216,24 +226,25 @@ impl CodeWatch {
 /// Waits for a check in progress, which would write into a directory that is being removed.
 impl Drop for CodeWatch {
     fn drop(&mut self) {
-        self.take();
+        self.take_checker();
     }
 }
 
 struct Checker {
-    directory: StandaloneBackend,
-    live: PathBuf,
+    backend: StandaloneBackend,
+    live_dir: PathBuf,
     graph: Bytes,
     context: RunContext,
     /// The code identity at the time of the snapshot.
     identity: CodeIdentity,
-    taken_at: WallTime,
+    snapshot_time: WallTime,
     /// Loaded on first use, so that no step waits for it.
     watched: Option<WatchedFiles>,
+    /// The last time at which the working tree matched the snapshot, apart from the recorded edits.
     verified_at: WallTime,
     /// Whether the context has an identity that records a change.
-    has_changed: bool,
-    is_saved: bool,
+    is_commit_doubted: bool,
+    is_context_saved: bool,
     /// The changed code that no step declares as its output.
     edited_code: Vec<PathBuf>,
 }
@@ -247,8 +258,8 @@ struct WatchedFiles {
 impl Checker {
     /// None unless steps run in place, with a snapshot.
     fn new(
-        directory: &StandaloneBackend,
-        live: &Path,
+        backend: &StandaloneBackend,
+        live_dir: &Path,
         graph: Bytes,
         context: RunContext,
     ) -> Option<Checker> {
@@ -257,24 +268,24 @@ impl Checker {
         }
 
         let identity = context.code_identities.last()?.clone();
-        let taken_at = context.snapshot_time?;
-        let saved = std::fs::read_to_string(live.join(VERIFIED_FILE))
+        let snapshot_time = context.snapshot_time?;
+        let saved = std::fs::read_to_string(live_dir.join(VERIFIED_FILE))
             .ok()
             .and_then(|text| text.parse().ok())
             .map(WallTime);
         // A retry can have the snapshot of an earlier generation, whose edits are recorded already.
-        let since = taken_at.max(identity.since);
+        let since = snapshot_time.max(identity.since);
         Some(Checker {
-            directory: directory.clone(),
-            live: live.to_owned(),
+            backend: backend.clone(),
+            live_dir: live_dir.to_owned(),
             graph,
             context,
-            has_changed: identity.is_change,
+            is_commit_doubted: identity.is_change,
             identity,
-            taken_at,
+            snapshot_time,
             watched: None,
             verified_at: saved.map_or(since, |saved| saved.max(since)),
-            is_saved: true,
+            is_context_saved: true,
             edited_code: Vec::new(),
         })
     }
@@ -286,12 +297,16 @@ impl Checker {
     }
 
     fn read_files(&self) -> Option<WatchedFiles> {
-        let snapshot =
-            code_snapshot::load(&self.directory, self.context.in_place_snapshot?).ok()?;
+        let snapshot = code_snapshot::load(&self.backend, self.context.in_place_snapshot?).ok()?;
         let graph = graph::decode(&self.graph).ok()?;
-        let root = self.directory.project.root();
+        let root = self.backend.project.root();
         Some(WatchedFiles {
-            baseline: Baseline::new(root, snapshot, self.taken_at, &self.identity.identifier),
+            baseline: Baseline::new(
+                root,
+                snapshot,
+                self.snapshot_time,
+                &self.identity.identifier,
+            ),
             outputs: DeclaredOutputs::of(&graph, &self.context),
             code: CodeFiles::of(root, &graph),
         })
@@ -322,7 +337,7 @@ impl Checker {
                 until: None,
             });
             if is_new {
-                self.is_saved = false;
+                self.is_context_saved = false;
             }
             if is_code && !is_output {
                 self.edited_code.push(path.clone());
@@ -335,9 +350,10 @@ impl Checker {
         self.verified_at = now;
     }
 
-    /// Adds an identity to the context at the first change.
+    /// Records that the git commit no longer describes the code, from `verified_at` on. Only the
+    /// first doubt is recorded.
     fn doubt_commit(&mut self, doubt: &str) {
-        if self.has_changed {
+        if self.is_commit_doubted {
             return;
         }
         let mut identity = CodeIdentity {
@@ -347,14 +363,14 @@ impl Checker {
         };
         identity.add_doubt(doubt);
         self.context.code_identities.push(identity);
-        self.has_changed = true;
-        self.is_saved = false;
+        self.is_commit_doubted = true;
+        self.is_context_saved = false;
     }
 
     fn save_changes(&mut self) -> Result<(), Error> {
-        if !self.is_saved {
-            save(&self.live, &self.context)?;
-            self.is_saved = true;
+        if !self.is_context_saved {
+            save(&self.live_dir, &self.context)?;
+            self.is_context_saved = true;
         }
         Ok(())
     }
@@ -363,7 +379,7 @@ impl Checker {
         self.check();
         self.save_changes()?;
         files::replace(
-            &self.live.join(VERIFIED_FILE),
+            &self.live_dir.join(VERIFIED_FILE),
             self.verified_at.0.to_string().as_bytes(),
         )
     }
@@ -371,6 +387,7 @@ impl Checker {
 
 /// Records that any file may have changed.
 fn add_unknown_edits(context: &mut RunContext, since: Option<WallTime>) {
+    // An edit without a path stands for all files with the same `is_code`.
     for is_code in [true, false] {
         context.add_edit(ProjectEdit {
             is_code,
@@ -382,29 +399,29 @@ fn add_unknown_edits(context: &mut RunContext, since: Option<WallTime>) {
 
 /// Makes up for the last check of an owner that has died.
 pub fn check_interrupted(
-    directory: &StandaloneBackend,
+    backend: &StandaloneBackend,
     run: &RunId,
     graph: &Bytes,
     context: &mut RunContext,
 ) {
-    let live = directory.project.live_dir(run);
-    if let Some(mut checker) = Checker::new(directory, &live, graph.clone(), context.clone()) {
+    let live_dir = backend.project.live_dir(run);
+    if let Some(mut checker) = Checker::new(backend, &live_dir, graph.clone(), context.clone()) {
         checker.check();
         *context = checker.context;
     }
 }
 
-fn save(live: &Path, context: &RunContext) -> Result<(), Error> {
+fn save(live_dir: &Path, context: &RunContext) -> Result<(), Error> {
     let bytes = context.to_bytes();
     files::replace_durably(
-        &live.join(CONTEXT_FILE),
+        &live_dir.join(CONTEXT_FILE),
         &[&Digest::of(&bytes).0, &bytes[..]].concat(),
     )
 }
 
 /// Updates the context from a run's log with what its live directory has recorded since.
-pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
-    let Some(bytes) = files::read_if_exists(&live.join(CONTEXT_FILE))? else {
+pub fn apply(live_dir: &Path, context: &mut RunContext) -> Result<(), Error> {
+    let Some(bytes) = files::read_if_exists(&live_dir.join(CONTEXT_FILE))? else {
         return Ok(());
     };
     let intact = bytes

@@ -5,6 +5,7 @@
 //! continuing here as well.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
@@ -42,34 +43,25 @@ impl Transfer<'_> {
         } = self.directory;
         let service = self.directory.service();
         let record = service.run_log(run)?.record;
-        let own = match Origin::of(&*service, project.dir(), &record)? {
+        let own_record = match Origin::of(&*service, project.dir(), &record)? {
             Origin::Own(own) => own,
-            Origin::Foreign(reason) => {
-                let cluster = self.cluster_name;
-                return Err(Error::new(
-                    Code::Usage,
-                    format!("{run} {reason}, so it cannot be sent"),
-                )
-                .with_detail("its pipeline would run in your name, with this directory's files")
-                .with_help(format!(
-                    "dagmar run FILE --on {cluster}    starts your own run"
-                )));
-            }
+            Origin::Foreign(reason) => return Err(self.foreign_run_error(run, reason)),
         };
 
         let archive = match self.directory.archive_if_ended(run)? {
             Some(archive) => archive,
-            // The run stays paused until the cluster has its files. No file is uploaded twice.
+            // Upload before the paused run is ended, so that it stays paused if the upload fails.
+            // The second upload below skips the files that the cluster has by then.
             None => {
                 let purpose = format!("to continue on {}", self.cluster_name);
                 end_paused(self.directory, run, &purpose, |draft| {
-                    self.upload(draft).map(drop)
+                    self.plan_and_upload(draft).map(drop)
                 })?
             }
         };
 
-        let (submission, plan) = self.upload(&archive)?;
-        if let Some(changed) = pipeline_files::changed_file(project.root(), own) {
+        let (submission, plan) = self.plan_and_upload(&archive)?;
+        if let Some(changed) = pipeline_files::changed_file(project.root(), own_record) {
             notices.info(format!(
                 "{changed}; {run} continues with the submitted version"
             ));
@@ -90,7 +82,7 @@ impl Transfer<'_> {
         });
         // An error may be just a lost response. Clear the marker only if the cluster confirms that
         // it does not have the new generation.
-        if started.is_err() && self.check_name(&archive).is_ok() {
+        if started.is_err() && self.check_no_conflict_on_cluster(&archive).is_ok() {
             sent_marker::clear(project, run)?;
         }
 
@@ -105,7 +97,17 @@ impl Transfer<'_> {
         })
     }
 
-    /// The run keeps its graph, which was compiled for the Python of this machine.
+    fn foreign_run_error(&self, run: &RunId, reason: impl Display) -> Error {
+        let cluster = self.cluster_name;
+        Error::new(Code::Usage, format!("{run} {reason}, so it cannot be sent"))
+            .with_detail("its pipeline would run in your name, with this directory's files")
+            .with_help(format!(
+                "dagmar run FILE --on {cluster}    starts your own run"
+            ))
+    }
+
+    /// Warns if some steps will lack the project's Python packages. A cluster uses them by default,
+    /// but this run keeps its graph, which was compiled for the Python of this machine.
     fn warn_about_unused_packages(&self, submission: &Submission) -> Result<(), Error> {
         let root = self.directory.project.root();
         let Some(file) = python_packages::declaring_file(root, &submission.context.pipeline_file)
@@ -114,7 +116,9 @@ impl Transfer<'_> {
         };
         let tasks = submission.decode_graph()?.tasks;
         let mut environments = tasks.iter().map(|task| &task.environment);
-        if environments.any(|own| own.python.is_none() && own.container.is_none()) {
+        if environments
+            .any(|environment| environment.python.is_none() && environment.container.is_none())
+        {
             self.directory.notices.warn(format!(
                 "a transferred run uses the packages of {file} only in steps that name it under \
                  `python`"
@@ -124,12 +128,12 @@ impl Transfer<'_> {
     }
 
     /// Plans the next generation, and uploads all files that it needs.
-    fn upload(&self, archive: &Archive) -> Result<(Submission, RetryPlan), Error> {
+    fn plan_and_upload(&self, archive: &Archive) -> Result<(Submission, RetryPlan), Error> {
         let StandaloneBackend {
             project, notices, ..
         } = self.directory;
         let record = &archive.manifest.record;
-        self.check_name(archive)?;
+        self.check_no_conflict_on_cluster(archive)?;
         sent_marker::check_not_sent(project, &record.run_id)?;
         dagmar_runs::check_not_reproduction(record)?;
         let graph = archive.run_log()?.decode_graph()?;
@@ -149,6 +153,7 @@ impl Transfer<'_> {
         for slot in OutdatedCheckpoints::of_plan(self.directory, archive, &plan)?.slots() {
             checkpoints.remove(&slot.step);
         }
+
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
             for replaced in &context.replaced_snapshots {
@@ -164,9 +169,10 @@ impl Transfer<'_> {
             Ok(())
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
-        self.cluster.upload(&|_| {}, &mut |sink| {
+        self.cluster.upload(&|_progress| {}, &mut |sink| {
             upload::copy_blobs(&store, &blobs, sink)
         })?;
+
         let mut transfer = RunTransfer::default();
         for (key, listing) in checkpoints {
             transfer.checkpoints.push(Checkpoint {
@@ -179,7 +185,7 @@ impl Transfer<'_> {
     }
 
     /// Fails if the cluster has another run of this name, or a later generation of this one.
-    fn check_name(&self, archive: &Archive) -> Result<(), Error> {
+    fn check_no_conflict_on_cluster(&self, archive: &Archive) -> Result<(), Error> {
         let record = &archive.manifest.record;
         let cluster = self.cluster_name;
         let run = &record.run_id;

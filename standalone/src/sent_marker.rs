@@ -36,12 +36,15 @@ pub fn check_not_sent(project: &Project, run: &RunId) -> Result<(), Error> {
 pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Error> {
     let marker = files::read_if_exists(&marker_path(project, run))?.unwrap_or_default();
     let marker = String::from_utf8_lossy(&marker);
-    let Some((sent, cluster)) = marker.split_once(' ') else {
+    let Some((sent_generation, cluster)) = marker.split_once(' ') else {
         return Ok(None);
     };
     let local_generation =
         Archive::newest(&project.history(), run)?.map(|archive| archive.manifest.record.generation);
-    Ok((local_generation < sent.parse().ok()).then(|| cluster.to_owned()))
+    let is_cluster_ahead = sent_generation
+        .parse::<u32>()
+        .is_ok_and(|sent| local_generation.is_none_or(|local| local < sent));
+    Ok(is_cluster_ahead.then(|| cluster.to_owned()))
 }
 
 pub fn record(project: &Project, run: &RunId, generation: u32, cluster: &str) -> Result<(), Error> {

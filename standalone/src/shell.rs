@@ -2,8 +2,12 @@
 //!
 //! The step runs alone, with a command that saves its environment and waits. The shell starts with
 //! that environment on the user's terminal, and the step ends when the shell exits.
+//!
+//! The two communicate through files in [`SHELL_DIR`]. The step, which runs the worker's
+//! `DUMP_ENVIRONMENT_SCRIPT`, writes its real command line to `words`, its working directory to
+//! `directory`, and finally its variables to `environment`. It then waits for a file named `end`.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,6 +16,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use dagmar_api::{Notices, RunService, StartedRun, new_request_id};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
@@ -78,18 +83,7 @@ impl StepShell {
         };
         let context = &mut submission.context;
         if snapshot.is_none() && !is_in_place {
-            let step = shell_quote(&format!("{run}/{}", format_step_path(path)));
-            let error = Error::new(
-                Code::FilesMissing,
-                format!("the code of {step} was not recorded"),
-            );
-            let gaps = context
-                .snapshot_gaps
-                .iter()
-                .map(|gap| format!("not recorded: {gap}"));
-            return Err(gaps.fold(error, Error::with_detail).with_help(format!(
-                "dagmar shell --in-place {step}    starts the shell in this directory"
-            )));
+            return Err(unrecorded_code_error(run, path, context));
         }
 
         remove_destinations(context);
@@ -99,22 +93,24 @@ impl StepShell {
         Ok(StepShell { submission })
     }
 
-    /// Starts the run and the shell in `directory`, with the step's inputs from `source`.
+    /// Starts the run and the shell in `backend`, with the step's inputs from `source`.
     pub fn start(
         mut self,
         source: &dyn RunService,
-        directory: &StandaloneBackend,
+        backend: &StandaloneBackend,
     ) -> Result<StartedRun, Error> {
-        directory.project.prepare()?;
+        backend.project.prepare()?;
         if !source.shares_working_tree() {
-            download::step_inputs(source, directory, &self.submission)?;
+            download::step_inputs(source, backend, &self.submission)?;
         }
-        archiving::clean_up(&directory.project)?;
+        archiving::clean_up(&backend.project)?;
         if let Some(snapshot) = self.submission.context.code_snapshot {
-            self.prepare_snapshot(directory, snapshot)?;
+            self.prepare_snapshot(backend, snapshot)?;
         }
 
-        let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
+        let is_generated_name = true;
+        let live = foreground::claim(&backend.project, &run_names::generate(), is_generated_name)?;
+        // The new run repeats a recorded command, so it is the user's own only if that record is.
         if source
             .local_worker()
             .is_some_and(|worker| worker.is_own(&self.submission.run))
@@ -122,10 +118,11 @@ impl StepShell {
             Stamp::Own.put_on(live.dir())?;
         }
 
-        directory.notices.info(format!(
+        backend.notices.info(format!(
             "type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"
         ));
-        live.record_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
+        let shell_dir = spawn_shell(&live, backend.notices.clone())?;
+        live.record_terminal(Some(&shell_dir))?;
         let submission = Submission {
             run: live.run().clone(),
             ..self.submission
@@ -134,31 +131,30 @@ impl StepShell {
             submission,
             import: None,
         }));
-        foreground::start(directory, live, command, WatchDetail::Steps)
+        foreground::start(backend, live, command, WatchDetail::Steps)
     }
 
-    /// Stores the large files of the snapshot that are unchanged, so that the copy has them.
-    fn prepare_snapshot(
-        &mut self,
-        directory: &StandaloneBackend,
-        root: Digest,
-    ) -> Result<(), Error> {
+    /// A snapshot may have only the hashes of large files. This stores those that are unchanged in
+    /// the working tree, so that the step's copy of the project has them.
+    fn prepare_snapshot(&mut self, backend: &StandaloneBackend, root: Digest) -> Result<(), Error> {
         let StandaloneBackend {
             project, notices, ..
-        } = directory;
+        } = backend;
         let Submission { run, context, .. } = &mut self.submission;
-        code_snapshots::use_recorded(directory, run, context)?;
+        code_snapshots::use_recorded(backend, run, context)?;
         notices.info(format!(
             "using a temporary copy of the code snapshot of {run}"
         ));
-        let store = directory.catalog()?;
+
+        let store = backend.catalog()?;
         let mut files = HashOnlyFiles::new(project.root(), store, &[]);
         let mut writer = store.writer()?;
         files.add_snapshot(&code_snapshot::load(store, root)?);
+        let is_secret = |_: &Path| false;
         let omissions = files.collect(
             SNAPSHOT_HASHED_BYTES_MAX,
             |hash| store.contains(hash),
-            |_| false,
+            is_secret,
             |file, opened| writer.put_hashed(file.hash, file.size, opened, &file.path),
         )?;
         writer.commit()?;
@@ -173,13 +169,29 @@ impl StepShell {
     }
 }
 
-/// Creates the directory to which the step writes its environment, then starts the shell.
+fn unrecorded_code_error(run: &RunId, path: &str, context: &RunContext) -> Error {
+    let step = shell_quote(&format!("{run}/{}", format_step_path(path)));
+    let error = Error::new(
+        Code::FilesMissing,
+        format!("the code of {step} was not recorded"),
+    );
+    let gaps = context
+        .snapshot_gaps
+        .iter()
+        .map(|gap| format!("not recorded: {gap}"));
+    gaps.fold(error, Error::with_detail).with_help(format!(
+        "dagmar shell --in-place {step}    starts the shell in this directory"
+    ))
+}
+
+/// Creates and returns the directory to which the step writes its environment. A thread waits for
+/// that, runs the shell, and then lets the step end.
 fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
     let dir = live.dir().join(SHELL_DIR);
     let to_error = |error| Error::storage("create", &dir, &error);
     fs::create_dir(&dir).map_err(to_error)?;
     let shared = dir.clone();
-    let wait = move || {
+    let session = move || {
         // The directory is removed with the run, if that ends before the step starts.
         while shared.exists() && !shared.join("environment").exists() {
             std::thread::sleep(POLL_INTERVAL);
@@ -193,51 +205,75 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
 
     std::thread::Builder::new()
         .name("shell".to_owned())
-        .spawn(wait)
+        .spawn(session)
         .map_err(to_error)?;
     Ok(dir)
 }
 
-fn run_shell(dir: &Path) -> io::Result<()> {
-    let read = |name: &str| fs::read(dir.join(name));
-    let words = read("words")?;
+/// Runs the user's shell with the environment that the step has written to `shell_dir`.
+fn run_shell(shell_dir: &Path) -> io::Result<()> {
+    let read = |name: &str| fs::read(shell_dir.join(name));
+    let host_argv = parse_words(&read("words")?);
     let environment = read("environment")?;
-    let argv: Vec<_> = words
+    let variables = parse_variables(&environment);
+    let user_shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+
+    // For a step in a container, the shell runs in the container too.
+    let (shell_argv, step_argv) =
+        container::shell_command(&host_argv, shell_dir).unwrap_or((vec![user_shell], host_argv));
+    write_step_script(shell_dir, &step_argv)?;
+    let search_path = search_path(shell_dir, &variables);
+
+    let pwd_output = read("directory")?;
+    let working_dir = OsStr::from_bytes(pwd_output.strip_suffix(b"\n").unwrap_or(&pwd_output));
+    Command::new(&shell_argv[0])
+        .args(&shell_argv[1..])
+        .env_clear()
+        .envs(variables)
+        .env("PATH", search_path)
+        .current_dir(working_dir)
+        .status()
+        .map(drop)
+}
+
+/// Parses words that each end with NUL.
+fn parse_words(words: &[u8]) -> Vec<String> {
+    words
         .split(|byte| *byte == 0)
         .filter(|word| !word.is_empty())
         .map(|word| String::from_utf8_lossy(word).into_owned())
-        .collect();
-    let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+        .collect()
+}
 
-    // For a step in a container, the shell runs in the container too.
-    let (shell, argv) = container::shell_command(&argv, dir).unwrap_or((vec![shell], argv));
+/// Parses the output of `env -0` into names and values.
+fn parse_variables(environment: &[u8]) -> Vec<(&OsStr, &OsStr)> {
+    environment
+        .split(|byte| *byte == 0)
+        .filter_map(|entry| {
+            let equals = entry.iter().position(|byte| *byte == b'=')?;
+            Some((
+                OsStr::from_bytes(&entry[..equals]),
+                OsStr::from_bytes(&entry[equals + 1..]),
+            ))
+        })
+        .collect()
+}
+
+fn write_step_script(shell_dir: &Path, argv: &[String]) -> io::Result<()> {
     let quoted: Vec<_> = argv.iter().map(|word| shell_quote(word)).collect();
-    let step = dir.join(STEP_COMMAND);
-    fs::write(&step, format!("#!/bin/sh\nexec {}\n", quoted.join(" ")))?;
-    fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;
+    let script = shell_dir.join(STEP_COMMAND);
+    fs::write(&script, format!("#!/bin/sh\nexec {}\n", quoted.join(" ")))?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))
+}
 
-    let entries = environment.split(|byte| *byte == 0).filter_map(|entry| {
-        let equals = entry.iter().position(|byte| *byte == b'=')?;
-        Some((
-            OsStr::from_bytes(&entry[..equals]),
-            OsStr::from_bytes(&entry[equals + 1..]),
-        ))
-    });
-    // Put the directory first in `PATH`, so that typing `step` finds the script.
-    let mut path = dir.as_os_str().to_owned();
-    let inherited = entries
-        .clone()
+/// The step's `PATH` with `shell_dir` in front, so that typing `step` finds the script.
+fn search_path(shell_dir: &Path, variables: &[(&OsStr, &OsStr)]) -> OsString {
+    let inherited = variables
+        .iter()
         .find(|(name, _)| *name == "PATH")
-        .map(|(_, value)| value);
+        .map(|(_, value)| *value);
+    let mut path = shell_dir.as_os_str().to_owned();
     path.push(":");
     path.push(inherited.unwrap_or(OsStr::new("/usr/local/bin:/usr/bin:/bin")));
-    let directory = read("directory")?;
-    let directory = OsStr::from_bytes(directory.strip_suffix(b"\n").unwrap_or(&directory));
-    let mut command = Command::new(&shell[0]);
-    command
-        .args(&shell[1..])
-        .env_clear()
-        .envs(entries)
-        .env("PATH", path);
-    command.current_dir(directory).status().map(|_| ())
+    path
 }

@@ -60,7 +60,8 @@ pub(crate) fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// A file named `index` is not enough: `.git` has one too.
+/// Whether the state directory looks like one that Dagmar made. A file named `index` is not enough:
+/// `.git` has one too.
 fn has_state_layout(project: &Project) -> bool {
     let history = project.history();
     let Ok(index) = fs::symlink_metadata(history.index_path()) else {
@@ -71,9 +72,10 @@ fn has_state_layout(project: &Project) -> bool {
         && (index.len() == 0 || (history.runs_dir().is_dir() && project.live().is_dir()))
 }
 
-/// Whether a subdirectory is searched for links before every command.
-fn is_searched(names: &[&str]) -> bool {
-    match names {
+/// Whether a subdirectory is searched for links before every command. `components` is its path
+/// below the state directory, such as `["live", RUN, "logs"]`.
+fn is_searched(components: &[&str]) -> bool {
+    match components {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
         // Nothing is written through a link in it.

@@ -56,6 +56,7 @@ impl UiServer {
     /// Starts serving in the background. Port 0 selects a free port.
     pub fn start(backend: &dyn UiBackend, port: u16) -> Result<Self, Error> {
         let runtime = dagmar_client::runtime()?;
+        // A request id serves here as 128 random bits.
         let token = format!("{:032x}", new_request_id()?.0);
         let signer = UrlSigner::new(&new_request_id()?.0.to_le_bytes());
         let secrets = Arc::new(AccessSecrets {
@@ -164,7 +165,7 @@ fn display_name(path: &Path) -> String {
         .into_owned()
 }
 
-/// Adds the service for the texts of large values.
+/// Adds the blob service, from which the web UI loads values that are too large to be inline.
 fn add_blobs(routes: Routes, catalog: &Path, runtime: &Handle) -> Result<Routes, Error> {
     if !catalog.is_dir() {
         return Ok(routes);
@@ -180,6 +181,7 @@ fn run_routes(runs: Arc<dyn RunService>) -> Routes {
 }
 
 struct AccessSecrets {
+    /// None would reject every token, but the generated hexadecimal one is always valid.
     token: Option<LocalToken>,
     signer: UrlSigner,
 }

@@ -121,7 +121,7 @@ impl WorkingTree for StandaloneBackend {
                 .info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
 
-        // The files may have changed during the wait.
+        // Plan again, since the files may have changed during the wait.
         let files = self.kept_files(recorded, submission, plan, UnknownFile::Save)?;
         files.restore(&self.project, &self.notices)?;
         if submission.context.in_place_snapshot.is_none() {

@@ -50,15 +50,15 @@ impl Cgroups {
     pub fn set_up() -> io::Result<Cgroups> {
         let own = OwnCgroups::read()?;
         let uid = run_as::current().map_or(rustix::process::geteuid().as_raw(), |user| user.uid);
-        let steps = format!("dagmar-steps-{uid}");
+        let steps_name = format!("dagmar-steps-{uid}");
         let parents = match (
-            own.find(Some("pids")),
-            own.find(Some("memory")),
-            own.find(None),
+            own.find(Hierarchy::V1("pids")),
+            own.find(Hierarchy::V1("memory")),
+            own.find(Hierarchy::Unified),
         ) {
             (Some(pids), Some(memory), _) => {
-                let pids = pids.join(&steps);
-                let memory = memory.join(&steps);
+                let pids = pids.join(&steps_name);
+                let memory = memory.join(&steps_name);
                 delegate(&pids, uid)?;
                 delegate(&memory, uid)?;
                 CgroupParents {
@@ -67,7 +67,7 @@ impl Cgroups {
                     memory,
                 }
             }
-            (_, _, Some(unified)) => set_up_unified(&unified, &steps, uid)?,
+            (_, _, Some(unified)) => set_up_unified(&unified, &steps_name, uid)?,
             _ => return Err(io::Error::other("no cgroup file system is mounted")),
         };
         Ok(Cgroups { parents, cpu: None })
@@ -76,14 +76,14 @@ impl Cgroups {
     /// Makes the steps compete for CPU time as one group, however many threads they start. Call it
     /// before [`admit_supervisor`](Self::admit_supervisor).
     pub fn group_cpu_time(&mut self) -> io::Result<()> {
-        let steps = &self.parents.memory;
+        let steps = self.steps_cgroup();
         let (root, name) = steps
             .parent()
             .zip(steps.file_name())
             .ok_or(io::ErrorKind::NotFound)?;
         let cpu = match self.parents.version {
             CgroupVersion::V1 => {
-                let own = OwnCgroups::read()?.find(Some("cpu"));
+                let own = OwnCgroups::read()?.find(Hierarchy::V1("cpu"));
                 let cpu = own
                     .ok_or_else(|| io::Error::other("it is not mounted"))?
                     .join(name);
@@ -92,7 +92,7 @@ impl Cgroups {
             }
             CgroupVersion::V2 => {
                 write(root, SUBTREE_CONTROL, "+cpu")?;
-                steps.clone()
+                steps.to_owned()
             }
         };
         self.cpu = Some(cpu);
@@ -112,10 +112,15 @@ impl Cgroups {
         }
 
         let steps = match self.parents.version {
-            CgroupVersion::V1 => &self.parents.pids,
-            CgroupVersion::V2 => &self.parents.memory,
+            CgroupVersion::V1 => self.parents.pids.as_path(),
+            CgroupVersion::V2 => self.steps_cgroup(),
         };
         write(steps, "pids.max", host_max / 2)
+    }
+
+    /// `dagmar-steps-UID`. In version 1, this is the one in the `memory` hierarchy.
+    fn steps_cgroup(&self) -> &Path {
+        &self.parents.memory
     }
 
     pub fn has_cpu_weight(&self) -> bool {
@@ -144,20 +149,22 @@ impl Cgroups {
         }
     }
 
+    /// Moves the supervisor into the cgroup of the steps. Version 1 needs this only for CPU time.
+    ///
     /// In version 2, the task user can move processes only within its own subtree. That keeps this
-    /// daemon out of the reach of steps, but the supervisor has to be there.
+    /// daemon out of the reach of steps, but the supervisor has to be inside the subtree.
     pub fn admit_supervisor(&self, pid: u32) -> io::Result<()> {
         match self.parents.version {
             CgroupVersion::V1 => match &self.cpu {
                 Some(cpu) => write(cpu, PROCESSES, pid),
                 None => Ok(()),
             },
-            CgroupVersion::V2 => write(&self.parents.memory.join(SUPERVISOR), PROCESSES, pid),
+            CgroupVersion::V2 => write(&self.steps_cgroup().join(SUPERVISOR), PROCESSES, pid),
         }
     }
 }
 
-fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents> {
+fn set_up_unified(own: &Path, steps_name: &str, uid: u32) -> io::Result<CgroupParents> {
     // A container's runtime may restart the worker in the cgroup that it had moved to.
     let root = match own.parent() {
         Some(parent) if own.ends_with(DAEMON) => parent,
@@ -167,17 +174,19 @@ fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents
     create(&root.join(DAEMON))?;
     write(&root.join(DAEMON), PROCESSES, std::process::id())?;
     write(root, SUBTREE_CONTROL, "+memory +pids")?;
-    let memory = root.join(steps);
-    let pids = root.join(steps).join(UNBOUNDED);
-    delegate(&memory, uid)?;
-    write(&memory, SUBTREE_CONTROL, "+memory +pids")?;
-    create(&memory.join(SUPERVISOR))?;
-    delegate(&pids, uid)?;
-    write(&pids, SUBTREE_CONTROL, "+pids")?;
+
+    let steps = root.join(steps_name);
+    delegate(&steps, uid)?;
+    write(&steps, SUBTREE_CONTROL, "+memory +pids")?;
+    create(&steps.join(SUPERVISOR))?;
+
+    let unbounded = steps.join(UNBOUNDED);
+    delegate(&unbounded, uid)?;
+    write(&unbounded, SUBTREE_CONTROL, "+pids")?;
     Ok(CgroupParents {
         version: CgroupVersion::V2,
-        pids,
-        memory,
+        pids: unbounded,
+        memory: steps,
     })
 }
 
@@ -214,30 +223,38 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
 pub fn release() -> ExitCode {
     let own = OwnCgroups::read()
         .ok()
-        .and_then(|own| own.find(None))
+        .and_then(|own| own.find(Hierarchy::Unified))
         .filter(|own| own.ends_with(SYSTEMD_CONTROL));
     let service = own
         .as_deref()
         .and_then(Path::parent)
         .filter(|parent| parent.join(DAEMON).exists());
-    let mut tree = Vec::from_iter(service.map(Path::to_owned));
-    let mut next = 0;
-    while let Some(parent) = tree.get(next) {
-        tree.extend(cgroup::children(parent));
-        next += 1;
-    }
+    let Some(service) = service else {
+        return ExitCode::SUCCESS;
+    };
 
-    // Children first. The write to a child fails if its step has just ended, so only the service's
-    // result counts.
-    let mut result = Ok(());
-    for cgroup in tree.iter().rev() {
-        result = write(cgroup, SUBTREE_CONTROL, "-cpu -memory -pids");
+    // A controller can be disabled only after it is disabled in all children.
+    let disable_controllers = |cgroup: &Path| write(cgroup, SUBTREE_CONTROL, "-cpu -memory -pids");
+    for cgroup in descendants(service).iter().rev() {
+        // This fails if the cgroup's step has just ended.
+        let _ = disable_controllers(cgroup);
     }
-    if let Err(error) = result {
+    if let Err(error) = disable_controllers(service) {
         eprintln!("dagmar: cannot release the worker's cgroup: {error}");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
+}
+
+/// All cgroups below `root`, with parents before their children.
+fn descendants(root: &Path) -> Vec<PathBuf> {
+    let mut found: Vec<PathBuf> = cgroup::children(root).collect();
+    let mut next = 0;
+    while let Some(parent) = found.get(next) {
+        found.extend(cgroup::children(parent));
+        next += 1;
+    }
+    found
 }
 
 fn create(cgroup: &Path) -> io::Result<()> {
@@ -261,6 +278,14 @@ fn write(cgroup: &Path, file: &str, value: impl ToString) -> io::Result<()> {
     cgroup::write(&file, value).map_err(with_path(&file))
 }
 
+#[derive(Clone, Copy)]
+enum Hierarchy {
+    /// The version 1 hierarchy that has this controller.
+    V1(&'static str),
+    /// The only hierarchy of version 2.
+    Unified,
+}
+
 /// The files of /proc that say which cgroups this process is in, and where they are mounted.
 struct OwnCgroups {
     memberships: String,
@@ -276,22 +301,28 @@ impl OwnCgroups {
         })
     }
 
-    /// The directory in the hierarchy of a version 1 controller, or in the version 2 hierarchy for
-    /// None.
-    fn find(&self, controller: Option<&str>) -> Option<PathBuf> {
+    /// The directory of this process's cgroup in a hierarchy.
+    fn find(&self, hierarchy: Hierarchy) -> Option<PathBuf> {
         let lists = |names: &str, name| names.split(',').any(|listed| listed == name);
+        // A line is `ID:CONTROLLERS:PATH`.
         let path = self.memberships.lines().find_map(|line| {
             let (_hierarchy_id, rest) = line.split_once(':')?;
             let (controllers, path) = rest.split_once(':')?;
-            lists(controllers, controller.unwrap_or_default()).then_some(Path::new(path))
+            let is_hierarchy = match hierarchy {
+                Hierarchy::V1(controller) => lists(controllers, controller),
+                Hierarchy::Unified => controllers.is_empty(),
+            };
+            is_hierarchy.then_some(Path::new(path))
         })?;
+
+        // A line is `ID PARENT DEVICE MOUNTED_PART MOUNT_POINT … - KIND SOURCE OPTIONS`.
         self.mounts.lines().find_map(|line| {
             let (mount, file_system) = line.split_once(" - ")?;
             let kind = file_system.split(' ').next()?;
             let options = file_system.rsplit(' ').next()?;
-            let is_hierarchy = match controller {
-                Some(controller) => kind == "cgroup" && lists(options, controller),
-                None => kind == "cgroup2",
+            let is_hierarchy = match hierarchy {
+                Hierarchy::V1(controller) => kind == "cgroup" && lists(options, controller),
+                Hierarchy::Unified => kind == "cgroup2",
             };
             if !is_hierarchy {
                 return None;
@@ -328,12 +359,15 @@ mod tests {
                 24 20 0:5 / /cg/unified rw - cgroup2 cgroup2 rw\n"
                 .to_owned(),
         };
-        assert_eq!(own.find(Some("pids")), Some("/cg/pids".into()));
+        assert_eq!(own.find(Hierarchy::V1("pids")), Some("/cg/pids".into()));
         assert_eq!(
-            own.find(Some("memory")),
+            own.find(Hierarchy::V1("memory")),
             Some("/cg/cpu,memory/a.slice/b:c".into())
         );
-        assert_eq!(own.find(None), Some("/cg/unified/a.slice".into()));
-        assert_eq!(own.find(Some("blkio")), None);
+        assert_eq!(
+            own.find(Hierarchy::Unified),
+            Some("/cg/unified/a.slice".into())
+        );
+        assert_eq!(own.find(Hierarchy::V1("blkio")), None);
     }
 }

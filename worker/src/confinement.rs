@@ -25,7 +25,8 @@ pub const ACCOUNT_FILES: [&str; 2] = ["/etc/passwd", "/etc/group"];
 const SHARED_DIRS: [&str; 4] = ["/tmp", "/var/tmp", "/dev", "/sys/fs/cgroup"];
 const PRIVATE_UMASK: Mode = Mode::RWXG.union(Mode::RWXO);
 
-/// Older versions of Landlock forbid every move of a file to another directory.
+/// Whether the kernel has Landlock with the `Refer` right. Older versions are of no use, because
+/// they forbid every move of a file to another directory.
 static HAS_LANDLOCK: LazyLock<bool> = LazyLock::new(|| {
     let ruleset = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
     let has_landlock = ruleset.handle_access(AccessFs::Refer).is_ok();
@@ -49,7 +50,8 @@ static CAN_HIDE_PROCESSES: LazyLock<bool> = LazyLock::new(|| {
 });
 
 pub struct Confinement {
-    /// None: everything that the user can write. Only then does Landlock allow mounts.
+    /// The paths below which steps may write; None if writes are not restricted. Steps that mount
+    /// file systems need None, since Landlock forbids mounts once it restricts any file access.
     writable: Option<Vec<PathBuf>>,
     overlays: Vec<Overlay>,
 }
@@ -71,6 +73,14 @@ impl Overlay {
     }
 }
 
+enum LandlockSetup {
+    /// The kernel lacks Landlock, so the command starts without it.
+    Unsupported,
+    /// The command must not start.
+    Failed,
+    Ready(RulesetCreated),
+}
+
 impl Confinement {
     /// Allows writes below these paths, besides temporary files and devices.
     pub fn new(mut writable: Vec<PathBuf>, overlays: Vec<Overlay>) -> Confinement {
@@ -86,31 +96,27 @@ impl Confinement {
 
     /// Makes the command start confined, or not at all.
     pub fn apply_to(&self, command: &mut Command) {
-        // `None`: the kernel lacks Landlock, so go on without it. `Some(None)`: the setup has
-        // failed, so the child must refuse to start.
-        let ruleset = HAS_LANDLOCK.then(|| {
-            self.ruleset()
-                .inspect_err(|error| warn!("cannot set up Landlock: {error}"))
-                .ok()
-        });
+        let landlock = self.set_up_landlock();
         let hides_processes = *CAN_HIDE_PROCESSES;
         let limits_writes = self.writable.is_some();
         let overlays = self.overlays.clone();
-        let confine = move || {
+        let confine = move || -> io::Result<()> {
             rustix::process::umask(PRIVATE_UMASK);
             set_no_new_privs(true)?;
             if hides_processes {
                 hide_processes()?;
+                // The overlays need the private mount namespace that `hide_processes` has created.
                 for Overlay { source, target } in &overlays {
                     mount(source, target, libc::MS_BIND, c"")?;
                 }
             }
 
-            let Some(ruleset) = &ruleset else {
-                return Ok(());
-            };
             let denied = io::ErrorKind::PermissionDenied;
-            let mut ruleset = ruleset.as_ref().ok_or(denied)?.try_clone()?;
+            let mut ruleset = match &landlock {
+                LandlockSetup::Unsupported => return Ok(()),
+                LandlockSetup::Failed => return Err(denied.into()),
+                LandlockSetup::Ready(ruleset) => ruleset.try_clone()?,
+            };
             if limits_writes {
                 // Rules name inodes, and those of the new /proc exist only now.
                 let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -125,6 +131,19 @@ impl Confinement {
 
         // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
         unsafe { command.pre_exec(confine) };
+    }
+
+    fn set_up_landlock(&self) -> LandlockSetup {
+        if !*HAS_LANDLOCK {
+            return LandlockSetup::Unsupported;
+        }
+        match self.ruleset() {
+            Ok(ruleset) => LandlockSetup::Ready(ruleset),
+            Err(error) => {
+                warn!("cannot set up Landlock: {error}");
+                LandlockSetup::Failed
+            }
+        }
     }
 
     fn ruleset(&self) -> Result<RulesetCreated, RulesetError> {
@@ -155,7 +174,8 @@ fn hide_processes() -> io::Result<()> {
     mount(c"proc", c"/proc", flags, c"hidepid=invisible")
 }
 
-/// `source` is a path, or the type of a virtual file system.
+/// `source` is a path, or the name of a virtual file system. It is passed as the type as well,
+/// which the kernel ignores unless it mounts a new file system.
 fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong, options: &CStr) -> io::Result<()> {
     let source = source.as_ptr();
     let target = target.as_ptr();

@@ -113,10 +113,12 @@ pub struct WorkerDriver {
     source: Option<Arc<dyn TenantSource>>,
     /// The tenant of each trial that the agent has dispatched, until the leader has answered it.
     owners: HashMap<Fence, TenantId>,
+    /// Delays trials whose resources are held by idle resident processes of other tenants.
     room: Room,
     /// The latest deadline for exclusive trials, kept for tenants that start later.
     exclusive_deadline: Option<BootTime>,
     inputs: Vec<AgentInput>,
+    /// A buffer that is reused for each turn of the agent.
     agent_outputs: Vec<AgentOutput>,
     outputs: Vec<DriverOutput>,
     host_fault: Option<String>,
@@ -183,9 +185,14 @@ impl WorkerDriver {
             return Err(failure.describe(&id));
         }
 
-        // Lease rule L7: the coordinator ends every lease that the first hello does not list. So
-        // for tenants that are still adopting, list the leases from their records.
-        let late: Vec<TenantId> = driver
+        driver.assume_late_trials_run(source.as_ref())?;
+        Ok(driver)
+    }
+
+    /// Gives the agent the recorded leases of the tenants that are still adopting, because the
+    /// coordinator ends every lease that the first hello does not list (lease rule L7).
+    fn assume_late_trials_run(&mut self, source: &dyn TenantSource) -> Result<(), Error> {
+        let late: Vec<TenantId> = self
             .tenants
             .iter()
             .filter(|(_, tenant)| tenant.phase == Phase::Adopting)
@@ -197,11 +204,11 @@ impl WorkerDriver {
                 id.namespace()
             );
             let root = source.directory(&id);
-            let recovery = Recovery::assume_running(&root, &id, &driver.host.gpus.of_tenant(&id))
+            let recovery = Recovery::assume_running(&root, &id, &self.host.gpus.of_tenant(&id))
                 .map_err(|error| Error::storage("read", &root, &error))?;
-            driver.restore(&id, recovery, Phase::AdoptingLate);
+            self.restore(&id, recovery, Phase::AdoptingLate);
         }
-        Ok(driver)
+        Ok(())
     }
 
     fn new(
@@ -268,13 +275,14 @@ impl WorkerDriver {
         self.read_letters_while(deadline, |tenant| tenant.phase == Phase::Adopting);
     }
 
-    /// Waits until no tenant is pending, but not for those that are stalled.
+    /// Wakes the tenants and handles their letters until no tenant is pending, or until the
+    /// deadline. Stalled tenants are not waited for.
     fn read_letters_while(
         &mut self,
         deadline: Option<Instant>,
         is_pending: impl Fn(&TenantHandle) -> bool,
     ) {
-        self.deliver();
+        self.wake_tenants();
         while self
             .tenants
             .values()
@@ -285,7 +293,7 @@ impl WorkerDriver {
                 None => self.letters.recv().ok(),
             };
             let Some(letter) = letter else { return };
-            self.read(letter);
+            self.read_letter(letter);
         }
     }
 
@@ -329,7 +337,7 @@ impl WorkerDriver {
                 is_idle,
             });
         }
-        self.deliver();
+        self.wake_tenants();
     }
 
     /// Whether a tenant that responds has yet to finish [`evict_caches`](Self::evict_caches).
@@ -399,7 +407,9 @@ impl WorkerDriver {
         }
         self.read_letters_while(Some(Instant::now() + EXIT_TIMEOUT.as_std()), is_alive);
 
-        let has_successor = self.source.is_some() && exit != Exit::ShutDown;
+        // The processes of a stuck tenant may stay only if another daemon will adopt them.
+        let is_daemon = self.source.is_some();
+        let has_successor = is_daemon && exit != Exit::ShutDown;
         for (id, tenant) in std::mem::take(&mut self.tenants) {
             if is_alive(&tenant) {
                 warn!(
@@ -455,7 +465,7 @@ impl WorkerDriver {
         // Read only the letters that have arrived by now, so that a tenant cannot prolong the tick.
         for _ in 0..self.letters.len() {
             if let Ok(letter) = self.letters.try_recv() {
-                self.read(letter);
+                self.read_letter(letter);
             }
         }
 
@@ -474,7 +484,7 @@ impl WorkerDriver {
             self.agent_outputs = outputs;
         }
         self.make_room();
-        self.deliver();
+        self.wake_tenants();
 
         // Carrying out an output can produce an input, such as a refused trial.
         if !self.inputs.is_empty() {
@@ -485,9 +495,9 @@ impl WorkerDriver {
         Ok(())
     }
 
-    fn deliver(&mut self) {
+    fn wake_tenants(&mut self) {
         for tenant in self.tenants.values_mut() {
-            tenant.deliver();
+            tenant.wake_if_needed();
         }
     }
 
@@ -497,7 +507,7 @@ impl WorkerDriver {
         }
     }
 
-    fn read(&mut self, letter: Letter) {
+    fn read_letter(&mut self, letter: Letter) {
         let id = letter.tenant;
         for report in letter.reports {
             let Some(tenant) = self.tenants.get_mut(&id) else {
@@ -506,7 +516,7 @@ impl WorkerDriver {
             match report {
                 Report::Started(recovery) => self.on_started(&id, recovery),
                 Report::Agent(input) => self.forward(&id, input),
-                Report::Owner(output) => self.outputs.push(output),
+                Report::Output(output) => self.outputs.push(output),
                 Report::AwaitsRoom(fence) => self.room.wait(id.clone(), fence),
                 Report::Holdings(holdings) => {
                     tenant.note_progress();
@@ -531,8 +541,9 @@ impl WorkerDriver {
             let Some(tenant) = self.tenants.get_mut(id) else {
                 return;
             };
-            // For example, a stuck tenant recovers after the driver has killed its trials.
-            if !tenant.end(fence) {
+            // A second end is reported if a stuck tenant recovers after its trials were killed.
+            let was_open = tenant.end(fence);
+            if !was_open {
                 return;
             }
             tenant.note_progress();
@@ -545,7 +556,8 @@ impl WorkerDriver {
         let Some(tenant) = self.tenants.get_mut(id) else {
             return;
         };
-        if std::mem::replace(&mut tenant.phase, Phase::Running) == Phase::Adopting {
+        let earlier_phase = std::mem::replace(&mut tenant.phase, Phase::Running);
+        if earlier_phase == Phase::Adopting {
             self.restore(id, recovery, Phase::Running);
         } else {
             // After a late adoption, the agent assumes that all of these trials run. Report those
@@ -563,7 +575,7 @@ impl WorkerDriver {
         }
 
         if id.is_confined() {
-            self.divide_caches(true);
+            self.divide_caches(id);
         }
     }
 
@@ -597,7 +609,8 @@ impl WorkerDriver {
         let Some(tenant) = self.tenants.get_mut(id) else {
             return;
         };
-        if std::mem::replace(&mut tenant.phase, Phase::Exited) != Phase::Starting {
+        let earlier_phase = std::mem::replace(&mut tenant.phase, Phase::Exited);
+        if earlier_phase != Phase::Starting {
             self.failure.get_or_insert((id.clone(), failure));
             return;
         }
@@ -622,11 +635,12 @@ impl WorkerDriver {
             .push(AgentInput::StagingFailed { fence, reason });
     }
 
-    /// Equal shares keep a namespace from evicting the files of another. A cluster confines either
-    /// all of its new trials or none, so the other kind of tenant needs no cache.
-    fn divide_caches(&mut self, is_confined: bool) {
+    /// Divides the cache space equally among the tenants of the same kind as `active`, confined or
+    /// not, so that no namespace can evict the files of another. Tenants of the other kind get no
+    /// space, because a cluster confines either all of its new trials or none.
+    fn divide_caches(&mut self, active: &TenantId) {
         let Some(source) = &self.source else { return };
-        let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
+        let is_in_use = |id: &TenantId| id.is_confined() == active.is_confined();
         let count = self
             .tenants
             .iter()
@@ -638,8 +652,9 @@ impl WorkerDriver {
 
         for (id, tenant) in &mut self.tenants {
             let share = if is_in_use(id) { share } else { 0 };
-            if tenant.cache_share.replace(share) != Some(share) {
-                tenant.replace(Request::ResizeCaches(share));
+            if tenant.cache_share != Some(share) {
+                tenant.cache_share = Some(share);
+                tenant.send_replacing(Request::ResizeCaches(share));
             }
         }
     }
@@ -661,7 +676,8 @@ impl WorkerDriver {
         }
     }
 
-    /// Frees the CPUs of the trials that the tenant has not taken, for the steps of others.
+    /// Returns the trials that are still in the tenant's mailbox, which frees their CPUs for the
+    /// steps of other tenants.
     fn on_stalled(&mut self, id: &TenantId) {
         let namespace = id.namespace();
         let time = format_span_short(TENANT_STALLED_AFTER);
@@ -722,7 +738,8 @@ impl WorkerDriver {
         for fence in fences {
             self.forward(id, AgentInput::ProcessStopped { fence });
         }
-        // A tenant that responds has noticed by itself, and may have started new trials.
+        // Free the resources of the killed processes on behalf of a stalled tenant. A tenant that
+        // responds does this itself, and may hold them again for new trials.
         if self.tenants.get(id).is_some_and(TenantHandle::is_stalled) {
             self.room.set_holdings(id.clone(), Holdings::default());
             self.host.gpus.of_tenant(id).set(Vec::new());
@@ -770,7 +787,7 @@ impl WorkerDriver {
             AgentOutput::ExclusiveDeadline(at) => {
                 self.exclusive_deadline = Some(at);
                 for tenant in self.tenants.values_mut() {
-                    tenant.replace(Request::ExclusiveDeadline(at));
+                    tenant.send_replacing(Request::ExclusiveDeadline(at));
                 }
             }
             AgentOutput::ReleaseResidents(function) => {
@@ -804,9 +821,9 @@ impl WorkerDriver {
         {
             return self.refuse(fence, &failure.describe(&id));
         }
-        self.divide_caches(id.is_confined());
+        self.divide_caches(&id);
 
-        let is_shared = self.tenants.len() > 1;
+        let has_other_tenants = self.tenants.len() > 1;
         let Some(tenant) = self
             .tenants
             .get_mut(&id)
@@ -819,7 +836,7 @@ impl WorkerDriver {
         tenant.open.insert(fence);
         tenant.send(Request::Run {
             start,
-            needs_room: holds_resources && is_shared,
+            needs_room: holds_resources && has_other_tenants,
         });
         self.owners.insert(fence, id);
     }
@@ -864,17 +881,17 @@ impl WorkerDriver {
         let (reply, lists) = unbounded();
         for tenant in self.tenants.values_mut() {
             if !tenant.is_stalled() {
-                tenant.replace(Request::ListFiles(reply.clone()));
+                tenant.send_replacing(Request::ListFiles(reply.clone()));
             }
         }
-        self.deliver();
+        self.wake_tenants();
         lists
     }
 
     pub(crate) fn kill_disk_culprit(&mut self, culprit: DiskCulprit) {
         if let Some(id) = self.owners.get(&culprit.fence).cloned() {
             self.send(&id, Request::KillDiskCulprit(culprit));
-            self.deliver();
+            self.wake_tenants();
         }
     }
 }

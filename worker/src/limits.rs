@@ -3,22 +3,24 @@
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::time::Span;
 
-/// A tenant whose thread has not come round for this long is *stalled*. It gets no more trials, and
+/// A tenant that has not read its mailbox for this long is *stalled*. It gets no more trials, and
 /// those that it has not taken yet are returned.
 pub const TENANT_STALLED_AFTER: Span = Span::from_secs(10);
 /// A tenant that owes an answer for this long is *lost*, like a worker that is silent for as long.
 /// Its processes are killed, and its trials are returned.
 pub const TENANT_LOST_AFTER: Span = LOST_AFTER;
 
-/// The large values of a step, counted for each reference after the first. More fails the step.
+/// The total size of the extra copies that arise when a step refers to the same large value more
+/// than once. A step that exceeds it fails.
 pub const REPEATED_VALUES_BYTES_MAX: usize = 512 << 20;
 
-/// How long a listing or a trace waits for its part of `LOADED_BYTES_MAX`. Then its trial is returned.
+/// How long loading a file listing or a trace waits for memory in the budget `LOADED_BYTES_MAX`.
+/// After that, the trial is returned.
 pub const LOAD_TIMEOUT: Span = Span::from_secs(120);
 
 /// Connections to one socket that have not sent their request. The oldest is told to try again.
 pub const IDLE_CONNECTIONS_MAX: usize = 32;
-/// One request on such a socket; a longer one is refused.
+/// The size of one request that a step sends to a socket of its worker. A longer one is refused.
 pub const SOCKET_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Requests for data that a tenant serves at once, each on a thread. Others are told to try again.
 pub const DATA_REQUESTS_MAX: usize = 64;

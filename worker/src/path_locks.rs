@@ -1,7 +1,8 @@
 //! Locks on the paths that in-place steps `get` and `put`, shared by the runs of one directory.
 //!
-//! A step holds its paths from before `get` or the cache lookup until after `put`. The process of
-//! the run holds the lock, because it does both ends; the step's time limit starts later.
+//! A step holds its paths from before `get` or the cache lookup until after `put`. The locks belong
+//! to the process of the run and not to that of the step, because the run performs `get` and `put`.
+//! Waiting for a lock does not count towards the step's time limit.
 
 mod claim;
 mod lineage;
@@ -67,8 +68,9 @@ enum LockCommand {
 /// A claim that is not granted yet.
 struct Request {
     claim: Claim,
-    /// Shows the wait to other runs, which look for deadlocks.
-    published: Option<PathLock>,
+    /// The registry's entry for the ungranted claim. It locks no paths, and only shows the wait to
+    /// other runs, which look for deadlocks. Dropping it removes the entry.
+    waiting_entry: Option<PathLock>,
 }
 
 /// A trial for which the lock thread retries its request.
@@ -80,6 +82,7 @@ struct Waiter {
 
 enum AcquireResult {
     Granted(PathLock),
+    /// Has no blocker if the paths are free and the step waits for its mutex.
     Waiting(Option<Blocker>),
 }
 
@@ -131,7 +134,7 @@ impl PathLocks {
         self.held.remove(&fence).inspect(PathLock::mark_started)
     }
 
-    /// Releases the paths of a trial that has left the executor, in whatever way.
+    /// Marks a trial's lock when its process starts, and releases it when the trial ends.
     pub fn observe(&mut self, input: &AgentInput) {
         let fence = match input {
             AgentInput::ProcessStarted { fence, .. } => {
@@ -151,7 +154,7 @@ impl PathLocks {
 
     fn send(&self, command: LockCommand) {
         if let Some(commands) = &self.commands {
-            // The thread ends only after this sender.
+            // Sending cannot fail, because the thread runs until this sender is dropped.
             let _ = commands.send(command);
         }
     }
@@ -186,7 +189,7 @@ pub fn lock_files<'a>(
     };
     let mut request = Request {
         claim,
-        published: None,
+        waiting_entry: None,
     };
     let mut reported = None;
     loop {
@@ -234,27 +237,40 @@ fn serve(
                         start,
                         callback,
                     };
-                    waiting.insert(waiter.start.fence, waiter)
+                    waiting.insert(waiter.start.fence, waiter);
                 }
-                LockCommand::Withdraw(fence) => waiting.remove(&fence),
-            };
-        }
-
-        let mut blockers = HashMap::new();
-        for (fence, mut waiter) in std::mem::take(&mut waiting) {
-            match waiter.request.try_acquire(directories, Some(worker_dir)) {
-                Ok(AcquireResult::Waiting(blocker)) => {
-                    if let Some(blocker) = blocker {
-                        blockers.insert(waiter.start.name.path.clone(), blocker);
-                    }
-                    waiting.insert(fence, waiter);
+                LockCommand::Withdraw(fence) => {
+                    waiting.remove(&fence);
                 }
-                Ok(AcquireResult::Granted(lock)) => (waiter.callback)(*waiter.start, Ok(lock)),
-                Err(error) => (waiter.callback)(*waiter.start, Err(error)),
             }
         }
+
+        let blockers = retry_waiters(&mut waiting, directories, worker_dir);
         *lock(&shared_blockers.0) = blockers;
     }
+}
+
+/// Tries each request once, and removes and calls back the waiters that succeed or fail. Returns
+/// what blocks the others, by the path of their step.
+fn retry_waiters(
+    waiting: &mut BTreeMap<Fence, Waiter>,
+    directories: &LockDirectories,
+    worker_dir: &Path,
+) -> HashMap<Arc<str>, Blocker> {
+    let mut blockers = HashMap::new();
+    for (fence, mut waiter) in std::mem::take(waiting) {
+        match waiter.request.try_acquire(directories, Some(worker_dir)) {
+            Ok(AcquireResult::Waiting(blocker)) => {
+                if let Some(blocker) = blocker {
+                    blockers.insert(waiter.start.name.path.clone(), blocker);
+                }
+                waiting.insert(fence, waiter);
+            }
+            Ok(AcquireResult::Granted(lock)) => (waiter.callback)(*waiter.start, Ok(lock)),
+            Err(error) => (waiter.callback)(*waiter.start, Err(error)),
+        }
+    }
+    blockers
 }
 
 impl Request {
@@ -272,10 +288,11 @@ impl Request {
         };
         Request {
             claim,
-            published: None,
+            waiting_entry: None,
         }
     }
 
+    /// `worker_dir` is None if no step's process will write to the paths.
     fn try_acquire(
         &mut self,
         directories: &LockDirectories,
@@ -293,7 +310,7 @@ impl Request {
             Decision::Wait(blocker) => Some(blocker),
             Decision::WaitForMutex => None,
             Decision::Grant => {
-                self.published = None;
+                self.waiting_entry = None;
                 let granted = Claim {
                     is_granted: true,
                     ..self.claim.clone()
@@ -306,13 +323,13 @@ impl Request {
             Decision::Deadlock(holder) => {
                 // Withdraw the claim while the registry is locked, so that no other step of the
                 // cycle fails, too.
-                self.published = None;
+                self.waiting_entry = None;
                 return Err(deadlock_error(&self.claim.step, &holder));
             }
         };
 
-        if self.published.is_none() {
-            self.published = Some(registry.add(&self.claim, None).map_err(to_error)?);
+        if self.waiting_entry.is_none() {
+            self.waiting_entry = Some(registry.add(&self.claim, None).map_err(to_error)?);
         }
         Ok(AcquireResult::Waiting(blocker))
     }

@@ -49,6 +49,7 @@ pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
     let (size, mut holders): (_, Vec<String>) = if pool.is_mutex {
         (Some(1), holder(&path).into_iter().collect())
     } else {
+        // Supervisors try the slots in order, so the numbers of the files have no gaps.
         let slots = (0..)
             .map(|slot| slot_file(&path, slot))
             .take_while(|file| file.exists());

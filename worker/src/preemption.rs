@@ -1,11 +1,12 @@
 //! Preemption of a worker that runs as a job of another scheduler. Slurm, for example, sends
 //! SIGTERM to every process of a job, so steps die through no fault of their own.
 
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
+use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_supervisor::sync::lock;
 use rustix::process::Signal;
 
@@ -34,31 +35,26 @@ impl Preemption {
     /// Turns successes into deaths by SIGTERM if the whole job received that signal: a step may
     /// have saved its state and exited with 0 long before its work was done.
     pub fn invalidate_successes(&self, reports: &mut [TrialReport], supervisor: &SupervisorClient) {
-        let mut job_was_signalled = None;
+        // SIGTERM for the worker alone lets its steps finish. Only a signal for the whole job also
+        // reaches the supervisor. The check can block, so it runs only if there is a success.
+        let job_was_signalled =
+            LazyCell::new(|| supervisor.has_pending_sigterm() && self.worker_was_signalled_too());
         for report in reports {
-            let (TrialReport::Finished(outcome) | TrialReport::NeedsPublishing(outcome)) = report
-            else {
-                continue;
-            };
-
-            // A signal for the worker alone lets its steps finish, and misses the supervisor.
-            let check = || supervisor.has_pending_sigterm() && self.starts_with_supervisor();
-            if outcome.status == TrialStatus::Succeeded
-                && *job_was_signalled.get_or_insert_with(check)
+            if let TrialReport::Finished(outcome) | TrialReport::NeedsPublishing(outcome) = report
+                && outcome.status == TrialStatus::Succeeded
+                && *job_was_signalled
             {
-                let status = TrialStatus::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
-                *outcome = Outcome {
-                    status,
-                    outputs: Vec::new(),
-                    ..outcome.clone()
-                };
+                let sigterm = ExitReason::Signal(Signal::TERM.as_raw() as u8);
+                outcome.status = TrialStatus::Failed(sigterm);
+                outcome.outputs = Vec::new();
             }
         }
     }
 
-    /// Whether the worker received the signal too. The supervisor may have received it a moment
-    /// earlier, or alone, so only the first call waits.
-    fn starts_with_supervisor(&self) -> bool {
+    /// The supervisor can get its signal a moment before the worker, so the first call waits. Later
+    /// calls do not: a signal for the supervisor alone stays pending, and would delay every
+    /// success.
+    fn worker_was_signalled_too(&self) -> bool {
         let has_waited = self.has_waited.swap(true, Ordering::Relaxed);
         self.starts_within(if has_waited {
             Duration::ZERO
@@ -67,8 +63,9 @@ impl Preemption {
         })
     }
 
-    /// Whether the preemption caused this status. A step's death by SIGTERM may be reported before
-    /// the worker receives its own signal.
+    /// Whether the preemption caused this status. Once it has started, any failing exit code or
+    /// signal counts, since a step can catch SIGTERM. For a death by SIGTERM this waits briefly,
+    /// because the step can get the signal before the worker does.
     pub fn caused(&self, status: &TrialStatus) -> bool {
         let TrialStatus::Failed(reason) = status else {
             return false;

@@ -28,7 +28,8 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Empties a directory, and returns whether anything was moved to `root` for that.
+/// Empties a directory that is `depth` levels below `root`. Returns whether a subdirectory was too
+/// deep to remove, and was moved to `root` instead.
 fn empty_dir(root: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
     let mut has_moved = false;
     for entry in Dir::read_from(directory)? {
@@ -44,6 +45,7 @@ fn empty_dir(root: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> i
     Ok(has_moved)
 }
 
+/// Removes one entry of `directory`. Like [`empty_dir`], returns whether a directory was moved.
 fn remove_entry(
     root: BorrowedFd<'_>,
     directory: BorrowedFd<'_>,

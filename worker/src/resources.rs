@@ -21,7 +21,8 @@ pub fn detect_gpus() -> Vec<String> {
     visible_gpus(visible.as_deref(), device_numbers(Path::new("/dev")))
 }
 
-/// Memory in bytes and the number of these GPUs, sorted by name; without those that are 0.
+/// The number of `gpus` and the host's memory in bytes, sorted by resource name. An amount of 0 is
+/// left out.
 pub fn detect_amounts(gpus: &[String]) -> Vec<(String, u64)> {
     let amounts = [(GPUS, gpus.len() as u64), (MEMORY, detect_memory())];
     let nonzero = amounts.into_iter().filter(|(_, amount)| *amount > 0);
@@ -30,8 +31,10 @@ pub fn detect_amounts(gpus: &[String]) -> Vec<(String, u64)> {
         .collect()
 }
 
-/// The GPUs and resources of a worker. The `overrides` replace detected amounts; GPUs beyond the
-/// detected ones are named by number.
+/// Returns the names of a worker's GPUs, and the amount of each resource.
+///
+/// The `overrides` replace detected amounts, and the last one for a name wins. If they ask for more
+/// GPUs than were detected, the additional GPUs are named by the lowest unused numbers.
 pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(String, u64)>) {
     let mut gpus = detect_gpus();
     if let Some((_, count)) = overrides.iter().rev().find(|(name, _)| name == GPUS) {
@@ -100,7 +103,8 @@ pub fn parse_resource(text: &str) -> Result<(String, u64), FlagError> {
     Ok((name.to_owned(), number))
 }
 
-/// The first -1 ends the list, as it does for CUDA.
+/// The GPUs that `visible`, the value of [`VISIBLE_GPUS`], lists; all `detected` ones if the
+/// variable is unset. The first -1 ends the list, as it does for CUDA.
 fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
     let Some(visible) = visible else {
         return detected;

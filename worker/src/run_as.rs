@@ -29,6 +29,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<StepRights>>> = const { RefCell::new(None) };
 }
 
+/// Set by [`StepRights::require`].
 static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
 /// The limit of open files for steps, if this process has raised its own.
 static STEP_FILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
@@ -103,8 +104,8 @@ pub fn may_own_process(pid: u32) -> bool {
     current().is_none_or(|user| owner.is_ok_and(|owner| owner == user.uid))
 }
 
-/// Makes room for the budgets of all tenants. Steps keep the original limit, since programs that
-/// use `select` fail with a higher one.
+/// Raises this process's limit of open files, which all tenants share. Steps keep the original
+/// limit, since programs that use `select` fail with a higher one.
 pub fn raise_own_file_limit() {
     STEP_FILE_LIMIT.get_or_init(|| getrlimit(Resource::Nofile));
     dagmar_daemon::raise_open_file_limit();
@@ -122,9 +123,9 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 
     if let Some(run_as) = rights.user.clone() {
         command.env_clear().envs(run_as.environment.iter().cloned());
-        let has_own_umask = rights.confinement.is_some();
+        let confinement_sets_umask = rights.confinement.is_some();
         let switch_user = move || {
-            if !has_own_umask {
+            if !confinement_sets_umask {
                 rustix::process::umask(Mode::from_bits_retain(0o022));
             }
             run_as.drop_privileges()
@@ -145,7 +146,8 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 /// A [`command`] in a process group of its own, which `subprocess::run` kills at its time limit.
 pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = command(program);
-    // The task user starts a session, which a process that leads a group cannot do.
+    // With a task user, the child gets its group from `setsid` in `drop_privileges`. That call
+    // would fail if the child led a group already.
     if current().is_none() {
         command.process_group(0);
     }
@@ -254,7 +256,7 @@ impl RunAs {
             .with_help("--task-user root    lets steps read and modify all files on this host"))
     }
 
-    /// The first directory above `path` that the user cannot enter.
+    /// The outermost directory above `path` that the user cannot enter.
     pub(crate) fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         path.ancestors()
             .skip(1)
@@ -266,16 +268,18 @@ impl RunAs {
         let Ok(metadata) = fs::metadata(directory) else {
             return false;
         };
-        let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
+        let execute_bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
             (true, _) => 0o100,
             (false, true) => 0o010,
             (false, false) => 0o001,
         };
-        metadata.mode() & bit != 0
+        metadata.mode() & execute_bit != 0
     }
 
-    /// Recursively transfers ownership of a directory to the user. Other steps may replace what the
-    /// user already owns with links, so each directory is opened once and transferred last.
+    /// Recursively transfers ownership of a directory to the user.
+    ///
+    /// A running step of the user could replace the entries of a transferred directory with links.
+    /// So a directory is transferred only after its content, and is accessed by its descriptor.
     pub fn chown_tree(&self, path: &Path) -> io::Result<()> {
         // Leave a directory alone that the user owns already. A step may have put hard links to
         // other users' files there, and would become their owner.
@@ -291,7 +295,8 @@ impl RunAs {
             opened => opened?,
         };
 
-        // Only one level is open, so that a deep tree cannot use up the descriptors of the worker.
+        // `levels` leads from `path` down to `current`. Only `current` is open, so that a deep tree
+        // cannot use up the descriptors of the worker.
         let mut levels = vec![Level::read(&current)?];
         while let Some(level) = levels.last_mut() {
             if let Some(name) = level.remaining.pop() {
@@ -308,6 +313,7 @@ impl RunAs {
                 continue;
             }
 
+            // The content of `current` is done. Transfer the directory itself, and go up.
             levels.pop();
             let parent = levels
                 .last()
@@ -370,6 +376,7 @@ impl Level {
         })
     }
 
+    /// Opens this directory again as the `..` of `child`. Fails if that is another one by now.
     fn reopen_from(&self, child: &OwnedFd) -> io::Result<OwnedFd> {
         let parent = open_directory(child.as_fd(), c"..")?;
         let found = fstat(&parent)?;

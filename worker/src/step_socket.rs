@@ -103,18 +103,20 @@ fn receive(
             continue;
         }
 
-        let events: Vec<PollFlags> = watched.iter().map(PollFd::revents).collect();
-        if events[0].contains(PollFlags::HUP) {
+        let listener_events = watched[0].revents();
+        let caller_events: Vec<PollFlags> = watched[1..].iter().map(PollFd::revents).collect();
+        if listener_events.contains(PollFlags::HUP) {
             return;
         }
 
-        for (mut caller, event) in std::mem::take(&mut callers).into_iter().zip(&events[1..]) {
-            if event.is_empty() || caller.advance(&mut on_request) {
+        for (mut caller, events) in std::mem::take(&mut callers).into_iter().zip(caller_events) {
+            let needs_more = events.is_empty() || caller.advance(&mut on_request);
+            if needs_more {
                 callers.push_back(caller);
             }
         }
 
-        if events[0].is_empty() {
+        if listener_events.is_empty() {
             continue;
         }
         match listener.accept() {
@@ -137,7 +139,8 @@ fn receive(
 }
 
 impl Caller {
-    /// Reads what has arrived. Returns whether more is needed.
+    /// Reads what has arrived, and serves the request once its line is complete. Returns whether
+    /// more input is needed.
     fn advance(
         &mut self,
         on_request: &mut impl FnMut(&UnixStream, &[u8]) -> Result<(), Refusal>,
@@ -179,7 +182,7 @@ impl Refusal {
     }
 }
 
-/// Sends a short reply without blocking, for which a new connection always has room.
+/// Sends a short reply without blocking. It always fits, because the send buffer is still empty.
 pub fn send_first_reply(stream: &UnixStream, message: &Json) {
     // This fails only if the client has left.
     let _ = frame(message).and_then(|frame| {
@@ -207,7 +210,7 @@ pub fn read_reply(mut stream: &UnixStream) -> io::Result<Json> {
 }
 
 impl Slots {
-    /// Takes a slot for an attempt if `has_room` agrees, which gets the holders of all others.
+    /// Takes a slot for an attempt if `has_room` returns true for the current holders of slots.
     pub fn take(
         &self,
         fence: Fence,

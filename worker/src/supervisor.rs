@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use dagmar_common::ids::Digest;
 use dagmar_storage::files;
 use dagmar_supervisor::protocol::{
-    Event, FrameReader, ListedTask, OnClose, Request, RequestBatch, VERSION,
+    Event, FrameReader, ListedTask, MalformedFrame, OnClose, Request, RequestBatch, VERSION,
 };
 use dagmar_supervisor::sync::lock;
 use dagmar_supervisor::{ARGUMENT, procfs};
@@ -76,7 +76,9 @@ pub struct SupervisorClient {
     child: Mutex<Option<Child>>,
     pid: u32,
     reader: Mutex<Option<JoinHandle<()>>>,
+    /// Tells the reader that this daemon has asked the supervisor to exit.
     closing: Arc<AtomicBool>,
+    /// Tells the reader that this daemon leaves the supervisor to the next one.
     detaching: Arc<AtomicBool>,
     mark: SupervisorMark,
     outlives_daemon: bool,
@@ -91,6 +93,17 @@ pub struct AdoptableSupervisor {
     /// The trials that run or wait there. Ends that happened meanwhile follow as events, and are
     /// repeated to later daemons until [`Request::Acknowledge`].
     pub tasks: Vec<ListedTask>,
+}
+
+/// A supervisor that was just started or adopted, and has no [`Reader`] yet.
+struct Connection {
+    socket: UnixStream,
+    frames: FrameReader,
+    pid: u32,
+    mark: SupervisorMark,
+    outlives_daemon: bool,
+    /// None if an earlier daemon started the supervisor.
+    child: Option<Child>,
 }
 
 /// The behaviour of a supervisor when its daemon disconnects.
@@ -152,26 +165,23 @@ impl SupervisorClient {
             .arg(mark.public_name())
             // Steps can read the environment of the process that started them.
             .env_clear()
+            // The standard streams serve to hand over three descriptors. None is inherited, or the
+            // reader of a pipe from this daemon would have to wait for the supervisor's end.
             .stdin(Stdio::from(OwnedFd::from(child_end)))
-            // A reader of our own output, such as a pipe, must not have to wait for the
-            // supervisor's end.
-            .stdout(on_disconnect.listener()?)
+            .stdout(on_disconnect.adoption_socket()?)
             .stderr(on_disconnect.unread_file()?);
         let child = command.spawn()?;
         debug!(pid = child.id(), "started a supervisor");
         let hello = on_disconnect.hello(&mark, cpu_millis);
-        let outlives_daemon = matches!(on_disconnect, OnDisconnect::Keep { .. });
-        let frames = FrameReader::default();
-        let pid = child.id();
-        let supervisor = Self::from_socket(
-            socket_end,
-            frames,
-            pid,
+        let connection = Connection {
+            socket: socket_end,
+            frames: FrameReader::default(),
+            pid: child.id(),
             mark,
-            outlives_daemon,
-            Some(child),
-            listen,
-        )?;
+            outlives_daemon: matches!(on_disconnect, OnDisconnect::Keep { .. }),
+            child: Some(child),
+        };
+        let supervisor = Self::from_connection(connection, listen)?;
         supervisor.send_initial(&hello)?;
         Ok(supervisor)
     }
@@ -224,15 +234,18 @@ impl SupervisorClient {
         })
     }
 
-    fn from_socket(
-        socket_end: UnixStream,
-        frames: FrameReader,
-        pid: u32,
-        mark: SupervisorMark,
-        outlives_daemon: bool,
-        child: Option<Child>,
+    fn from_connection(
+        connection: Connection,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
+        let Connection {
+            socket: socket_end,
+            frames,
+            pid,
+            mark,
+            outlives_daemon,
+            child,
+        } = connection;
         socket_end.set_write_timeout(Some(STALL_TIMEOUT))?;
         let closing = Arc::new(AtomicBool::new(false));
         let detaching = Arc::default();
@@ -240,6 +253,7 @@ impl SupervisorClient {
         let reader = Reader {
             socket: socket_end.try_clone()?,
             frames,
+            // An adopted supervisor has sent its `Welcome` already.
             was_ready: child.is_none(),
             pid,
             start_ticks,
@@ -309,8 +323,8 @@ impl SupervisorClient {
         procfs::is_pending(self.pid, Signal::TERM)
     }
 
-    /// Whether processes may run that trials have left. The supervisor ends one that has cleared
-    /// its environment only when no trial runs.
+    /// Whether ended trials may have left processes behind. If such a process has cleared its
+    /// environment, the supervisor cannot tell its trial, and kills it only once no trial runs.
     pub fn may_have_orphans(&self) -> bool {
         !procfs::Orphans::new(self.pid).is_empty()
     }
@@ -371,14 +385,15 @@ impl AdoptableSupervisor {
         self,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<SupervisorClient> {
-        let AdoptableSupervisor {
-            socket,
-            frames,
-            pid,
-            mark,
-            ..
-        } = self;
-        SupervisorClient::from_socket(socket, frames, pid, mark, true, None, listen)
+        let connection = Connection {
+            socket: self.socket,
+            frames: self.frames,
+            pid: self.pid,
+            mark: self.mark,
+            outlives_daemon: true,
+            child: None,
+        };
+        SupervisorClient::from_connection(connection, listen)
     }
 }
 
@@ -409,7 +424,8 @@ impl OnDisconnect {
         }
     }
 
-    fn listener(&self) -> io::Result<Stdio> {
+    /// The socket on which the supervisor waits for the next daemon.
+    fn adoption_socket(&self) -> io::Result<Stdio> {
         let OnDisconnect::Keep { socket, .. } = self else {
             return Ok(Stdio::null());
         };
@@ -442,21 +458,17 @@ fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32,
     let mut supervisor_pid = 0;
     let no_supervisor = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
     loop {
-        match frames.next_body().map(|body| body.map(Event::decode)) {
-            Ok(Some(Ok(Event::TaskList(tasks)))) => return Ok((supervisor_pid, tasks)),
-            Ok(Some(Ok(Event::Welcome { pid }))) => {
-                supervisor_pid = pid;
-                continue;
+        while let Some(event) =
+            next_event(frames).map_err(|error| no_supervisor(error.to_string()))?
+        {
+            match event {
+                Event::Welcome { pid } => supervisor_pid = pid,
+                Event::TaskList(tasks) => return Ok((supervisor_pid, tasks)),
+                other => {
+                    let message = format!("expected a task list, found {other:?}");
+                    return Err(no_supervisor(message));
+                }
             }
-            Ok(Some(Ok(other))) => {
-                return Err(no_supervisor(format!(
-                    "expected a task list, found {other:?}"
-                )));
-            }
-            Ok(Some(Err(malformed))) | Err(malformed) => {
-                return Err(no_supervisor(malformed.to_string()));
-            }
-            Ok(None) => {}
         }
         match frames.read_from(socket) {
             // A supervisor does not answer a request that it cannot read.
@@ -472,12 +484,12 @@ fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32,
     }
 }
 
+/// The thread that passes a supervisor's events to the listener, and cleans up after its end.
 struct Reader {
     socket: UnixStream,
     frames: FrameReader,
-    /// The supervisor's pid; 0 until it is known.
     pid: u32,
-    /// Whether it has sent its pid.
+    /// Whether the supervisor has sent its `Welcome`.
     was_ready: bool,
     /// Start time of the supervisor, in ticks since boot.
     start_ticks: Option<u64>,
@@ -487,77 +499,97 @@ struct Reader {
     detaching: Arc<AtomicBool>,
 }
 
+/// Why a [`Reader`] has stopped forwarding events.
+#[derive(Clone, Copy)]
+enum StreamEnd {
+    Closed,
+    Malformed,
+}
+
 impl Reader {
     fn read(mut self, mut listen: impl FnMut(SupervisorMessage<'_>)) {
+        let end = self.forward_events(&mut listen);
+        let last_message = if self.detaching.load(Ordering::Relaxed) {
+            SupervisorMessage::Detached
+        } else if self.closing.load(Ordering::Relaxed) {
+            self.discard_until_closed();
+            SupervisorMessage::Closed {
+                expected: true,
+                was_ready: self.was_ready,
+            }
+        } else {
+            self.on_unexpected_end(end)
+        };
+        listen(last_message);
+    }
+
+    fn forward_events(&mut self, listen: &mut impl FnMut(SupervisorMessage<'_>)) -> StreamEnd {
         let mut frames = std::mem::take(&mut self.frames);
-        // Events may have arrived together with the list of trials.
-        let mut is_readable = self.dispatch(&mut frames, &mut listen);
-        listen(SupervisorMessage::EndOfBatch);
-        while is_readable {
-            match frames.read_from(&self.socket) {
-                Ok(0) => break,
+        loop {
+            // Dispatch before the first read: events may have arrived with the list of trials.
+            let dispatched = self.dispatch(&mut frames, listen);
+            listen(SupervisorMessage::EndOfBatch);
+            if let Err(malformed) = dispatched {
+                warn!("the supervisor sent {malformed}");
+                return StreamEnd::Malformed;
+            }
+
+            match rustix::io::retry_on_intr(|| frames.read_from(&self.socket)) {
+                Ok(0) => return StreamEnd::Closed,
                 Ok(_) => {}
-                Err(rustix::io::Errno::INTR) => continue,
                 Err(errno) => {
                     warn!("cannot read from the supervisor: {errno}");
-                    break;
+                    return StreamEnd::Closed;
                 }
             }
-            is_readable = self.dispatch(&mut frames, &mut listen);
-            listen(SupervisorMessage::EndOfBatch);
         }
+    }
 
-        if self.detaching.load(Ordering::Relaxed) {
-            listen(SupervisorMessage::Detached);
-            return;
-        }
-        let expected = self.closing.load(Ordering::Relaxed);
-
-        // Its trials can no longer be reported, and closing the stream would only make it wait for
-        // another daemon.
-        if !is_readable && !expected && self.outlives_daemon {
+    /// Kills the supervisor's processes, unless another daemon has adopted it. Returns the last
+    /// message for the listener.
+    fn on_unexpected_end(&mut self, end: StreamEnd) -> SupervisorMessage<'static> {
+        // The trials of this supervisor can no longer be reported, and closing the stream would
+        // only make it wait for another daemon.
+        if self.outlives_daemon && matches!(end, StreamEnd::Malformed) {
             self.mark.kill_supervisor_and_tasks();
         }
 
-        // Once the supervisor is gone, its orphans are children of this process.
-        let is_running = !expected && self.is_alive();
-        if is_running && is_readable && self.outlives_daemon {
+        // The sweep below also needs this wait: the supervisor's orphans become children of this
+        // process only once it has exited.
+        let has_exited = self.wait_for_exit();
+        if !has_exited && self.outlives_daemon && matches!(end, StreamEnd::Closed) {
             warn!("another worker took over the supervisor");
-            listen(SupervisorMessage::Detached);
-            return;
+            return SupervisorMessage::Detached;
         }
 
-        if !expected {
-            warn!("the supervisor exited; killing its processes");
-            // A supervisor that sends nonsense may still be running; closing the stream ends it.
-            let _ = self.socket.shutdown(Shutdown::Both);
-        }
-
-        // Discard what is left, up to the end of the stream.
-        while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
-        if !expected {
-            kill_all(SWEEP_TIMEOUT, |pid| {
-                is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
-            });
-        }
-
-        listen(SupervisorMessage::Closed {
-            expected,
-            was_ready: self.was_ready,
+        warn!("the supervisor exited; killing its processes");
+        // A supervisor that sends nonsense may still be running; closing the stream ends it.
+        let _ = self.socket.shutdown(Shutdown::Both);
+        self.discard_until_closed();
+        kill_all(SWEEP_TIMEOUT, |pid| {
+            is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
         });
+        SupervisorMessage::Closed {
+            expected: false,
+            was_ready: self.was_ready,
+        }
     }
 
-    /// Whether the supervisor is still running. A dying process closes its files just before it
-    /// exits, so this takes up to [`EXIT_TIMEOUT`].
-    fn is_alive(&self) -> bool {
+    fn discard_until_closed(&mut self) {
+        while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
+    }
+
+    /// Returns whether the supervisor exits within [`EXIT_TIMEOUT`]. A dying process closes its
+    /// socket a moment before it exits.
+    fn wait_for_exit(&self) -> bool {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
             if procfs::stat(self.pid).is_none_or(|stat| stat.zombie) {
-                return false;
+                return true;
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        true
+        false
     }
 
     /// Whether this supervisor left a process without marks. Such a process has become a child of
@@ -578,27 +610,28 @@ impl Reader {
             && !is_helper(pid)
     }
 
-    /// Forwards all complete events. Returns false if the stream cannot be understood.
+    /// Forwards all complete events.
     fn dispatch(
         &mut self,
         frames: &mut FrameReader,
         listen: &mut impl FnMut(SupervisorMessage<'_>),
-    ) -> bool {
-        loop {
-            match frames.next_body().map(|body| body.map(Event::decode)) {
-                Ok(None) => return true,
-                Ok(Some(Ok(Event::Welcome { pid }))) => {
+    ) -> Result<(), MalformedFrame> {
+        while let Some(event) = next_event(frames)? {
+            match event {
+                Event::Welcome { pid } => {
                     self.pid = pid;
                     self.was_ready = true;
                 }
-                Ok(Some(Ok(event))) => listen(SupervisorMessage::Event(event)),
-                Ok(Some(Err(malformed))) | Err(malformed) => {
-                    warn!("the supervisor sent {malformed}");
-                    return false;
-                }
+                event => listen(SupervisorMessage::Event(event)),
             }
         }
+        Ok(())
     }
+}
+
+/// None if the next event has not arrived completely.
+fn next_event(frames: &mut FrameReader) -> Result<Option<Event<'_>>, MalformedFrame> {
+    frames.next_body()?.map(Event::decode).transpose()
 }
 
 /// Waits until the supervisor of an earlier process has written its [`UNREAD_FILE`].

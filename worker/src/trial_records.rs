@@ -11,7 +11,7 @@ mod watermark;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -59,11 +59,13 @@ pub struct TrialRecords {
     compacted_length: u64,
     /// The directory was fsynced since the file was created.
     is_directory_synced: bool,
+    /// Records that are not written yet. `open` already reflects them.
     buffer: Vec<u8>,
-    /// Records that a later daemon needs are waiting.
+    /// `buffer` has more than acknowledgements, so the next `write` must not skip it.
     is_urgent: bool,
     /// The file has records of trials that the leader has acknowledged.
     has_acknowledged: bool,
+    /// The `Opened` record, with which every version of the file starts.
     header: Vec<u8>,
     watermark: Watermark,
     open: BTreeMap<Fence, OpenTrial>,
@@ -107,12 +109,12 @@ impl TrialRecords {
         .seal_into(&mut header);
         let mut bytes = header.clone();
         seal_all(&leftovers, &mut bytes);
-        let is_directory_synced = !leftovers.is_empty();
+        let has_leftovers = !leftovers.is_empty();
         let mut watermark = Watermark::new(path, mark.clone());
         watermark.reset()?;
 
         // Open trials of an earlier daemon must survive a power failure.
-        let durability = if is_directory_synced {
+        let durability = if has_leftovers {
             Durability::Full
         } else {
             Durability::None
@@ -124,7 +126,8 @@ impl TrialRecords {
             file,
             length: bytes.len() as u64,
             compacted_length: bytes.len() as u64,
-            is_directory_synced,
+            // `Durability::Full` includes the directory.
+            is_directory_synced: has_leftovers,
             buffer: Vec::new(),
             is_urgent: false,
             has_acknowledged: false,
@@ -231,6 +234,7 @@ impl TrialRecords {
         Ok(())
     }
 
+    /// Rewrites the file from `open`, which makes the records in `buffer` redundant.
     fn compact(&mut self) -> io::Result<()> {
         let mut bytes = self.header.clone();
         seal_all(&self.open, &mut bytes);

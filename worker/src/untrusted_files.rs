@@ -36,8 +36,8 @@ pub fn open_for_update(path: &Path) -> io::Result<File> {
     open_with(path, OFlags::RDWR)
 }
 
-/// Creates a new file with its parents below a directory of steps, in place of a link, pipe or file
-/// that is there. No link is followed on the way.
+/// Creates a new file and its parents below a `directory` to which steps can write. It replaces a
+/// link, pipe or file at that path. No link is followed on the way.
 pub fn create(directory: &Path, relative: &str) -> io::Result<File> {
     let mut parents = relative.split('/');
     let name = parents.next_back().unwrap_or_default();

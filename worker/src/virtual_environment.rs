@@ -9,6 +9,7 @@ mod builder;
 mod integrity;
 mod local;
 mod lockfile;
+mod requirements;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +23,14 @@ pub use builder::main;
 use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
-use dagmar_storage::package_files::{self, INCLUDES_MAX, LIST_BYTES_MAX};
+use dagmar_storage::package_files::{self, LIST_BYTES_MAX};
 use dagmar_supervisor::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
 use self::lockfile::LockFormat;
+use self::requirements::Requirements;
 use self::script::Script;
 use crate::{python_packages, run_as, untrusted_files};
 
@@ -71,12 +73,15 @@ pub struct VirtualEnvironment {
     packages: Vec<String>,
     /// The file of the requirements or the lockfile.
     file: Option<PathBuf>,
+    /// The format of `file`; None for a list such as `requirements.txt`.
     format: Option<LockFormat>,
     /// Takes the place of `file` if the requirements are in the header of a script.
     script: Option<Script>,
+    /// Whether the task names its file as `lockfile`, and not as `requirements`.
     is_locked: bool,
     /// Whether the file leaves no version open, and the installer would refuse constraints.
     is_exact: bool,
+    /// The versions of an earlier run that is being reproduced.
     pin: Option<Pin>,
     /// The directory to which paths of packages are relative.
     base: PathBuf,
@@ -132,21 +137,22 @@ impl VirtualEnvironment {
         let name = if is_locked { lockfile } else { requirements };
         let base = directory.join(&task.environment.base_dir);
         let path = package_files::named_by(task).map(|path| directory.join(path));
-        // `text` collects everything that decides the packages. Its hash names the directory.
-        let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
+
+        let settings = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         let Requirements {
+            content,
             file,
             format,
             script,
             local,
-        } = Requirements::read(path, directory, &base, is_copy, &mut text).map_err(|error| {
+        } = Requirements::read(path, &settings, directory, &base, is_copy).map_err(|error| {
             ResolveError::Requirements {
                 name: name.clone(),
                 error: Arc::new(error),
             }
         })?;
-        let is_exact = format.is_some() || text.contains("--hash");
-        add_fingerprints(&local, &mut text)?;
+        let has_hashes = settings.contains("--hash") || content.contains("--hash");
+        let identity = [settings, content, fingerprints(&local)?].concat();
 
         let links_project = local
             .iter()
@@ -154,16 +160,15 @@ impl VirtualEnvironment {
         let copied = local
             .into_iter()
             .filter(|package| package.link.is_none() && package.path.is_dir());
-        let dir_for = |text: &str| cache_dir.join(&Digest::of(text.as_bytes()).to_string()[..32]);
         let mut environment = Self {
-            dir: dir_for(&text),
+            dir: cache_dir.join(directory_name(&identity)),
             version: version.clone(),
             packages: packages.clone(),
             file,
             format,
             script,
             is_locked,
-            is_exact,
+            is_exact: format.is_some() || has_hashes,
             pin: None,
             base,
             project: directory.to_owned(),
@@ -172,27 +177,30 @@ impl VirtualEnvironment {
             is_built: false,
         };
 
-        // The environment of the original run is reused if it still has the same versions.
-        if let Some(pin) = pin.as_ref().filter(|pin| !environment.satisfies(pin)) {
-            let version = pin.version.clone();
-            let packages = pin.packages.clone();
-            environment.dir =
-                dir_for(&[text, version.clone(), pin.requirements().join("\n")].join("\0"));
-            environment.pin = Some(Pin { version, packages });
+        // A reproduction uses the ordinary environment if that still has the pinned versions.
+        // Otherwise it gets a separate one, whose identity includes the pin.
+        if let Some(pin) = pin
+            && !environment.satisfies(pin)
+        {
+            let pinned_packages = pin.requirements().join("\n");
+            let pinned_identity = format!("{identity}\0{}\0{pinned_packages}", pin.version);
+            environment.dir = cache_dir.join(directory_name(&pinned_identity));
+            environment.pin = Some(Pin {
+                version: pin.version.clone(),
+                packages: pin.packages.clone(),
+            });
         }
 
-        Ok(Self {
-            is_built: environment.is_complete(),
-            ..environment
-        })
+        environment.is_built = environment.is_complete();
+        Ok(environment)
     }
 
     fn satisfies(&self, pin: &PythonPin) -> bool {
-        self.is_complete()
-            && Self::installation(&self.dir)
-                .and_then(|installation| installation.pin())
-                .as_ref()
-                == Some(pin)
+        if !self.is_complete() {
+            return false;
+        }
+        let installed = Self::installation(&self.dir).and_then(|installation| installation.pin());
+        installed.as_ref() == Some(pin)
     }
 
     /// The versions in the environment in `dir`; None unless it was built completely.
@@ -291,88 +299,21 @@ pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf
         .join("python")
 }
 
-/// Where the packages of an environment come from.
-#[derive(Default)]
-struct Requirements {
-    file: Option<PathBuf>,
-    format: Option<LockFormat>,
-    script: Option<Script>,
-    /// The packages that have a path.
-    local: Vec<LocalPackage>,
+/// The name of an environment's directory. `identity` is everything that decides its packages.
+fn directory_name(identity: &str) -> String {
+    Digest::of(identity.as_bytes()).to_string()[..32].to_owned()
 }
 
-impl Requirements {
-    /// Adds the requirements, the lockfile or the header of a script to `text`.
-    fn read(
-        file: Option<PathBuf>,
-        project: &Path,
-        base: &Path,
-        is_copy: bool,
-        text: &mut String,
-    ) -> io::Result<Self> {
-        if let Some(path) = &file {
-            if package_files::is_script(path) {
-                let script = Script::read(path, text)?;
-                return Ok(Requirements {
-                    local: script.local_packages(base),
-                    script: Some(script),
-                    ..Requirements::default()
-                });
-            }
-            if let Some(format) = LockFormat::of(path) {
-                return Ok(Requirements {
-                    local: format.read(path, project, text)?,
-                    format: Some(format),
-                    file,
-                    script: None,
-                });
-            }
-            add_text(path, text, 0, &mut 0)?;
-        }
-
-        let copy = is_copy.then_some(project);
-        let local = text
-            .lines()
-            .filter_map(|line| LocalPackage::from_requirement(line, base, copy))
-            .collect();
-        Ok(Requirements {
-            file,
-            local,
-            ..Requirements::default()
-        })
-    }
-}
-
-fn add_fingerprints(packages: &[LocalPackage], text: &mut String) -> Result<(), ResolveError> {
-    for package in packages {
-        let fingerprint = package
+fn fingerprints(packages: &[LocalPackage]) -> Result<String, ResolveError> {
+    let fingerprint = |package: &LocalPackage| {
+        package
             .fingerprint()
             .map_err(|error| ResolveError::LocalPackage {
                 path: package.path.clone(),
                 error: Arc::new(error),
-            })?;
-        text.push_str(&fingerprint);
-    }
-    Ok(())
-}
-
-/// Adds the text of a file of requirements, and of those that it includes.
-fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> io::Result<()> {
-    *files += 1;
-    if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
-        return Err(io::Error::other(
-            "too many included files; check for a circular include",
-        ));
-    }
-
-    let content = read_text(file)?;
-    if depth < 8 {
-        for included in package_files::includes(file, &content) {
-            add_text(&included, text, depth + 1, files)?;
-        }
-    }
-    text.extend(content.lines().flat_map(|line| [line, "\n"]));
-    Ok(())
+            })
+    };
+    packages.iter().map(fingerprint).collect()
 }
 
 fn read_text(file: &Path) -> io::Result<String> {

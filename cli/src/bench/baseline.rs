@@ -19,10 +19,10 @@ use super::report::Timed;
 const SPAWNS_MAX: u32 = 5_000;
 /// Number of appends to the bare log.
 const APPENDS: usize = 200;
-/// Bytes of each append, about one entry of a chain.
+/// Bytes of each append: about the size of the log entry that one step of a chain commits.
 pub const APPEND_BYTES: usize = 512;
 
-/// Times a bare loop of posix_spawn and wait, with one thread for each cpu.
+/// Times a bare loop of posix_spawn and wait, shared among `threads` threads.
 pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<Timed> {
     let tasks = tasks.min(SPAWNS_MAX);
     let remaining = AtomicU32::new(tasks);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use dagmar_api::{RunService, new_request_id};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_proto::v1::WorkerStatus;
@@ -28,10 +28,10 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
 
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
-    let measured = with_unique_name(submission(0, "bench", work))?;
+    let measured = with_unique_ids(submission(RequestId(0), "bench", work))?;
     let large = arguments
         .concurrent
-        .map(|stubs| with_unique_name(submission_of_stubs(stubs)))
+        .map(|stubs| with_unique_ids(submission_of_stubs(stubs)))
         .transpose()?;
 
     // Start the clock only now, so that building the graphs is not measured.
@@ -110,8 +110,8 @@ impl ReadyWorkers {
     }
 }
 
-/// Gives a submission a name and a request id that no earlier benchmark has used.
-fn with_unique_name(submission: Submission) -> Result<Submission, Error> {
+/// Replaces the run id and the request id by ones that no earlier benchmark has used.
+fn with_unique_ids(submission: Submission) -> Result<Submission, Error> {
     let run = RunId::new(&format!("{}-{}", submission.run, run_names::generate()));
     Ok(Submission {
         request: new_request_id()?,

@@ -1,4 +1,4 @@
-//! CPU time of this process and of its exited children.
+//! CPU time of this process and of its exited children, and the memory of this process.
 
 use std::time::Duration;
 
@@ -33,14 +33,13 @@ fn to_duration(time: libc::timeval) -> Duration {
         + Duration::from_micros(time.tv_usec.unsigned_abs())
 }
 
-/// Returns resident memory and resets its peak. Free memory of the allocator is released first, so
-/// that later growth is real.
-pub fn resident_trimmed() -> u64 {
+/// Prepares a measurement of memory growth. The allocator gives up its free memory, because reusing
+/// that would not show as growth.
+pub fn trim_memory_and_reset_peak() {
     // SAFETY: malloc_trim takes no pointer and may be called at any time.
     unsafe { libc::malloc_trim(0) };
     // Writing 5 resets the peak; see proc(5). If that fails, the peak includes earlier use.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
-    resident()
 }
 
 /// Resident memory, in bytes.

@@ -36,7 +36,8 @@ use self::shapes::Workload;
 use crate::options::OutputFormat;
 use crate::session::{Session, print_line};
 
-/// Bare durable commits to the log store, the baseline of hops.
+/// How many durable commits to a bare log store are timed. A hop needs one commit, so this time is
+/// the baseline for hops.
 const COMMITS: usize = 100;
 
 #[derive(Clone, Debug, Args)]
@@ -93,15 +94,17 @@ fn value_name(value: impl ValueEnum) -> String {
 
 /// Benchmarks the embedded engine, in a temporary directory next to the runs.
 pub fn embedded(project: &Project, arguments: &BenchArguments) -> Result<(), Error> {
-    print_report(arguments, || run(project, arguments))
+    measure_and_print(arguments, || {
+        measure_in_temporary_directory(project, arguments)
+    })
 }
 
 /// Benchmarks the session's cluster from the outside.
 pub fn cluster(session: &Session, arguments: &BenchArguments) -> Result<(), Error> {
-    print_report(arguments, || cluster::measure(session, arguments))
+    measure_and_print(arguments, || cluster::measure(session, arguments))
 }
 
-fn print_report(
+fn measure_and_print(
     arguments: &BenchArguments,
     measure: impl FnOnce() -> anyhow::Result<BenchReport>,
 ) -> Result<(), Error> {
@@ -116,31 +119,42 @@ fn print_report(
         };
         print_line(text.trim_end()).context("cannot write the benchmark results")
     });
-    printed.map_err(|error| {
-        error.downcast().unwrap_or_else(|error: anyhow::Error| {
-            let causes = error.chain().skip(1).map(ToString::to_string);
-            causes.fold(
-                Error::new(Code::Internal, error.to_string()),
-                Error::with_detail,
-            )
-        })
-    })
+    printed.map_err(to_dagmar_error)
 }
 
-fn run(project: &Project, arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
+/// Keeps an [`Error`] as it is. Any other becomes an internal error, with its causes as details.
+fn to_dagmar_error(error: anyhow::Error) -> Error {
+    let other = match error.downcast::<Error>() {
+        Ok(error) => return error,
+        Err(other) => other,
+    };
+    let mut internal = Error::new(Code::Internal, other.to_string());
+    for cause in other.chain().skip(1) {
+        internal = internal.with_detail(cause.to_string());
+    }
+    internal
+}
+
+fn measure_in_temporary_directory(
+    project: &Project,
+    arguments: &BenchArguments,
+) -> anyhow::Result<BenchReport> {
     project.prepare()?;
     let directory = project
         .state_dir()
         .join("bench")
         .join(std::process::id().to_string());
     std::fs::create_dir_all(&directory).with_context(|| format!("{}", directory.display()))?;
-    let report = measure(arguments, &directory);
+    let report = measure_with_baselines(arguments, &directory);
     // A leftover directory only costs disk space.
     let _ = std::fs::remove_dir_all(&directory);
     report
 }
 
-fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<BenchReport> {
+fn measure_with_baselines(
+    arguments: &BenchArguments,
+    directory: &Path,
+) -> anyhow::Result<BenchReport> {
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut appends = baseline::appends(directory)?;
@@ -153,9 +167,9 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
     let is_chain = arguments.shape == Shape::Chain;
 
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
-    let before = BaselineTimings::measure(arguments, threads)?;
+    let before = BaselineTimings::measure_half(arguments, threads)?;
     let measured = measure_embedded(directory, work, is_chain, arguments.concurrent)?;
-    let baselines = before.add(BaselineTimings::measure(arguments, threads)?);
+    let baselines = before.add(BaselineTimings::measure_half(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
     let spawn_loop = baselines.spawn_loop.map(Rate::from_timed);
@@ -174,30 +188,32 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
         cpus: threads,
         wall_s: measured.wall.as_secs_f64(),
         trials_per_s: rate,
-        submitted_s: measured.submitted.as_secs_f64(),
+        submitted_s: measured.time_until_ready.as_secs_f64(),
         concurrent: measured.concurrent_hops,
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         cluster: None,
         local: Some(LocalReport {
             cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / nodes as f64,
-            bytes_per_node: measured.memory_ready as f64 / nodes as f64,
+            bytes_per_node: measured.memory_growth_until_ready as f64 / nodes as f64,
             commit_p50_ms: quantile_ms(&mut commits, 0.5).context("no commit was timed")?,
             commit_p99_ms: quantile_ms(&mut commits, 0.99).context("no commit was timed")?,
-            memory_growth_mib: measured.memory_growth as f64 / f64::from(1 << 20),
+            memory_growth_mib: measured.peak_memory_growth as f64 / f64::from(1 << 20),
             compared,
         }),
     })
 }
 
-/// Times the baselines, with half of the processes each time.
+/// The time to start the tasks' processes without Dagmar. A baseline is None if it does not
+/// apply to the function of the tasks.
 struct BaselineTimings {
     spawn_loop: Option<Timed>,
     xargs: Option<Timed>,
 }
 
 impl BaselineTimings {
-    fn measure(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
+    /// Starts half as many processes as the benchmark has tasks.
+    fn measure_half(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
         let argv: &[&str] = match arguments.function {
             BenchFunction::True => &["/bin/true"],
             BenchFunction::ShTrue => &["/bin/sh", "-e", "-c", "/bin/true"],
@@ -230,9 +246,11 @@ impl BaselineTimings {
 struct Measured {
     wall: Duration,
     cpu: Duration,
-    submitted: Duration,
-    memory_ready: u64,
-    memory_growth: u64,
+    /// From the submission until the first step is ready.
+    time_until_ready: Duration,
+    /// Growth of resident memory in that time, in bytes.
+    memory_growth_until_ready: u64,
+    peak_memory_growth: u64,
     concurrent_hops: Option<ConcurrentHops>,
     /// Time between consecutive steps, if the shape is a chain.
     hops: Vec<Duration>,
@@ -242,29 +260,30 @@ fn measure_embedded(
     directory: &Path,
     work: Workload,
     is_chain: bool,
-    background_stubs: Option<u32>,
+    concurrent_stubs: Option<u32>,
 ) -> anyhow::Result<Measured> {
     let nodes = work.nodes;
     let mut embedded = open_embedded(directory)?;
     let handle = embedded.handle().clone();
     // Subscribe before submitting, so that the end of a short run is not missed.
     let watched = handle.watch(WatchFilter::Lifecycle)?;
-    let submission = submission(1, "bench", work);
-    let background = background_stubs.map(submission_of_stubs);
+    let submission = submission(RequestId(1), "bench", work);
+    let second_submission = concurrent_stubs.map(submission_of_stubs);
 
+    cpu::trim_memory_and_reset_peak();
     // The encoded graph is already in memory, but should count as part of the run's cost.
-    let memory_before = cpu::resident_trimmed().saturating_sub(submission.graph.len() as u64);
+    let memory_before = resident().saturating_sub(submission.graph.len() as u64);
     let cpu = CpuTime::now();
     let started_at = Instant::now();
     let run = embedded.runs().submit(submission)?;
     let number = run_number(&handle, run.clone())?;
     wait_until_ready(&handle, number)?;
-    let submitted = started_at.elapsed();
+    let time_until_ready = started_at.elapsed();
     let memory_ready = resident();
 
     let runs = embedded.runs();
-    let background = background
-        .map(|background| std::thread::spawn(move || (clock::wall(), runs.submit(background))));
+    let submitter = second_submission
+        .map(|second| std::thread::spawn(move || (clock::wall(), runs.submit(second))));
     let status = wait_for_end(&handle, &watched, number)?;
     let wall = started_at.elapsed();
     if status != RunStatus::Succeeded {
@@ -281,12 +300,12 @@ fn measure_embedded(
         Vec::new()
     };
 
-    let concurrent_hops = match background.map(JoinHandle::join) {
+    let concurrent_hops = match submitter.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the second submission failed"),
-        Some(Ok((started_at, run))) => {
-            let other = runs.run_log(&run?)?.record;
-            Some(concurrent_hops(&hops, started_at, &other)?)
+        Some(Ok((submitted_at, second_run))) => {
+            let other = runs.run_log(&second_run?)?.record;
+            Some(concurrent_hops(&hops, submitted_at, &other)?)
         }
     };
 
@@ -299,9 +318,9 @@ fn measure_embedded(
     Ok(Measured {
         wall,
         cpu: cpu.elapsed(),
-        submitted,
-        memory_ready: memory_ready.saturating_sub(memory_before),
-        memory_growth: memory_peak.saturating_sub(memory_before),
+        time_until_ready,
+        memory_growth_until_ready: memory_ready.saturating_sub(memory_before),
+        peak_memory_growth: memory_peak.saturating_sub(memory_before),
         concurrent_hops,
         hops: hops.iter().map(|hop| hop.duration).collect(),
     })
@@ -329,9 +348,9 @@ fn run_number(handle: &DriverHandle, run: RunId) -> anyhow::Result<RunNo> {
     number.context("benchmark run not found")
 }
 
-fn submission(request: u128, run: &str, work: Workload) -> Submission {
+fn submission(request: RequestId, run: &str, work: Workload) -> Submission {
     Submission {
-        request: RequestId(request),
+        request,
         run: RunId::new(run),
         is_id_generated: false,
         tag: String::new(),
@@ -341,9 +360,10 @@ fn submission(request: u128, run: &str, work: Workload) -> Submission {
     }
 }
 
+/// The second run of `--concurrent`.
 fn submission_of_stubs(stubs: u32) -> Submission {
     submission(
-        2,
+        RequestId(2),
         "concurrent",
         shapes::workload(Shape::Layers, BenchFunction::Stub, stubs),
     )
@@ -402,6 +422,7 @@ struct Hop {
     duration: Duration,
 }
 
+/// The run must be a chain, whose run log lists the steps in the order in which they ran.
 fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<Hop>> {
     let mut started_at = Vec::new();
     for entry in run_log.entries {
@@ -419,7 +440,7 @@ fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<Hop>> {
 /// Summarises the hops between the submission of another run and its end.
 fn concurrent_hops(
     hops: &[Hop],
-    started_at: WallTime,
+    submitted_at: WallTime,
     other: &RunRecord,
 ) -> anyhow::Result<ConcurrentHops> {
     let unmeasurable = |reason, help| Error::new(Code::Usage, reason).with_help(help);
@@ -431,10 +452,10 @@ fn concurrent_hops(
     })?;
     let mut times: Vec<Duration> = hops
         .iter()
-        .filter(|hop| (started_at..=ended).contains(&hop.ended_at))
+        .filter(|hop| (submitted_at..=ended).contains(&hop.ended_at))
         .map(|hop| hop.duration)
         .collect();
-    let mut hop = |quantile| {
+    let mut hop_ms = |quantile| {
         quantile_ms(&mut times, quantile).ok_or_else(|| {
             unmeasurable(
                 "the second run finished before the first hop of the chain",
@@ -443,11 +464,11 @@ fn concurrent_hops(
         })
     };
 
-    let p50 = hop(0.5)?;
-    let p99 = hop(0.99)?;
-    let max = hop(1.0)?;
+    let p50 = hop_ms(0.5)?;
+    let p99 = hop_ms(0.99)?;
+    let max = hop_ms(1.0)?;
     Ok(ConcurrentHops {
-        took_s: ended.0.abs_diff(started_at.0) as f64 / 1e6,
+        took_s: ended.0.abs_diff(submitted_at.0) as f64 / 1e6,
         hops: times.len(),
         hop_p50_ms: p50,
         hop_p99_ms: p99,

@@ -14,37 +14,30 @@ use super::{BenchFunction, Shape};
 /// The parameter that a map of the bench iterates on.
 const ITEMS: &str = "items";
 
-/// Width of a layer, and parents of each node in the layer below.
+/// Width of a layer, and parents of each node in the previous layer.
 const LAYER_WIDTH: u32 = 1_000;
 const LAYER_PARENTS: u32 = 3;
+/// The columns between two parents of a node. Parents in different columns make the graph one mesh
+/// instead of a separate chain for each column.
+const PARENT_SPACING: u32 = 7;
+
+/// A head is a node that no `next` edge leads to: it starts as soon as its `needs` are met.
+const IS_HEAD: bool = true;
 
 /// A graph and the values it starts from.
 pub struct Workload {
     pub graph: Graph,
     pub parameters: Vec<(Arc<str>, Value)>,
-    /// Nodes that count: all but composites and terminals.
+    /// The number of tasks or stubs that a run executes.
     pub nodes: u64,
 }
 
 pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
-    let (kind, task) = match function {
-        BenchFunction::Stub => (NodeKind::Stub, None),
-        BenchFunction::Noop => (NodeKind::Task(TaskNo(0)), Some(Function::Noop)),
-        BenchFunction::True => {
-            let argv = vec!["/bin/true".to_owned()];
-            (
-                NodeKind::Task(TaskNo(0)),
-                Some(Function::Process(TaskCommand::Argv(argv))),
-            )
-        }
-        BenchFunction::ShTrue => {
-            let text = "/bin/true".to_owned();
-            let script = TaskCommand::Script {
-                text,
-                shell: Default::default(),
-            };
-            (NodeKind::Task(TaskNo(0)), Some(Function::Process(script)))
-        }
+    // All nodes share one task, or are all stubs.
+    let task = task_function(function).map(one_cpu_task);
+    let kind = match task {
+        Some(_) => NodeKind::Task(TaskNo(0)),
+        None => NodeKind::Stub,
     };
 
     let GraphParts {
@@ -60,7 +53,7 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
 
     let graph = Graph {
         name: "bench".to_owned(),
-        tasks: task.map(one_cpu).into_iter().collect(),
+        tasks: task.into_iter().collect(),
         composites,
         sections,
         ..Graph::default()
@@ -73,7 +66,21 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
     }
 }
 
-fn one_cpu(function: Function) -> Task {
+/// None for a stub, which has no task.
+fn task_function(function: BenchFunction) -> Option<Function> {
+    let command = match function {
+        BenchFunction::Stub => return None,
+        BenchFunction::Noop => return Some(Function::Noop),
+        BenchFunction::True => TaskCommand::Argv(vec!["/bin/true".to_owned()]),
+        BenchFunction::ShTrue => TaskCommand::Script {
+            text: "/bin/true".to_owned(),
+            shell: Default::default(),
+        },
+    };
+    Some(Function::Process(command))
+}
+
+fn one_cpu_task(function: Function) -> Task {
     Task {
         function,
         max_attempts: 1,
@@ -89,7 +96,7 @@ fn one_cpu(function: Function) -> Task {
 fn wide(kind: NodeKind, tasks: u32) -> Section {
     let mut section = SectionBuilder::default();
     for number in 0..tasks {
-        section.node(&format!("t{number}"), kind, true);
+        section.node(&format!("t{number}"), kind, IS_HEAD);
     }
     section.finish()
 }
@@ -97,8 +104,9 @@ fn wide(kind: NodeKind, tasks: u32) -> Section {
 fn chain(kind: NodeKind, tasks: u32) -> Section {
     let mut section = SectionBuilder::default();
     for number in 0..tasks {
-        let node = section.node(&format!("t{number}"), kind, number == 0);
-        if number > 0 {
+        let is_head = number == 0;
+        let node = section.node(&format!("t{number}"), kind, is_head);
+        if !is_head {
             section.edge(NodeNo(number - 1), EdgeKind::Next, node);
         }
     }
@@ -108,15 +116,14 @@ fn chain(kind: NodeKind, tasks: u32) -> Section {
 fn layers(kind: NodeKind, tasks: u32) -> Section {
     let mut section = SectionBuilder::default();
     for number in 0..tasks {
-        let node = section.node(&format!("t{number}"), kind, true);
+        let node = section.node(&format!("t{number}"), kind, IS_HEAD);
         let layer = number / LAYER_WIDTH;
         let column = number % LAYER_WIDTH;
         let parents = if layer == 0 { 0 } else { LAYER_PARENTS };
         for parent in 0..parents {
-            // Parents at growing distances connect the whole layer instead of 1,000 chains.
-            let below = (column + parent * 7) % LAYER_WIDTH;
+            let parent_column = (column + parent * PARENT_SPACING) % LAYER_WIDTH;
             section.edge(
-                NodeNo((layer - 1) * LAYER_WIDTH + below),
+                NodeNo((layer - 1) * LAYER_WIDTH + parent_column),
                 EdgeKind::Needs,
                 node,
             );
@@ -143,9 +150,9 @@ impl GraphParts {
 
 fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     let mut root = SectionBuilder::default();
-    root.node("m", NodeKind::Composite(CompositeNo(0)), true);
+    root.node("m", NodeKind::Composite(CompositeNo(0)), IS_HEAD);
     let mut body = SectionBuilder::default();
-    body.node("t", kind, true);
+    body.node("t", kind, IS_HEAD);
     let mode = CompositeMode::Map {
         body: SectionNo(1),
         items: MapItems::of(ITEMS, "item"),
@@ -155,7 +162,8 @@ fn map(kind: NodeKind, tasks: u32) -> GraphParts {
         allowance: None,
     };
 
-    // Build a single string: freed memory would hide the growth that is measured later.
+    // Write the JSON directly. A temporary list of values would leave free memory behind, and the
+    // run would reuse it without the growth that the benchmark measures.
     let mut items = "[".to_owned();
     for number in 0..tasks {
         let separator = if number == 0 { "" } else { ", " };

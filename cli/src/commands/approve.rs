@@ -30,6 +30,7 @@ pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult
         path,
         is_approved: !arguments.reject,
         user: user::name().to_owned(),
+        // A coordinator determines the role itself.
         role: None,
         comment: arguments.message.clone(),
     };

@@ -125,64 +125,75 @@ fn create(
         _ => BackfillFilter::Unspecified,
     };
 
-    let v1::CreateBackfillResponse {
-        mut backfill,
-        partitions,
-        warnings,
-    } = service.create_backfill(v1::CreateBackfillRequest {
+    let response = service.create_backfill(v1::CreateBackfillRequest {
+        // Without a subcommand, clap requires both the name and the partitions.
         pipeline: arguments.name.clone().unwrap_or_default(),
         partitions: arguments.partitions.clone().unwrap_or_default(),
         max_runs: arguments.max,
         filter: filter.into(),
         steps: arguments.step.clone(),
         dry_run: arguments.dry_run,
+        // The client generates the id.
         request_id: Vec::new(),
     })?;
-    for warning in warnings.iter() {
+    for warning in &response.warnings {
         session.notices().warn(warning);
     }
-
-    let is_text = arguments.output == OutputFormat::Table;
-    let mut exit = Exit::Success;
-    let count = format_count(partitions.len() as u64, "partition");
-    let extent = format!("{count}, at most {} at a time", arguments.max);
-    match &mut backfill {
-        Some(backfill) => {
-            let id = backfill.id;
-            if is_text {
-                let name = escaped(&backfill.pipeline);
-                print_line(format!("started backfill {id} of {name}: {extent}"))?;
-            }
-
-            if arguments.wait {
-                *backfill = wait(session, service, backfill.clone())?;
-                if is_text {
-                    print_line(render::status_line(backfill))?;
-                }
-                exit = report_end(session, backfill);
-            } else {
-                session.hint(&format!(
-                    "follow it: dagmar backfill wait {id}    stop it: dagmar backfill cancel {id}"
-                ));
-            }
-        }
-        // No backfill was created: this is a dry run, or no partition matches.
-        None if !is_text => {}
-        None if partitions.is_empty() => print_line("no partition matches; nothing to run")?,
-        None => {
-            print_lines(pipelines::partition_table(&partitions, &session.out))?;
-            print_line(format!("would run {extent}"))?;
-        }
+    if arguments.output == OutputFormat::Table {
+        print_selection(session, &response, arguments.max)?;
     }
 
-    if !is_text {
+    let (backfill, exit) = match response.backfill {
+        None => (None, Exit::Success),
+        Some(started) if arguments.wait => {
+            let ended = wait(session, service, started)?;
+            if arguments.output == OutputFormat::Table {
+                print_line(render::status_line(&ended))?;
+            }
+            let exit = report_end(session, &ended);
+            (Some(ended), exit)
+        }
+        Some(started) => {
+            let id = started.id;
+            session.hint(&format!(
+                "follow it: dagmar backfill wait {id}    stop it: dagmar backfill cancel {id}"
+            ));
+            (Some(started), Exit::Success)
+        }
+    };
+
+    if arguments.output == OutputFormat::Json {
+        let partitions = response.partitions.iter().map(pipelines::partition_json);
         print_json(&json!({
             "backfill": backfill.as_ref().map(render::json),
-            "partitions": partitions.iter().map(pipelines::partition_json).collect::<Vec<_>>(),
-            "warnings": warnings,
+            "partitions": partitions.collect::<Vec<_>>(),
+            "warnings": response.warnings,
         }))?;
     }
     Ok(exit)
+}
+
+/// Says how many partitions the new backfill runs, or lists those that a dry run has found.
+fn print_selection(
+    session: &Session,
+    response: &v1::CreateBackfillResponse,
+    max_runs: u32,
+) -> std::io::Result<()> {
+    let partitions = &response.partitions;
+    let count = format_count(partitions.len() as u64, "partition");
+    let extent = format!("{count}, at most {max_runs} at a time");
+    match &response.backfill {
+        Some(backfill) => {
+            let id = backfill.id;
+            let name = escaped(&backfill.pipeline);
+            print_line(format!("started backfill {id} of {name}: {extent}"))
+        }
+        None if partitions.is_empty() => print_line("no partition matches; nothing to run"),
+        None => {
+            print_lines(pipelines::partition_table(partitions, &session.out))?;
+            print_line(format!("would run {extent}"))
+        }
+    }
 }
 
 fn print(backfill: &v1::Backfill, output: OutputFormat) -> std::io::Result<()> {

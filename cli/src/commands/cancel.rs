@@ -26,14 +26,15 @@ pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult 
         user::name(),
         arguments.reason.as_deref().unwrap_or_default(),
     );
-    let initial = session.service.summary(&run)?;
+    let was_interrupted = session.service.summary(&run)?.state() == RunState::Interrupted;
     session.service.cancel(&run, new_request_id()?, &reason)?;
-    if initial.state() != RunState::Interrupted {
+    if !was_interrupted {
         print_line(format!("{run} is being cancelled"))?;
         return Ok(Exit::Success);
     }
 
-    // An interrupted run has ended by now, and may have failed before it was interrupted.
+    // An interrupted run has no process that could finish the cancellation later, so `cancel` has
+    // already ended it. It ends as failed if it had failed before the interruption.
     let summary = session.service.summary(&run)?;
     print_line(end_line(&summary, &session.out))?;
     Ok(if summary.status == RunStatus::Failed {

@@ -128,14 +128,14 @@ pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult
         } => {
             let selector = select(session, run, path.as_deref())?;
             let report = download::download(&*session.service, &selector, to, *force)?;
-            print_report(session, &report, arguments.output)
+            print_download_report(session, &report, arguments.output)
         }
         CatalogAction::Cat { run, path } => cat(session, select(session, run, Some(path))?),
         CatalogAction::GetValues { to } => get_values(session, to),
         CatalogAction::Lineage { file, forward } => {
             print_lineage(session, file, *forward, arguments.output)
         }
-        CatalogAction::Path { files } => paths(session, files, arguments.output),
+        CatalogAction::Path { files } => print_local_paths(session, files, arguments.output),
         CatalogAction::Gc {
             older_than,
             dry_run,
@@ -193,35 +193,35 @@ fn list(
 ) -> Result<(), Failure> {
     let with_hashes = request.recursive;
     let mut out = stdout();
-    let mut is_first = true;
+    let mut is_empty_so_far = true;
     // A listing can be huge, so print each page as it arrives, and write the JSON array by hand.
     for page in session.service.list_artifacts(request)? {
         for artifact in page?.artifacts {
             match output {
                 OutputFormat::Json => {
-                    let separator = if is_first { "[" } else { "," };
+                    let separator = if is_empty_so_far { "[" } else { "," };
                     write!(out, "{separator}\n  {}", render::artifact_json(&artifact))?;
                 }
                 OutputFormat::Table => {
-                    if is_first {
+                    if is_empty_so_far {
                         writeln!(out, "{}", render::header(with_hashes))?;
                     }
                     writeln!(out, "{}", render::row(&artifact, with_hashes))?;
                 }
             }
-            is_first = false;
+            is_empty_so_far = false;
         }
     }
 
     match output {
-        OutputFormat::Json => writeln!(out, "{}", if is_first { "[]" } else { "\n]" })?,
-        OutputFormat::Table if is_first => session.hint("no artifacts"),
+        OutputFormat::Json => writeln!(out, "{}", if is_empty_so_far { "[]" } else { "\n]" })?,
+        OutputFormat::Table if is_empty_so_far => session.hint("no artifacts"),
         OutputFormat::Table => {}
     }
     Ok(out.flush()?)
 }
 
-fn print_report(
+fn print_download_report(
     session: &Session,
     report: &download::DownloadReport,
     output: OutputFormat,
@@ -346,6 +346,7 @@ fn lineage_request(
     let path = resolve(&session.project.working_dir().join(argument));
     let text = display_path(argument);
     let traced_path = display_path(path.strip_prefix(&root).unwrap_or(&path));
+    let may_be_hash = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if path.is_file() || path.is_dir() {
         request.sha256_prefix = lineage::hash_local(&path)?.to_string();
         request.path = traced_path;
@@ -359,8 +360,9 @@ fn lineage_request(
         }
         request.sha256_prefix = artifact.sha256;
         request.path = artifact.path;
-    } else if forward && !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        // The file has been deleted, and only its earlier versions can be found.
+    } else if forward && !may_be_hash {
+        // Take the argument as the path of a deleted file. There is no content to hash, but the
+        // path still finds the steps that used earlier versions.
         request.path = traced_path;
     } else {
         request.sha256_prefix = text;
@@ -369,12 +371,17 @@ fn lineage_request(
 }
 
 /// Prints the paths of files in the local catalog, after downloading those that it lacks.
-fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(), Failure> {
+fn print_local_paths(
+    session: &Session,
+    files: &[PathBuf],
+    output: OutputFormat,
+) -> Result<(), Failure> {
     let service = &*session.service;
     let catalog = session.directory()?.catalog()?;
     let hashes: Vec<Digest> = files.iter().filter_map(|file| parse_digest(file)).collect();
 
-    // One request usually gets all hashes. If not, the loop below finds out which one is missing.
+    // Prefetch the files that are given by hash, in one request. A missing file is not an error
+    // yet: `store_locally` asks for each file again, and can say which one is missing.
     match service.download_blobs(&hashes, catalog) {
         Err(error) if error.code != Code::NotFound => return Err(error.into()),
         _ => {}
@@ -424,8 +431,9 @@ fn collect_garbage(
         size_bytes: bytes,
         added_grace_period,
     } = session.service.collect_garbage(request)?;
-    if let added @ 1.. = span(&added_grace_period.unwrap_or_default()).0 {
-        let days = format_count(added / DAY.0, "day");
+    let added = span(&added_grace_period.unwrap_or_default());
+    if added.0 > 0 {
+        let days = format_count(added.0 / DAY.0, "day");
         session.hint(&format!(
             "files are kept {days} longer because a shared store does not record every use"
         ));

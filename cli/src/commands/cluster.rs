@@ -87,6 +87,7 @@ pub fn execute(
     action: &ClusterAction,
 ) -> CommandResult {
     let (_, client) = connect_or_local(on, token_file)?;
+    // A single coordinator without replication lists no members, not even itself.
     let members = client.members()?;
 
     match action {
@@ -128,7 +129,7 @@ fn print_members(
     Ok(())
 }
 
-/// Reports the new coordinator once it is a voter.
+/// Waits until the new coordinator is a voter, and returns the text to print.
 fn add(client: &Client, members: &[Coordinator], new: &str) -> Result<String, Error> {
     let new = find_new_member(members, members.iter().collect(), new)?;
     let new = wait_until_voter(client, new)?
@@ -140,7 +141,7 @@ fn add(client: &Client, members: &[Coordinator], new: &str) -> Result<String, Er
     ))
 }
 
-/// Removes a coordinator, and reports it. A leader first hands over to another voter.
+/// Removes a coordinator, and returns the text to print. A leader first hands over to a voter.
 fn remove(client: &Client, members: &[Coordinator], query: &str) -> Result<String, Error> {
     let member = find_member(members, query)?;
     let successor = members
@@ -180,7 +181,8 @@ fn back_up(client: &Client, file: &Path) -> Result<(), Error> {
     backup.sync_all().map_err(write_error)
 }
 
-/// Removes the old coordinator, and reports the members once the new one is a voter.
+/// Removes the old coordinator, and waits until its replacement is a voter. The replacement is
+/// `by`, or else any reachable learner. Returns the text to print.
 fn replace(
     client: &Client,
     members: &[Coordinator],
@@ -214,26 +216,32 @@ fn replace(
         return Ok(format!("{} has replaced {}", new.address, old.address));
     }
 
-    let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
-    let message = format!("{removed}; remaining coordinators: {}", all.join(", "));
-    // An even number of members suggests that the replacement has yet to join, so explain how. With
-    // an odd number, it has already become a voter.
+    Ok(format!("{removed}; {}", describe_remaining(&remaining)))
+}
+
+/// Lists the coordinators after a removal, and explains how to add one if one seems to be missing.
+fn describe_remaining(remaining: &[&Coordinator]) -> String {
+    let addresses: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
+    let message = format!("remaining coordinators: {}", addresses.join(", "));
+    // A cluster normally has an odd number of coordinators. So an even number suggests that the
+    // replacement has yet to join, and an odd one that it is a voter already.
     if remaining.len().is_multiple_of(2)
         && let Some(Coordinator { peer_address, .. }) =
             remaining.iter().find(|member| member.is_reachable)
     {
-        return Ok(format!(
+        return format!(
             "{message}\ncopy the certificate authority to the new host, then run there: \
              dagmar coordinator join {peer_address} --data DIR --listen ADDRESS --store URL"
-        ));
+        );
     }
-    Ok(message)
+    message
 }
 
-/// The new coordinator if it has joined the `remaining` members, otherwise how to start it.
+/// Finds the coordinator `new` among `members`. If it has not joined, the error explains how to
+/// start it with `future_peers`, which are the members that stay in the cluster.
 fn find_new_member<'a>(
     members: &'a [Coordinator],
-    remaining: Vec<&Coordinator>,
+    future_peers: Vec<&Coordinator>,
     new: &str,
 ) -> Result<&'a Coordinator, Error> {
     match find_member(members, new) {
@@ -247,7 +255,7 @@ fn find_new_member<'a>(
             .with_help("dagmar help high-availability"));
     }
 
-    let mut peers: Vec<&str> = remaining
+    let mut peers: Vec<&str> = future_peers
         .iter()
         .map(|member| &*member.peer_address)
         .collect();

@@ -1,11 +1,11 @@
 //! `dagmar compile`: writes a validated graph to a file, to run later or elsewhere.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display;
-use dagmar_compiler::{PipelineSource, graph_file};
+use dagmar_compiler::{CompiledPipeline, PipelineSource, graph_file};
 use dagmar_storage::files;
 
 use crate::exit::Exit;
@@ -70,22 +70,27 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
     }
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
-    let output = match (arguments.to, &arguments.output) {
-        (CompileTarget::Argo | CompileTarget::StepFunctions, output) => {
-            let is_argo = arguments.to == CompileTarget::Argo;
-            let engine = if is_argo { "Argo" } else { "Step Functions" };
-            let output = output.as_deref();
-            let format = OutputFormat::Table;
-            return export(session, &source, &compiled, Some(engine), output, format);
-        }
-        (CompileTarget::Graph, Some(output)) => output,
-        (CompileTarget::Graph, None) => {
-            return Err(Error::new(Code::Usage, "`--to graph` requires --output")
-                .with_help("dagmar compile FILE --output report.graph")
-                .into());
-        }
-    };
 
+    let output = arguments.output.as_deref();
+    let engine = match arguments.to {
+        CompileTarget::Graph => return write_graph_file(session, &compiled, output),
+        CompileTarget::Argo => "Argo",
+        CompileTarget::StepFunctions => "Step Functions",
+    };
+    let format = OutputFormat::Table;
+    export(session, &source, &compiled, Some(engine), output, format)
+}
+
+fn write_graph_file(
+    session: &BaseSession,
+    compiled: &CompiledPipeline,
+    output: Option<&Path>,
+) -> CommandResult {
+    let Some(output) = output else {
+        return Err(Error::new(Code::Usage, "`--to graph` requires --output")
+            .with_help("dagmar compile FILE --output report.graph")
+            .into());
+    };
     files::replace(
         &session.project.working_dir().join(output),
         &graph_file::seal(&compiled.graph),

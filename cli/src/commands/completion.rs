@@ -19,6 +19,7 @@ use crate::terminal::stdout;
 /// Makes the program complete a command line instead of running it. Shells set it to their name.
 const COMPLETE_VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
+
 #[derive(Clone, Debug, Args)]
 pub struct CompletionArguments {
     /// Shell to generate the script for
@@ -69,6 +70,7 @@ pub fn execute(arguments: &CompletionArguments) -> CommandResult {
         .completer(name)
         .ok_or_else(|| Error::new(Code::Internal, format!("unsupported shell {name}")))?;
     let mut out = stdout();
+    // `dagmar` is the name of the script, the command to complete, and the program that does it.
     shell.write_registration(COMPLETE_VARIABLE, NAME, NAME, NAME, &mut out)?;
     out.flush()?;
     Ok(Exit::Success)

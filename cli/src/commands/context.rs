@@ -136,11 +136,11 @@ fn join(
     }
 
     let key = MemberKey::generate()?;
-    let path = contexts::save_certificate(name, |path| {
+    let certificate_file = contexts::save_certificate(name, |path| {
         runtime()?.block_on(connection::join(endpoints, &token, &key, path))
     })?;
-    discover_coordinators(endpoints, &path);
-    let holder = MemberCertificate::read(&path)?.claims.member;
+    discover_coordinators(endpoints, &certificate_file);
+    let holder = MemberCertificate::read(&certificate_file)?.claims.member;
     Ok(holder
         .map(|member| Submitter {
             name: member.name,
@@ -150,16 +150,17 @@ fn join(
 }
 
 /// Saves the addresses of all coordinators, so that the context can reach any of them.
-fn discover_coordinators(endpoints: &AddressList, path: &Path) {
-    let credentials = Credentials::Certificate(path.to_owned());
+fn discover_coordinators(endpoints: &AddressList, certificate_file: &Path) {
+    let credentials = Credentials::Certificate(certificate_file.to_owned());
     let result = runtime().and_then(|runtime| {
         let connection = runtime.block_on(connection::connect(endpoints, &credentials))?;
+        // This adds the addresses that it finds to `endpoints`.
         runtime.block_on(connection::discover_members(
             endpoints,
             &credentials,
             connection,
         ));
-        MemberCertificate::save_addresses(path, endpoints)
+        MemberCertificate::save_addresses(certificate_file, endpoints)
     });
     // The join has succeeded, and the context works with the addresses that the user gave.
     if let Err(error) = result {
@@ -179,14 +180,14 @@ fn list() -> CommandResult {
         let address =
             addresses.map_or_else(String::new, |addresses| addresses.to_comma_separated());
         let role = role.map_or("member", Role::as_str);
-        let until = expires_at.rfc3339();
+        let expiry_time = expires_at.rfc3339();
+        let expiry_date = &expiry_time[.."YYYY-MM-DD".len()];
         let namespace = match contexts::saved_namespace(&name)? {
             saved if saved.is_default() => String::new(),
             saved => format!("  namespace {saved}"),
         };
         print_line(format!(
-            "{name:<16} {address:<24} {role:<10} until {}{namespace}",
-            &until[..10]
+            "{name:<16} {address:<24} {role:<10} until {expiry_date}{namespace}"
         ))?;
     }
     Ok(Exit::Success)

@@ -40,22 +40,7 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
     let mut exit = Exit::Success;
     for (number, (file, text)) in arguments.files.iter().zip(&texts).enumerate() {
         let conversion = convert(file, text);
-        writeln!(out, "{}", escaped(&file.display().to_string()))?;
-        let Conversion {
-            translated,
-            unresolved,
-            ..
-        } = &conversion;
-        for note in translated {
-            writeln!(out, "  + {}", format_note(note))?;
-        }
-        for note in unresolved {
-            writeln!(out, "  ! {}", format_note(note))?;
-        }
-
-        if translated.is_empty() && unresolved.is_empty() {
-            writeln!(out, "  nothing to change")?;
-        }
+        print_notes(&mut out, file, &conversion)?;
         if conversion.is_unreadable {
             exit = Exit::Usage;
         } else if let Some(targets) = &targets {
@@ -68,6 +53,21 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
         session.hint("no files were written; use -o DIRECTORY to write the converted files");
     }
     Ok(exit)
+}
+
+/// Marks what was converted with `+`, and what the user has to resolve with `!`.
+fn print_notes(out: &mut impl Write, file: &Path, conversion: &Conversion) -> std::io::Result<()> {
+    writeln!(out, "{}", escaped(&file.display().to_string()))?;
+    for note in &conversion.translated {
+        writeln!(out, "  + {}", format_note(note))?;
+    }
+    for note in &conversion.unresolved {
+        writeln!(out, "  ! {}", format_note(note))?;
+    }
+    if conversion.translated.is_empty() && conversion.unresolved.is_empty() {
+        writeln!(out, "  nothing to change")?;
+    }
+    Ok(())
 }
 
 fn read(file: &Path) -> Result<String, Error> {

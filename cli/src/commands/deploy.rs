@@ -46,7 +46,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     let file = arguments
         .file
         .as_deref()
-        .map(|file| within(&session.project.working_dir(), file));
+        .map(|file| relative_to(&session.project.working_dir(), file));
     let file = source::locate(session, "deploy", file)?;
     let mut source = deployment::template(source::build(session, file, &arguments.parameters));
     let builder = session.submission_builder();
@@ -75,8 +75,9 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     Ok(Exit::Success)
 }
 
-/// The path is part of a version, so `./etl.yaml` must not differ from `etl.yaml`.
-fn within<'a>(root: &Path, file: &'a Path) -> &'a Path {
+/// Removes a leading `root` or `./`. A version records the path of its file, so deploying
+/// `./etl.yaml` after `etl.yaml` would otherwise count as a change.
+fn relative_to<'a>(root: &Path, file: &'a Path) -> &'a Path {
     file.strip_prefix(root)
         .or_else(|_| file.strip_prefix("."))
         .unwrap_or(file)

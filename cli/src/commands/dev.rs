@@ -39,7 +39,7 @@ pub enum DevAction {
         /// Process name from cluster.json, such as worker-1, or `leader`
         name: String,
         /// Signal to send: KILL, TERM, STOP, CONT, INT or HUP
-        #[arg(long, default_value = "KILL", value_parser = signal)]
+        #[arg(long, default_value = "KILL", value_parser = parse_signal)]
         signal: Signal,
     },
     /// Restart a stopped process
@@ -93,11 +93,11 @@ pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
 
 /// Starts all processes, and runs until Ctrl-C unless detached.
 fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> CommandResult {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let started = cluster.start(arguments.nodes as usize, arguments.workers as usize)?;
     let coordinators = format_count(started.manifest.coordinators.len() as u64, "coordinator");
     let workers = format_count(started.manifest.workers.len() as u64, "worker");
-    let seconds = start.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     print_line(format!("ready in {seconds:.1}s: {coordinators}, {workers}"))?;
     session.hint(&format!(
         "to connect from another terminal: eval \"$({})\"",
@@ -151,7 +151,7 @@ fn signal_names() -> String {
 }
 
 /// Parses `KILL`, `SIGKILL` or `kill`.
-pub fn signal(text: &str) -> Result<Signal, UnknownSignal> {
+pub fn parse_signal(text: &str) -> Result<Signal, UnknownSignal> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let found = SIGNALS.iter().find(|(known, _)| *known == name);

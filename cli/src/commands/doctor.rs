@@ -27,7 +27,29 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Each running step needs a few file descriptors.
 const OPEN_FILES_MIN: u64 = 1_024;
 
-type Check = Result<String, Error>;
+/// A short summary if a check passes, or else the problem and how to fix it.
+type Outcome = Result<String, Error>;
+
+struct Check {
+    name: String,
+    outcome: Outcome,
+}
+
+impl Check {
+    fn new(name: &str, outcome: Outcome) -> Self {
+        Check {
+            name: name.to_owned(),
+            outcome,
+        }
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        match &self.outcome {
+            Ok(result) => json!({ "name": self.name, "result": result }),
+            Err(error) => json!({ "name": self.name, "error": error.to_json() }),
+        }
+    }
+}
 
 #[derive(Clone, Debug, Args)]
 pub struct DoctorArguments {
@@ -44,71 +66,57 @@ pub fn execute(
     cluster: Option<&Client>,
     arguments: &DoctorArguments,
 ) -> CommandResult {
+    let version = format!("dagmar {}", env!("CARGO_PKG_VERSION"));
     let mut checks = vec![
-        (
-            "version",
-            Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION"))),
-        ),
-        ("directory", directory(session)),
-        ("runs", runs(session)),
-        ("open files", open_files()),
-        ("python", python(session)),
-        ("tracing", tracer()),
+        Check::new("version", Ok(version)),
+        Check::new("directory", directory(session)),
+        Check::new("runs", runs(session)),
+        Check::new("open files", open_files()),
+        Check::new("python", python(session)),
+        Check::new("tracing", tracer()),
     ];
     if let Some(file) = &arguments.file {
-        checks.push(("pipeline", pipeline(session, file)));
+        checks.push(Check::new("pipeline", pipeline(session, file)));
     }
     if let Some(cluster) = cluster {
-        checks.push(("cluster", cluster_status(cluster)));
-    }
-    let health = cluster.map(Client::health);
-    match &health {
-        Some(Ok(results)) => checks.extend(coordinator_checks(results)),
-        // If the `cluster` check has failed too, this would usually repeat its error.
-        Some(Err(error)) if checks.last().is_some_and(|(_, status)| status.is_ok()) => {
-            checks.push(("health", Err(error.clone())));
-        }
-        _ => {}
+        checks.extend(cluster_checks(cluster));
     }
 
-    let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
-    let exit = if is_healthy {
+    match arguments.output {
+        OutputFormat::Json => print_json(&checks.iter().map(Check::to_json).collect())?,
+        OutputFormat::Table => print_checks(session, &checks)?,
+    }
+    Ok(if checks.iter().all(|check| check.outcome.is_ok()) {
         Exit::Success
     } else {
         Exit::Failed
-    };
+    })
+}
 
-    if arguments.output == OutputFormat::Json {
-        let checks = checks.into_iter().map(|(name, check)| match check {
-            Ok(result) => json!({ "name": name, "result": result }),
-            Err(error) => json!({ "name": name, "error": error.to_json() }),
-        });
-        print_json(&checks.collect())?;
-        return Ok(exit);
-    }
-
+fn print_checks(session: &BaseSession, checks: &[Check]) -> std::io::Result<()> {
     let mut out = stdout();
-    for (name, check) in checks {
-        match check {
+    for Check { name, outcome } in checks {
+        match outcome {
             Ok(result) => writeln!(out, "✓ {name:<12} {result}")?,
             Err(failure) => {
                 writeln!(out, "✗ {name:<12} {}", escaped(&failure.to_string()))?;
-                for line in error::lines(&failure, &session.out).iter().skip(1) {
+                // The first line would repeat the message. The others have details and help.
+                for line in error::lines(failure, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
                 }
             }
         }
     }
-    out.flush()?;
-    Ok(exit)
+    out.flush()
 }
 
-fn tracer() -> Check {
+fn tracer() -> Outcome {
     dagmar_worker::tracer_check::check()?;
     Ok("available".to_owned())
 }
 
-fn directory(session: &BaseSession) -> Check {
+fn directory(session: &BaseSession) -> Outcome {
+    // This fails if the state directory is unsafe to use.
     session.state()?;
     let root = session.project.root();
     let space = rustix::fs::statvfs(root)
@@ -123,7 +131,7 @@ fn directory(session: &BaseSession) -> Check {
     Ok(summary)
 }
 
-fn runs(session: &BaseSession) -> Check {
+fn runs(session: &BaseSession) -> Outcome {
     let damage = dagmar_runs::gc::unreadable_runs(session.directory()?)?;
     if let Some(first) = damage.first() {
         let count = format_count(damage.len() as u64, "run");
@@ -141,6 +149,7 @@ fn runs(session: &BaseSession) -> Check {
         .iter()
         .filter(|run| run.state() == RunState::Interrupted)
         .collect();
+    // Runs are listed newest first.
     if let Some(oldest) = interrupted.last() {
         let count = format_count(interrupted.len() as u64, "run");
         return Err(
@@ -151,7 +160,7 @@ fn runs(session: &BaseSession) -> Check {
     Ok(format_count(runs.len() as u64, "run"))
 }
 
-fn open_files() -> Check {
+fn open_files() -> Outcome {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     match limit {
         Some(limit) if limit < OPEN_FILES_MIN => Err(Error::new(
@@ -166,7 +175,7 @@ fn open_files() -> Check {
 }
 
 /// A missing interpreter is not an error, since only Python steps need one.
-fn python(session: &BaseSession) -> Check {
+fn python(session: &BaseSession) -> Outcome {
     let interpreter = session.python.runtime()?.interpreter;
     let output = Command::new(&interpreter)
         .arg("--version")
@@ -186,7 +195,7 @@ fn python(session: &BaseSession) -> Check {
     })
 }
 
-fn pipeline(session: &BaseSession, file: &Path) -> Check {
+fn pipeline(session: &BaseSession, file: &Path) -> Outcome {
     let mut source = source::collect(session, "doctor", Some(file), &Default::default())?;
     source.is_graph_only = true;
     let compiled = source.compile().map_err(|_| {
@@ -197,7 +206,20 @@ fn pipeline(session: &BaseSession, file: &Path) -> Check {
     Ok(format_count(compiled.step_count as u64, "step"))
 }
 
-fn cluster_status(cluster: &Client) -> Check {
+fn cluster_checks(cluster: &Client) -> Vec<Check> {
+    let status = cluster_status(cluster);
+    let is_status_ok = status.is_ok();
+    let mut checks = vec![Check::new("cluster", status)];
+    match cluster.health() {
+        Ok(results) => checks.extend(coordinator_checks(&results)),
+        Err(error) if is_status_ok => checks.push(Check::new("health", Err(error))),
+        // This would usually repeat the error of the `cluster` check.
+        Err(_) => {}
+    }
+    checks
+}
+
+fn cluster_status(cluster: &Client) -> Outcome {
     let status = cluster.status()?;
     let own_version = env!("CARGO_PKG_VERSION");
     if status.version != own_version {
@@ -226,10 +248,10 @@ fn cluster_status(cluster: &Client) -> Check {
 
 /// The coordinators' own health checks. A check gets one line if it passes everywhere, and
 /// otherwise one line for each coordinator on which it fails.
-fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
-    let mut lines: Vec<(&str, Check)> = Vec::new();
+fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<Check> {
+    let mut checks: Vec<Check> = Vec::new();
     for name in results.iter().map(|result| result.name.as_str()) {
-        if lines.iter().any(|(listed, _)| *listed == name) {
+        if checks.iter().any(|check| check.name == name) {
             continue;
         }
         let outcomes: Vec<_> = results
@@ -238,7 +260,7 @@ fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
             .collect();
         if outcomes.iter().all(|outcome| outcome.error.is_none()) {
             let coordinators = format_count(outcomes.len() as u64, "coordinator");
-            lines.push((name, Ok(format!("passes on {coordinators}"))));
+            checks.push(Check::new(name, Ok(format!("passes on {coordinators}"))));
         }
         for outcome in outcomes {
             let Some(mut error) = outcome.error.clone().map(Error::from) else {
@@ -247,8 +269,8 @@ fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
             if !outcome.coordinator.is_empty() {
                 error.message = format!("{}: {}", outcome.coordinator, error.message);
             }
-            lines.push((name, Err(error)));
+            checks.push(Check::new(name, Err(error)));
         }
     }
-    lines
+    checks
 }

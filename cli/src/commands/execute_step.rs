@@ -93,23 +93,26 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
     if run.is_past_deadline() {
         let path = format_step_path(path);
         session.hint(&format!("{path} was not started: the run timed out"));
-        return Ok(if arguments.repeated {
-            Exit::Success
-        } else {
-            Exit::Failed
-        });
+        return Ok(final_exit(arguments, Exit::Failed));
     }
 
     let node = run.execute_step(path, &print_output)?;
     let exit = report(session, arguments, &node);
-    // With `--repeated`, any other exit code than 0 makes the engine run the step again. That is
-    // wanted only if the step was stopped before it had a result.
-    let is_final = node.status.has_ended() || run.is_past_deadline();
-    Ok(if arguments.repeated && is_final {
+    if node.status.has_ended() || run.is_past_deadline() {
+        return Ok(final_exit(arguments, exit));
+    }
+    // The step was stopped before it had a result, so the engine should run it again.
+    Ok(exit)
+}
+
+/// The exit code for a step that must not run again. With `--repeated` it is always 0, because the
+/// engine repeats the step after any other code.
+fn final_exit(arguments: &ExecuteStepArguments, exit: Exit) -> Exit {
+    if arguments.repeated {
         Exit::Success
     } else {
         exit
-    })
+    }
 }
 
 fn open(
@@ -153,7 +156,6 @@ fn open(
 /// Prints how a step has ended, and returns the exit code for it.
 fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord) -> Exit {
     let path = format_step_path(&node.path);
-    let reason = &node.reason;
     let (outcome, exit) = match node.status {
         NodeStatus::Succeeded => ("succeeded", Exit::Success),
         NodeStatus::Skipped => ("was skipped", Exit::Success),
@@ -168,12 +170,12 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         Exit::Success => None,
         _ => node.attempts.last(),
     };
-    let reason = if reason.is_empty() {
+    let reason = if node.reason.is_empty() {
         failed_attempt
             .and_then(|attempt| attempt.reason)
             .map(display::exit_reason)
     } else {
-        Some(reason.to_string())
+        Some(node.reason.to_string())
     };
 
     let line = match reason {
@@ -183,7 +185,7 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     session.hint(&line);
     write_termination_message(arguments, &line);
 
-    // A step that could not start has no output, and these lines say why.
+    // A step that could not start has no output, and its `last_lines` say why.
     if let Some(attempt) = failed_attempt
         && attempt.log.is_none()
         && !attempt.last_lines.is_empty()

@@ -23,9 +23,11 @@ use crate::session::{RunTarget, Session};
 use crate::source;
 use crate::terminal::{self, stdout};
 
+/// A timeline loads at most this many rows at first, and is not expanded once it has as many.
 const ROWS_MAX: usize = 2_000;
-/// Limits on the composites that a timeline expands, each of which costs a pass over the run log.
+/// How many composites of a timeline are expanded to show the rows inside them.
 const EXPANSIONS_MAX: u64 = 100;
+/// Each expansion reads all steps of the run, so this limit gives a large run fewer expansions.
 const STEPS_READ_MAX: u64 = 500_000;
 /// A composite with more rows shows only the failed ones.
 const INNER_ROWS_MAX: usize = 50;
@@ -89,11 +91,11 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         if format == GraphFormat::Html {
             write_report(service, &run, &mut out)?;
         } else if arguments.timeline {
-            let svg = timeline(service, &service.summary(&run)?, &path.unwrap_or_default())?;
+            let svg = draw_timeline(service, &service.summary(&run)?, &path.unwrap_or_default())?;
             out.write_all(svg.as_bytes())?;
         } else {
             let run_log = service.run_log(&run)?;
-            write(
+            write_graph(
                 &mut out,
                 &run_log.decode_graph()?,
                 run_log.entries,
@@ -109,10 +111,11 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         let graph = decode(&compiled.graph).map_err(|error| {
             Error::new(Code::Internal, format!("the graph is corrupt: {error}"))
         })?;
-        write(
+        let no_entries: RunLogEntries = Box::new(std::iter::empty());
+        write_graph(
             &mut out,
             &graph,
-            Box::new(std::iter::empty()),
+            no_entries,
             format,
             target.unwrap_or("pipeline"),
         )?;
@@ -125,7 +128,7 @@ fn is_pipeline(target: &str) -> bool {
     target == source::STDIN || source::is_file(Path::new(target))
 }
 
-fn write(
+fn write_graph(
     out: &mut impl Write,
     graph: &Graph,
     entries: RunLogEntries,
@@ -164,12 +167,17 @@ fn write(
     Ok(())
 }
 
-fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Result<String, Error> {
+/// Draws the steps inside the composite at `path` as SVG. An empty path selects the whole run.
+fn draw_timeline(
+    service: &dyn RunService,
+    summary: &RunSummary,
+    path: &str,
+) -> Result<String, Error> {
     let run = &summary.run_id;
     let query = TimelineQuery {
         path: path.to_owned(),
         limit: ROWS_MAX,
-        ..<_>::default()
+        ..TimelineQuery::default()
     };
     let mut rows = service.timeline(run, &query)?.rows;
     if rows.is_empty() && !path.is_empty() {
@@ -194,24 +202,23 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
         }
     }
 
-    expand(
-        service,
-        run,
-        &mut rows,
-        EXPANSIONS_MAX.min(STEPS_READ_MAX / summary.counts.total().max(1)),
-    )?;
+    let step_count = summary.counts.total().max(1);
+    let max_expansions = EXPANSIONS_MAX.min(STEPS_READ_MAX / step_count);
+    expand(service, run, &mut rows, max_expansions)?;
     Ok(timeline_svg(&rows, start, end))
 }
 
-/// Inserts the rows of composites below them: failed ones first, then the outermost.
+/// Inserts below a composite's row the rows inside it, which may then be expanded in turn. Failed
+/// composites are expanded before the others, and outer ones before inner ones.
 fn expand(
     service: &dyn RunService,
     run: &RunId,
     rows: &mut Vec<TimelineRow>,
-    limit: u64,
+    max_expansions: u64,
 ) -> Result<(), Error> {
+    let has_inner_steps = |row: &TimelineRow| row.counts.total() > 0;
     let mut expanded = Vec::new();
-    for _ in 0..limit {
+    for _ in 0..max_expansions {
         if rows.len() >= ROWS_MAX {
             break;
         }
@@ -219,7 +226,7 @@ fn expand(
         let next = rows
             .iter()
             .enumerate()
-            .filter(|(_, row)| row.counts.total() > 0 && !expanded.contains(&row.path))
+            .filter(|(_, row)| has_inner_steps(row) && !expanded.contains(&row.path))
             .min_by_key(|(_, row)| {
                 let depth = row.path.matches('.').count();
                 (row.status != NodeStatus::Failed, depth)
@@ -229,22 +236,31 @@ fn expand(
         };
 
         expanded.push(row.path.clone());
-        let path = row.path.to_string();
-        let mut query = TimelineQuery {
-            path,
-            limit: INNER_ROWS_MAX,
-            ..<_>::default()
-        };
-        let mut inner = service.timeline(run, &query)?;
-        // Not all rows fit. The failed ones are more useful than the first few.
-        if inner.total > inner.rows.len() as u64 {
-            query.statuses = vec![NodeStatus::Failed];
-            inner = service.timeline(run, &query)?;
-        }
+        let inner = inner_rows(service, run, &row.path)?;
         let below = index + 1;
-        rows.splice(below..below, inner.rows);
+        rows.splice(below..below, inner);
     }
     Ok(())
+}
+
+fn inner_rows(
+    service: &dyn RunService,
+    run: &RunId,
+    path: &str,
+) -> Result<Vec<TimelineRow>, Error> {
+    let mut query = TimelineQuery {
+        path: path.to_owned(),
+        limit: INNER_ROWS_MAX,
+        ..TimelineQuery::default()
+    };
+    let inner = service.timeline(run, &query)?;
+    if inner.total <= inner.rows.len() as u64 {
+        return Ok(inner.rows);
+    }
+
+    // Not all rows fit. The failed ones are more useful than the first few.
+    query.statuses = vec![NodeStatus::Failed];
+    Ok(service.timeline(run, &query)?.rows)
 }
 
 /// Writes a self-contained HTML report of a run.
@@ -259,11 +275,11 @@ fn write_report(
     html_report::begin(out, run.as_str())?;
     html_report::summary(out, &summary, &run_log.record)?;
     html_report::reasons(out, &service.explain(run, None)?)?;
-    html_report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
+    html_report::diagram(out, "Timeline", &draw_timeline(service, &summary, "")?)?;
 
     // A graph that is too large to draw is omitted.
-    if let Ok(graph) = draw(&graph, run_log.entries) {
-        html_report::diagram(out, "Steps", &graph)?;
+    if let Ok(svg) = draw(&graph, run_log.entries) {
+        html_report::diagram(out, "Steps", &svg)?;
     }
     write_output(service, run, out)?;
     html_report::end(out)?;
@@ -284,25 +300,25 @@ fn write_output(
     };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
     let mut tail = Tail::default();
-    let mut remaining = html_report::OUTPUT_BYTES_MAX;
+    let mut remaining_bytes = html_report::OUTPUT_BYTES_MAX;
     for chunk in service.logs(run, LogQuery::default())? {
         let mut chunk = chunk?;
         chunk.bytes = html_report::without_colors(&chunk.bytes);
-        for chunk in tail.push(chunk) {
-            remaining = remaining.saturating_sub(chunk.bytes.len());
-            printer.print(&chunk, &mut |_| {})?;
+        for kept in tail.push(chunk) {
+            remaining_bytes = remaining_bytes.saturating_sub(kept.bytes.len());
+            printer.print(&kept, &mut |_warning| {})?;
         }
-        if remaining == 0 {
+        if remaining_bytes == 0 {
             break;
         }
     }
 
     for chunk in tail.finish() {
-        printer.print(&chunk, &mut |_| {})?;
+        printer.print(&chunk, &mut |_warning| {})?;
     }
     printer.finish()?;
     out.write_all(b"</pre>\n")?;
-    if remaining == 0 {
+    if remaining_bytes == 0 {
         html_report::more_output(out, run)?;
     }
     Ok(())

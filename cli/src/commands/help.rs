@@ -100,7 +100,7 @@ pub fn execute(session: &BaseSession, arguments: &HelpArguments) -> CommandResul
 }
 
 /// Shows the command, guide, key or error code with this name, or else searches the guides. A
-/// guide that shares its name with a command is `NAME.md`.
+/// guide that shares its name with a command is requested as `NAME.md`.
 fn topic_help(topic: &str) -> Result<String, Error> {
     let guides = Guides::load()?;
     let command = command_help(topic);
@@ -113,19 +113,22 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     let matches = guides.search(topic.trim_end_matches(".md"));
     let best = matches.first();
 
-    let mut parts = Vec::from_iter(command);
+    let mut exact_matches = Vec::from_iter(command);
     for explanation in &dagmar_compiler::explain(topic) {
-        parts.push(explanation_help(topic, explanation));
+        exact_matches.push(explanation_help(topic, explanation));
     }
-    // Exact matches win. Point to a guide as well, unless the text already does.
-    if !parts.is_empty() {
+    // The help of a command, key or error code replaces the search results. It only gets a pointer
+    // to the best guide, unless it has one already.
+    if !exact_matches.is_empty() {
         if let Some(best) = best
             && best.relevance >= Relevance::Heading
-            && !parts.concat().contains(&help_command(&best.guide.name))
+            && !exact_matches
+                .concat()
+                .contains(&help_command(&best.guide.name))
         {
-            parts.push(format!("See also: {}", search_result(best)));
+            exact_matches.push(format!("See also: {}", search_result(best)));
         }
-        return Ok(parts.join("\n"));
+        return Ok(exact_matches.join("\n"));
     }
 
     match best {

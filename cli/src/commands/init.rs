@@ -27,15 +27,15 @@ pub struct InitArguments {
 
 pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     let path = session.project.working_dir().join(&arguments.file);
-    let file = shell_quote(&arguments.file.display().to_string());
-    let command = if file == "pipeline.yaml" {
+    let quoted_name = shell_quote(&arguments.file.display().to_string());
+    let command = if quoted_name == "pipeline.yaml" {
         "dagmar run".to_owned()
     } else {
-        format!("dagmar run {file}")
+        format!("dagmar run {quoted_name}")
     };
 
     let created = OpenOptions::new().write(true).create_new(true).open(&path);
-    let mut new = created.map_err(|error| match error.kind() {
+    let mut pipeline_file = created.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => Error::new(
             Code::Usage,
             format!("{} already exists", arguments.file.display()),
@@ -51,23 +51,24 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
         format!("{:#}\n", dagmar_compiler::schema()).as_bytes(),
     )?;
 
-    // Editors resolve the schema path relative to the file.
+    // Editors resolve the schema path relative to the pipeline file. So a path from the project's
+    // root works only for a file in that root, and any other file gets the absolute path.
     let is_in_root = path.parent() == Some(session.project.root());
     let relative = schema
         .strip_prefix(session.project.root())
         .unwrap_or(&schema);
     let schema_path = if is_in_root { relative } else { &schema };
-    let (_, example) = EXAMPLE.split_once("\n\n").unwrap_or_default();
+    let (_first_comment, example) = EXAMPLE.split_once("\n\n").unwrap_or_default();
     let text = format!(
         "# yaml-language-server: $schema={}\n#\n\
          #   {command}\n\
          #   {command} -p greeting=Hi -p 'people=[\"Alan\", \"Barbara\"]'\n\n{example}",
         schema_path.display(),
     );
-    let written = new.write_all(text.as_bytes());
+    let written = pipeline_file.write_all(text.as_bytes());
     written.map_err(|error| Error::storage("write", &path, &error))?;
     print_line(format!(
-        "created the example pipeline {file}\n  next   {command}"
+        "created the example pipeline {quoted_name}\n  next   {command}"
     ))?;
     Ok(Exit::Success)
 }

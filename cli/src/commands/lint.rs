@@ -4,8 +4,9 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_common::error::Code;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display;
+use dagmar_compiler::PipelineSource;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
@@ -29,16 +30,25 @@ pub struct LintArguments {
 }
 
 pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResult {
-    let config = arguments.parameters.config.as_deref();
-    let source = source::collect(
-        session,
-        "lint",
-        arguments.file.as_deref(),
-        &arguments.parameters,
-    );
-    if let Some(config) = config
-        && arguments.output == OutputFormat::Table
-    {
+    let file = arguments.file.as_deref();
+    let source = source::collect(session, "lint", file, &arguments.parameters);
+    let source = source.map(|source| PipelineSource {
+        is_graph_only: true,
+        ..source
+    });
+    // The two formats differ in which errors of `collect` end the command.
+    match arguments.output {
+        OutputFormat::Table => lint_as_text(session, arguments, source),
+        OutputFormat::Json => lint_as_json(arguments, source),
+    }
+}
+
+fn lint_as_text(
+    session: &BaseSession,
+    arguments: &LintArguments,
+    source: Result<PipelineSource, Error>,
+) -> CommandResult {
+    if let Some(config) = &arguments.parameters.config {
         print_services(session, config)?;
         // Without a pipeline, only the configuration is checked.
         if arguments.file.is_none()
@@ -50,53 +60,46 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         }
     }
 
-    // A Python program that cannot be loaded is a finding like any other, so JSON readers get the
-    // usual report instead of an error object.
-    let mut source = match source {
-        Err(error) if error.code == Code::BadPipeline && arguments.output == OutputFormat::Json => {
-            let file = arguments.file.as_deref().map(|file| file.to_string_lossy());
-            print_json(&json_report(
-                file.as_deref(),
-                None,
-                &[json_of_program_error(&error)],
-            ))?;
-            return Ok(Exit::Usage);
-        }
-        source => source?,
-    };
-
-    source.is_graph_only = true;
+    let source = source?;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let warnings = terminal::colored(session.out.has_color, |color| {
+        compiled.warnings.render(color)
+    });
     let file = source.file.display().to_string();
-    let (diagnostics, steps) = match source.compile() {
-        Ok(compiled) => (compiled.warnings, Some(compiled.step_count)),
-        Err(diagnostics) if arguments.output == OutputFormat::Table => {
-            return Err(Failure::Rejected(diagnostics));
-        }
-        Err(diagnostics) => (diagnostics, None),
-    };
+    let steps = display::format_count(compiled.step_count as u64, "step");
 
     let mut out = stdout();
-    match (arguments.output, steps) {
-        (OutputFormat::Json, _) => {
-            let json = json_report(Some(&file), steps, &json_of_diagnostics(&diagnostics));
-            writeln!(out, "{json:#}")?;
-        }
-        (OutputFormat::Table, steps) => {
-            let text = terminal::colored(session.out.has_color, |color| diagnostics.render(color));
-            out.write_all(text.as_bytes())?;
-            let steps = display::format_count(steps.unwrap_or(0) as u64, "step");
-            writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
-        }
-    }
-
+    out.write_all(warnings.as_bytes())?;
+    writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
     out.flush()?;
-    Ok(if steps.is_some() {
-        Exit::Success
-    } else {
-        Exit::Usage
-    })
+    Ok(Exit::Success)
 }
 
+fn lint_as_json(arguments: &LintArguments, source: Result<PipelineSource, Error>) -> CommandResult {
+    let source = match source {
+        Ok(source) => source,
+        // A Python program that cannot be loaded is a finding like any other, so JSON readers get
+        // the usual report instead of an error object.
+        Err(error) if error.code == Code::BadPipeline => {
+            let file = arguments.file.as_deref().map(|file| file.to_string_lossy());
+            let findings = [json_of_program_error(&error)];
+            print_json(&json_report(file.as_deref(), None, &findings))?;
+            return Ok(Exit::Usage);
+        }
+        Err(error) => return Err(error.into()),
+    };
+
+    let (diagnostics, steps, exit) = match source.compile() {
+        Ok(compiled) => (compiled.warnings, Some(compiled.step_count), Exit::Success),
+        Err(diagnostics) => (diagnostics, None, Exit::Usage),
+    };
+    let file = source.file.display().to_string();
+    let findings = json_of_diagnostics(&diagnostics);
+    print_json(&json_report(Some(&file), steps, &findings))?;
+    Ok(exit)
+}
+
+/// `steps` is the number of steps, or None if the pipeline has errors.
 fn json_report(file: Option<&str>, steps: Option<usize>, findings: &[Json]) -> Json {
     json!({ "file": file, "is_sound": steps.is_some(), "steps": steps, "findings": findings })
 }

@@ -63,7 +63,8 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         keeps_redraws: arguments.raw,
     };
 
-    // Output can be readable even if the run log is not.
+    // A cache hit replays the output of an earlier step, and the printer says so. If the run log
+    // cannot be read, still print the output, without those notices.
     let replayed = replayed_output(session, &target).unwrap_or_default();
     let mode = if arguments.follow {
         RedrawMode::of(session.out)
@@ -79,7 +80,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     if !has_output {
         check_exists(session, &target)?;
     } else if arguments.follow {
-        note_later_hits(session, &target, &replayed);
+        note_new_cache_hits(session, &target, &replayed);
     }
     Ok(Exit::Success)
 }
@@ -100,7 +101,7 @@ fn print_chunks(
                     printer.print(&chunk?, &mut |warning| session.hint(warning))?;
                     has_output = true;
                 }
-                Err(_) => break,
+                Err(_disconnected) => break,
             },
             recv(interrupts) -> _ => {
                 printer.finish()?;
@@ -119,10 +120,11 @@ fn print_chunks(
     Ok(has_output)
 }
 
-/// A cache hit is recorded only after its output, so a follower learns of it too late to mark it.
-fn note_later_hits(session: &Session, target: &RunTarget, known: &ReplayedOutput) {
+/// Names the cache hits that happened during `--follow`. The run log records a hit only after its
+/// output was replayed, so the printer could not mark that output.
+fn note_new_cache_hits(session: &Session, target: &RunTarget, known: &ReplayedOutput) {
     let recorded = replayed_output(session, target).unwrap_or_default();
-    for ((path, _), from) in recorded.iter().filter(|(key, _)| !known.contains_key(key)) {
+    for ((path, _attempt), from) in recorded.iter().filter(|(key, _)| !known.contains_key(key)) {
         session.hint(&format!(
             "note: {}: {}",
             step_name(path),
@@ -162,6 +164,7 @@ fn check_may_exist(session: &Session, target: &RunTarget) -> Result<(), Error> {
     if graph.may_contain(path) {
         return Ok(());
     }
+    // The graph has no such step. The run log has the last word, and provides the error.
     check_exists(session, target)
 }
 

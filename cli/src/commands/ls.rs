@@ -15,7 +15,8 @@ use crate::render;
 use crate::session::{Session, print_lines};
 use crate::terminal::stdout;
 
-/// How many runs are listed without `--all`. Live runs are always listed, and count first.
+/// How many runs are listed without `--all`. All live runs are listed, however many, and the
+/// newest ended runs fill the rest.
 const DEFAULT_LIMIT: usize = 20;
 
 #[derive(Clone, Debug, Args)]
@@ -72,9 +73,8 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     }
 
     if arguments.output == OutputFormat::Table {
-        if let Some(run) = runs
-            .iter()
-            .find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
+        if !arguments.quiet
+            && let Some(run) = runs.iter().find(|run| run.state() == RunState::Interrupted)
         {
             session.hint(&format!("to continue: dagmar resume {}", run.run_id));
         }
@@ -99,14 +99,14 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
     // A run that has been live for long may be older than the listed ones. Fetch all live runs, and
     // drop the oldest ended runs to make room for them.
     if has_more && query.admits(RunStatus::Running) {
-        let live = ListRunsQuery {
+        let live_query = ListRunsQuery {
             statuses: vec![RunStatus::Running],
             ..query
         };
-        let (live, _) = list_runs(service, live, usize::MAX)?;
-        runs.retain(|run| live.iter().all(|live| live.run_id != run.run_id));
-        runs.truncate(limit.saturating_sub(live.len()));
-        runs.extend(live);
+        let (live_runs, _) = list_runs(service, live_query, usize::MAX)?;
+        runs.retain(|run| live_runs.iter().all(|live| live.run_id != run.run_id));
+        runs.truncate(limit.saturating_sub(live_runs.len()));
+        runs.extend(live_runs);
         runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
     }
     Ok((runs, has_more))

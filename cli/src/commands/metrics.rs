@@ -1,6 +1,5 @@
 //! `dagmar metrics`: a row for each step or item of one or more runs, as a table, JSON or a chart.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
@@ -23,11 +22,13 @@ use crate::terminal::stdout;
 
 /// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
-/// A longer table has no curves, which take a read of each attempt's log.
-const CURVES_MAX: usize = 200;
+/// A table with more rows shows no curves, because each row's curves cost a read of its log.
+const ROWS_WITH_CURVES_MAX: usize = 200;
 /// The points to request for each curve of a table, and of a chart.
 const TABLE_POINTS: u32 = 100;
 const CHART_POINTS: u32 = 500;
+/// The value of `max_points` that turns downsampling off.
+const ALL_POINTS: u32 = 0;
 /// The wait before a second read, if the process of a local run exits while it responds.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -83,21 +84,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
         has_attempts: arguments.all_attempts
             || targets.iter().any(|target| target.attempt.is_some()),
     };
-    let load = |max_points| load_rows(session, &targets, arguments.all_attempts, max_points);
-    let mut rows = load(match format {
-        MetricsFormat::Table => None,
-        MetricsFormat::Json => arguments
-            .series
-            .then_some(arguments.max_points.unwrap_or(0)),
-        MetricsFormat::Svg => Some(arguments.max_points.unwrap_or(CHART_POINTS)),
-    })?;
-    // A table is first loaded without series, which are expensive. Load it again only if it will
-    // show curves.
-    let has_series = |row: &MetricRow| row.metrics.values().any(|metric| metric.count > 1);
-    if format == MetricsFormat::Table && rows.len() <= CURVES_MAX && rows.iter().any(has_series) {
-        rows = load(Some(TABLE_POINTS))?;
-    }
-
+    let mut rows = load_rows_for_output(session, &targets, arguments)?;
     for row in rows.iter().filter(|row| !row.error.is_empty()) {
         let step = format!("{}/{}:{}", row.run, row.step, row.attempt);
         session.notices().warn(format!(
@@ -149,6 +136,33 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunTarg
         .collect())
 }
 
+/// Loads the rows, with series only if the output shows them, since they are expensive to read.
+fn load_rows_for_output(
+    session: &Session,
+    targets: &[RunTarget],
+    arguments: &MetricsArguments,
+) -> Result<Vec<MetricRow>, Error> {
+    let all_attempts = arguments.all_attempts;
+    let without_series = || load_rows(session, targets, all_attempts, None);
+    let with_series = |max_points| load_rows(session, targets, all_attempts, Some(max_points));
+    match arguments.output {
+        MetricsFormat::Svg => with_series(arguments.max_points.unwrap_or(CHART_POINTS)),
+        MetricsFormat::Json if arguments.series => {
+            with_series(arguments.max_points.unwrap_or(ALL_POINTS))
+        }
+        MetricsFormat::Json => without_series(),
+        MetricsFormat::Table => {
+            // Whether a table shows curves depends on its rows, so it may need a second read.
+            let rows = without_series()?;
+            let has_curve = |row: &MetricRow| row.metrics.values().any(|metric| metric.count > 1);
+            if rows.len() <= ROWS_WITH_CURVES_MAX && rows.iter().any(has_curve) {
+                return with_series(TABLE_POINTS);
+            }
+            Ok(rows)
+        }
+    }
+}
+
 /// Without `max_points`, the rows have no series.
 fn load_rows(
     session: &Session,
@@ -182,18 +196,25 @@ fn load_rows(
             .into_iter()
             .map(|attempt| MetricRow::new(&target.run, &parameters, attempt))
             .collect();
-
-        // An item without metrics is listed if other items of its step have some, or if the user
-        // has asked for a step that has none at all.
-        let recording = rows
-            .iter()
-            .filter(|row| !row.metrics.is_empty() || !row.error.is_empty());
-        let steps: BTreeSet<String> = recording.map(|row| row.pattern.clone()).collect();
-        let keeps_all = steps.is_empty() && target.path.is_some();
-        rows.retain(|row| keeps_all || steps.contains(&row.pattern));
+        remove_steps_without_metrics(&mut rows, target);
         all.append(&mut rows);
     }
     Ok(all)
+}
+
+/// The rows of a step in all items of a map have one pattern, such as `each.*.fit`, and are kept or
+/// removed together. So an item that failed before its first metric is listed with the others.
+fn remove_steps_without_metrics(rows: &mut Vec<MetricRow>, target: &RunTarget) {
+    let patterns_with_metrics: BTreeSet<String> = rows
+        .iter()
+        .filter(|row| !row.metrics.is_empty() || !row.error.is_empty())
+        .map(|row| row.pattern.clone())
+        .collect();
+    // A step that the user has named is listed even if nothing in it has metrics.
+    if patterns_with_metrics.is_empty() && target.path.is_some() {
+        return;
+    }
+    rows.retain(|row| patterns_with_metrics.contains(&row.pattern));
 }
 
 fn read_with_retry(
@@ -238,44 +259,50 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
     }
 
     rows.sort_by(|a, b| {
-        let a = a.value(name);
-        let b = b.value(name);
-        let (class_a, number_a) = rank(a);
-        let (class_b, number_b) = rank(b);
-        let text = if class_a == SortClass::Text {
-            a.cmp(&b)
-        } else {
-            Ordering::Equal
+        let a = SortValue::parse(a.value(name));
+        let b = SortValue::parse(b.value(name));
+        let ascending = match (a, b) {
+            (SortValue::Number(a), SortValue::Number(b)) => a.total_cmp(&b),
+            (SortValue::Text(a), SortValue::Text(b)) => a.cmp(b),
+            _ => return a.kind_rank().cmp(&b.kind_rank()),
         };
-
-        let order = number_a.total_cmp(&number_b).then(text);
-        class_a.cmp(&class_b).then(if is_descending {
-            order.reverse()
+        if is_descending {
+            ascending.reverse()
         } else {
-            order
-        })
+            ascending
+        }
     });
     Ok(())
 }
 
-/// The kinds of values, in the order in which they are listed in both sort directions.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum SortClass {
-    Number,
-    Text,
+#[derive(Clone, Copy)]
+enum SortValue<'a> {
+    Number(f64),
+    Text(&'a str),
     NotANumber,
     Missing,
 }
 
-/// The class of a value, and its number, which is 0 outside of [`SortClass::Number`].
-fn rank(json: Option<&str>) -> (SortClass, f64) {
-    let Some(json) = json else {
-        return (SortClass::Missing, 0.0);
-    };
-    match step_metrics::number(json) {
-        Some(number) if number.is_nan() => (SortClass::NotANumber, 0.0),
-        Some(number) => (SortClass::Number, number),
-        None => (SortClass::Text, 0.0),
+impl<'a> SortValue<'a> {
+    fn parse(json: Option<&'a str>) -> Self {
+        let Some(json) = json else {
+            return SortValue::Missing;
+        };
+        match step_metrics::number(json) {
+            Some(number) if number.is_nan() => SortValue::NotANumber,
+            Some(number) => SortValue::Number(number),
+            None => SortValue::Text(json),
+        }
+    }
+
+    /// Values of different kinds are listed in this order, in both sort directions.
+    fn kind_rank(self) -> u8 {
+        match self {
+            SortValue::Number(_) => 0,
+            SortValue::Text(_) => 1,
+            SortValue::NotANumber => 2,
+            SortValue::Missing => 3,
+        }
     }
 }
 

@@ -218,7 +218,8 @@ pub enum Command {
     Supervisor,
 }
 
-/// The arguments, and what follows from them in the same way for every command.
+/// The arguments, and whether they include `-o json`, with which errors are printed as JSON too.
+/// That is read from clap's raw matches, so this type implements clap's traits by hand.
 pub struct CommandLine {
     pub arguments: Arguments,
     pub reports_json_errors: bool,
@@ -267,12 +268,13 @@ fn has_json_output(matches: &ArgMatches) -> bool {
 
 /// Which runs a command operates on.
 enum CommandScope {
+    /// The command gets no `Session`. If it needs runs or a cluster, it opens them itself.
     None,
     /// The directory's runs, regardless of `--on`.
     Directory,
     /// The selected cluster's runs, or else the directory's.
     Either,
-    /// The selected cluster's runs, or else none.
+    /// The selected cluster's runs. The command fails without a cluster.
     Cluster,
 }
 
@@ -283,18 +285,19 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     }
     let address = address(&arguments);
     let on = address.as_deref();
+    let has_target = arguments.local || on.is_some();
     let token_file = arguments.token_file.as_deref();
     let Some(command) = &mut arguments.command else {
         return help::print_intro();
     };
 
     check_namespace(session, command, on)?;
-    let bundle = take_bundle(command);
-    let is_local = matches!(command.scope(), CommandScope::Directory);
+    let bundle = redirect_to_bundle(command);
+    let ignores_cluster = matches!(command.scope(), CommandScope::Directory);
     // Lazy, so that commands such as `lint` neither connect nor open the state directory.
     let with_runs = || match &bundle {
         Some(file) => session.on_bundle(file),
-        None if is_local => session.select(None, token_file),
+        None if ignores_cluster => session.select(None, token_file),
         None => session.select(on, token_file),
     };
 
@@ -334,7 +337,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
             let session = session.detached().select(None, token_file)?;
             execute_step::execute(&session, arguments)
         }
-        Command::Run(run) => run::execute(&with_runs()?, run, arguments.local || on.is_some()),
+        Command::Run(arguments) => run::execute(&with_runs()?, arguments, has_target),
         Command::Import(arguments) => import::execute(&with_runs()?, arguments, on),
         Command::Namespace(arguments) => {
             namespace::execute(session, on, token_file, &arguments.action)
@@ -381,7 +384,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     }
 }
 
-/// Refuses a `--namespace` that would silently have no effect.
+/// Refuses `--namespace` for work in the current directory, where it would silently have no effect.
 fn check_namespace(
     session: &BaseSession,
     command: &Command,
@@ -390,6 +393,7 @@ fn check_namespace(
     let is_local = match command.scope() {
         CommandScope::Directory | CommandScope::Either => on.is_none(),
         CommandScope::Cluster => false,
+        // These two prepare later runs, which a user might expect to use the namespace.
         CommandScope::None => matches!(command, Command::Compile(_) | Command::Schedule(_)),
     };
     if let Some(namespace) = session.namespace_flag()
@@ -413,6 +417,7 @@ impl Command {
     fn scope(&self) -> CommandScope {
         use Command::*;
         match self {
+            // Drawing a pipeline file needs no cluster.
             Graph(graph)
                 if !graph.timeline
                     && graph
@@ -425,15 +430,12 @@ impl Command {
             Import(import) if !import::names_run(import) => CommandScope::Directory,
             Run(_) | Wait(_) | Cancel(_) | Pause(_) | Resume(_) | Retry(_) | Approve(_) | Ls(_)
             | Show(_) | Logs(_) | Why(_) | Diff(_) | Metrics(_) | Top(_) | Ui(_) | Graph(_)
-            | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_) => {
-                CommandScope::Either
-            }
+            | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_)
+            | Pool(_) => CommandScope::Either,
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
-            Pool(_) => CommandScope::Either,
-            Namespace(_) => CommandScope::None,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
-            | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
+            | Namespace(_) | Token(_) | Member(_) | Context(_) | Login(_) | Help(_) | Doctor(_)
             | Completion(_) | Version | Man(_) | Supervisor | Send(_) | Schedule(_) => {
                 CommandScope::None
             }
@@ -454,7 +456,7 @@ impl Command {
 
 /// If a read-only command refers to `FILE` or `FILE/STEP` of a bundle, returns the file and makes
 /// the command refer to the run in it.
-fn take_bundle(command: &mut Command) -> Option<String> {
+fn redirect_to_bundle(command: &mut Command) -> Option<String> {
     let reference = match command {
         Command::Show(arguments) => &mut arguments.run,
         Command::Logs(arguments) => &mut arguments.run,

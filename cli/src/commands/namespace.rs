@@ -152,7 +152,8 @@ fn parse_memory(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
     quota_limit(text, parse_size(text).ok()).ok_or(InvalidQuota::Memory)
 }
 
-/// None if `text` is neither a limit nor `unlimited`.
+/// `limit` is the number that `text` was parsed to, if any. The only valid text without a number is
+/// `unlimited`, which gives a quota without a limit. Returns None for invalid text.
 fn quota_limit(text: &str, limit: Option<u64>) -> Option<v1::QuotaLimit> {
     if limit.is_none() && text != "unlimited" {
         return None;

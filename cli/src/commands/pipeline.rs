@@ -141,6 +141,7 @@ fn diff(
     let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
         name: name.to_owned(),
         left_version: left,
+        // 0 selects the current version.
         right_version: right.unwrap_or_default(),
     })?;
 
@@ -186,7 +187,9 @@ fn roll_back(service: &dyn PipelineService, name: &str, to: Option<u32>) -> Resu
     let v1::RollBackPipelineResponse { pipeline, changes } =
         service.roll_back(v1::RollBackPipelineRequest {
             name: name.to_owned(),
+            // 0 selects the version before the current one.
             version: to.unwrap_or_default(),
+            // The client generates the id.
             request_id: Vec::new(),
         })?;
 

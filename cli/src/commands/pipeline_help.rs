@@ -44,7 +44,8 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
         return None;
     }
     let printed = print(&session, &file, parameters);
-    Some(printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, false)))
+    let as_json = false;
+    Some(printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, as_json)))
 }
 
 fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> CommandResult {
@@ -84,6 +85,7 @@ fn options() -> Vec<(String, String)> {
             .get_short()
             .map_or("    ".to_owned(), |short| format!("-{short}, "));
         let help = option.get_help()?.to_string();
+        // Also cut off a note such as ` [default: all CPUs]`.
         let sentence = help.split(". ").next()?.split(" [").next()?;
         Some((format!("{short}{option}"), sentence.to_owned()))
     });

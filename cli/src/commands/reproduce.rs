@@ -76,16 +76,16 @@ pub enum ReportFormat {
 }
 
 impl ReproduceArguments {
-    fn has_changes(&self) -> bool {
+    fn uses_working_tree(&self) -> bool {
         self.with_changes || self.last.is_some()
     }
 
     fn check(&self) -> Result<(), Error> {
-        let needs_changes = self.runs.len() > 1
+        let needs_working_tree = self.runs.len() > 1
             || self.file.is_some()
             || !self.param.is_empty()
             || !self.recorded_input.is_empty();
-        if needs_changes && !self.has_changes() {
+        if needs_working_tree && !self.uses_working_tree() {
             let message = "several runs, --file, -p and --recorded-input require --with-changes";
             return Err(Error::new(Code::Usage, message)
                 .with_help("dagmar reproduce RUN    repeats one run as it was recorded"));
@@ -120,7 +120,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         if arguments.output == ReportFormat::Table {
             print_lines(reproduction::lines(
                 &report,
-                arguments.has_changes(),
+                arguments.uses_working_tree(),
                 arguments.verbose,
             ))?;
         }
@@ -128,9 +128,11 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
     }
 
     match (arguments.output, &reports[..]) {
+        // The loop has printed each report, and a single one needs no summary.
         (ReportFormat::Table, [_]) => {}
         (ReportFormat::Table, _) => print_lines([reproduction::summary(&reports)])?,
-        (ReportFormat::Json, [report]) if !arguments.has_changes() => {
+        // `--with-changes` accepts several runs, so it always prints an array.
+        (ReportFormat::Json, [report]) if !arguments.uses_working_tree() => {
             print_json(&reproduction::json(report))?
         }
         (ReportFormat::Json, _) => print_json(&reports.iter().map(reproduction::json).collect())?,
@@ -183,7 +185,7 @@ fn reproduce(
     arguments: &ReproduceArguments,
     original: &RunId,
 ) -> Result<Option<Report>, Failure> {
-    let code = if arguments.has_changes() {
+    let code = if arguments.uses_working_tree() {
         let record = session.service.run_log(original)?.record;
         let file = given_file(session, arguments)?;
         let overrides = Overrides {
@@ -219,7 +221,7 @@ fn reproduce(
     let mode = FollowOptions::new(Verbosity::Normal).start_mode();
     let started = session.service.reproduce(request, mode)?;
     let run = started.run.clone();
-    let verb = if arguments.has_changes() {
+    let verb = if arguments.uses_working_tree() {
         "trying the changes on"
     } else {
         "reproducing"

@@ -86,13 +86,13 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let graph = run_log.decode_graph()?;
     let RunLog {
         record,
-        graph: encoded,
+        graph: encoded_graph,
         entries,
     } = run_log;
 
     // The log stream includes the attempts before the retry. Note them, so that `--logs` skips
     // them.
-    let earlier = if arguments.logs {
+    let earlier_attempts = if arguments.logs {
         Some(last_attempts(entries)?)
     } else {
         // The process of a local run does not exit while one of its streams is open.
@@ -109,10 +109,20 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         file: arguments.file.as_deref().map(locate).transpose()?,
         overrides: source::overrides(&arguments.parameters),
     };
-    let mark = mark(arguments, &mut options.overrides.parameters)?;
-    let mut request = session
-        .submission_builder()
-        .retry_request(&record, encoded, &options)?;
+    let mark = mark_succeeded(arguments)?;
+    if mark.is_some() {
+        // The `-p` arguments are outputs of the marked steps, not parameters of the run.
+        options.overrides.parameters.clear();
+    } else if arguments.original && !arguments.parameters.param.is_empty() {
+        let error = Error::new(Code::Usage, "--original cannot be used with --param");
+        return Err(error
+            .with_help("remove --original to change parameters")
+            .into());
+    }
+    let mut request =
+        session
+            .submission_builder()
+            .retry_request(&record, encoded_graph, &options)?;
     request.mark = mark;
     if arguments.dry_run {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
@@ -120,7 +130,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
 
     let follow_options = FollowOptions {
         has_output: arguments.logs,
-        earlier: earlier.as_ref(),
+        earlier: earlier_attempts.as_ref(),
         ..FollowOptions::from_flags(arguments.verbosity, arguments.output)
     };
     let started = session
@@ -140,18 +150,10 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     follow::to_end(session, started, follow_options)
 }
 
-/// With `--mark-succeeded`, takes the `-p` arguments as outputs.
-fn mark(
-    arguments: &RetryArguments,
-    parameters: &mut Vec<String>,
-) -> Result<Option<MarkSucceeded>, Error> {
+/// The steps of `--mark-succeeded`, with the `-p` arguments as their outputs.
+fn mark_succeeded(arguments: &RetryArguments) -> Result<Option<MarkSucceeded>, Error> {
+    // clap accepts `--mark-succeeded` and `--message` only together.
     let Some(reason) = arguments.message.clone() else {
-        if arguments.original && !arguments.parameters.param.is_empty() {
-            return Err(
-                Error::new(Code::Usage, "--original cannot be used with --param")
-                    .with_help("remove --original to change parameters"),
-            );
-        }
         return Ok(None);
     };
 
@@ -164,7 +166,6 @@ fn mark(
         reason,
         ..Default::default()
     };
-    parameters.clear();
     for argument in &arguments.parameters.param {
         let usage =
             |problem| Error::new(Code::Usage, format!("-p {}: {problem}", sanitize(argument)));
@@ -182,6 +183,7 @@ fn mark(
     Ok(Some(mark))
 }
 
+/// The number of the last finished attempt of each step.
 fn last_attempts(
     entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<LastAttempts, Error> {
@@ -206,7 +208,7 @@ fn last_attempts(
     Ok(last)
 }
 
-/// Steps that run again within a live run are not waited for.
+/// Names the steps that run again within a live run. The command does not wait for them.
 fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> CommandResult {
     let run = &record.run_id;
     let files = record
@@ -233,32 +235,35 @@ fn selection(
         .iter()
         .map(|step| parse_step_path(step))
         .collect::<Result<BTreeSet<_>, _>>()?;
-    if !arguments.item.is_empty() {
-        let map = match (steps.pop_first(), steps.is_empty()) {
-            (Some(map), true) => map,
-            (None, _) => only_map(graph)?,
-            (Some(_), false) => {
-                let message = "--item requires a single --step that selects the map";
-                return Err(Error::new(Code::Usage, message)
-                    .with_help(format!("dagmar retry {run} --step MAP --item 3"))
-                    .with_help(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
-            }
-        };
-        steps = arguments
-            .item
-            .iter()
-            .map(|item| format!("{map}.{item}"))
-            .collect();
+    if arguments.item.is_empty() {
+        return Ok(RetrySelection::new(steps, arguments.all_failed));
     }
-    Ok(RetrySelection::new(steps, arguments.all_failed))
+
+    // With `--item`, `--step` names the map that has the items.
+    if steps.len() > 1 {
+        let message = "--item requires a single --step that selects the map";
+        return Err(Error::new(Code::Usage, message)
+            .with_help(format!("dagmar retry {run} --step MAP --item 3"))
+            .with_help(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
+    }
+    let map = match steps.pop_first() {
+        Some(map) => map,
+        None => only_map(graph)?,
+    };
+    let items: BTreeSet<String> = arguments
+        .item
+        .iter()
+        .map(|item| format!("{map}.{item}"))
+        .collect();
+    Ok(RetrySelection::new(items, arguments.all_failed))
 }
 
 /// The pipeline's only map, which is the default target of `--item`.
 fn only_map(graph: &Graph) -> Result<String, Error> {
-    let mut maps = Vec::new();
-    find_maps(graph, SectionNo(0), "", &mut maps);
-    match &mut maps[..] {
-        [map] => Ok(std::mem::take(map)),
+    let root = SectionNo(0);
+    let maps = find_maps(graph, root, "");
+    match &maps[..] {
+        [map] => Ok(map.clone()),
         [] => Err(
             Error::new(Code::Usage, "cannot use --item: the pipeline has no map")
                 .with_help("--step NAME instead of --item"),
@@ -278,7 +283,8 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
 }
 
 /// Collects the dot paths of maps that occur once per run: those not nested in a map or a loop.
-fn find_maps(graph: &Graph, section: SectionNo, prefix: &str, maps: &mut Vec<String>) {
+fn find_maps(graph: &Graph, section: SectionNo, prefix: &str) -> Vec<String> {
+    let mut maps = Vec::new();
     let steps = graph.section(section);
     for node in steps.nodes() {
         let NodeKind::Composite(composite) = steps.kind(node) else {
@@ -291,8 +297,9 @@ fn find_maps(graph: &Graph, section: SectionNo, prefix: &str, maps: &mut Vec<Str
         } else if !composite.is_loop() {
             for (frame, body) in (0..).zip(composite.sections()) {
                 let key = composite.frame_key(frame, body);
-                find_maps(graph, body, &format!("{path}.{key}."), maps);
+                maps.extend(find_maps(graph, body, &format!("{path}.{key}.")));
             }
         }
     }
+    maps
 }

@@ -54,7 +54,8 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
         session.notices().warn(warning);
     }
 
-    if let retained @ 1.. = removed.retained_blob_count {
+    let retained = removed.retained_blob_count;
+    if retained > 0 {
         let files = format_count(retained, "file");
         let verb = if retained == 1 { "was" } else { "were" };
         session.hint(&format!(

@@ -130,16 +130,18 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let terminal = arguments.debug.then(terminal).transpose()?;
     if step.is_some() || arguments.debug {
         if !arguments.dry_run {
+            // `select_step` needs the uploaded data to find an item of a map over a directory.
             builder.upload_data(&mut pipeline)?;
         }
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
 
-    // For a single command or `--step`, omit the warnings and stream the step's output. A pipeline
-    // from a program is inline too, but is not a single step.
-    let is_program = is_on_stdin(arguments) || source.python.is_some();
-    let is_single = (pipeline.is_inline && !is_program) || step.is_some();
-    if !arguments.verbosity.quiet && !is_single {
+    // A command or a function on the command line becomes an inline pipeline of one step. The
+    // pipeline of a program is inline too, but can have any number of steps.
+    let is_from_program = is_on_stdin(arguments) || source.python.is_some();
+    let is_command_or_function = pipeline.is_inline && !is_from_program;
+    let is_ad_hoc_step = is_command_or_function || step.is_some();
+    if !arguments.verbosity.quiet && !is_ad_hoc_step {
         session.print_warnings(&pipeline.warnings);
     }
 
@@ -164,13 +166,8 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     if arguments.detach {
         return follow::report_detached(session, &started.run, arguments.output);
     }
-    follow_run(
-        session,
-        started,
-        arguments,
-        &description,
-        is_single || source.is_single_task,
-    )
+    let is_single_step = is_ad_hoc_step || source.is_single_task;
+    follow_run(session, started, arguments, &description, is_single_step)
 }
 
 /// The name of the deployed pipeline to run; None if the arguments stand for a file or a command.
@@ -178,11 +175,12 @@ fn deployed_name<'a>(
     session: &Session,
     arguments: &'a RunArguments,
 ) -> Result<Option<&'a str>, Error> {
-    let has_key = arguments.idempotency_key.is_some();
+    let has_idempotency_key = arguments.idempotency_key.is_some();
+    let is_on_cluster = !session.service.shares_working_tree();
     match deployed::name(arguments) {
         // Without a cluster, a bare name is more likely a mistyped file, and is reported as one.
-        Some(name) if has_key || !session.service.shares_working_tree() => Ok(Some(name)),
-        _ if has_key => {
+        Some(name) if has_idempotency_key || is_on_cluster => Ok(Some(name)),
+        _ if has_idempotency_key => {
             let message = "--idempotency-key only applies to a deployed pipeline";
             let help = "--run-id ID    prevents a second run of a file";
             Err(Error::new(Code::Usage, message).with_help(help))
@@ -208,11 +206,14 @@ fn load_source(
     arguments: &RunArguments,
 ) -> Result<(PipelineSource, Option<RecordedStep>), Failure> {
     let mut earlier_run = None;
-    let (mut source, recorded_step) = match (&arguments.from, &arguments.step) {
-        (None, _) => (pipeline_source(session, arguments, None)?, None),
+    let mut recorded_step = None;
+    let mut source = match (&arguments.from, &arguments.step) {
+        (None, _) => pipeline_source(session, arguments, None)?,
         (Some(from), None) => {
-            let run = earlier_run.insert(session.resolve_run("run --from", from)?);
-            (source_from_run(session, arguments, run)?, None)
+            let run = session.resolve_run("run --from", from)?;
+            let source = source_from_run(session, arguments, &run)?;
+            earlier_run = Some(run);
+            source
         }
         (Some(from), Some(step)) => {
             let mut source = pipeline_source(session, arguments, None)?;
@@ -220,7 +221,8 @@ fn load_source(
             let path = path.unwrap_or_default();
             let recorded = builder.inherit_step_inputs(&mut source, &run, &path, attempt)?;
             earlier_run = Some(recorded.run.clone());
-            (source, Some(recorded))
+            recorded_step = Some(recorded);
+            source
         }
     };
 
@@ -235,7 +237,9 @@ fn load_source(
 
     // With `--step`, `-p` may also set the step's arguments and the outputs of other steps, which
     // the pipeline does not declare as parameters.
-    source.rejects_undeclared &= arguments.step.is_none();
+    if arguments.step.is_some() {
+        source.rejects_undeclared = false;
+    }
     Ok((source, recorded_step))
 }
 
@@ -287,7 +291,9 @@ fn follow_run(
 
     let mut session = session.clone();
     // A step that is being debugged has exclusive use of the terminal.
-    session.err.is_live &= !arguments.debug;
+    if arguments.debug {
+        session.err.is_live = false;
+    }
 
     let has_output_by_default = is_single_step && !arguments.verbosity.quiet && !arguments.debug;
     let options = FollowOptions {
@@ -325,7 +331,7 @@ fn source_from_run(
     } else {
         pipeline_source(session, arguments, Some(&record))?
     };
-    inherit_parameters(&mut source, &record, |_, _| true);
+    inherit_parameters(&mut source, &record, |_name, _value| true);
     Ok(source)
 }
 
@@ -356,18 +362,18 @@ fn pipeline_source(
 ) -> Result<PipelineSource, Error> {
     let file = arguments.file.as_deref();
     if is_on_stdin(arguments) {
-        let name = arguments
+        let program = arguments
             .stdin_filename
             .as_deref()
             .unwrap_or(Path::new(source::STDIN));
-        return from_program(session, name, arguments);
+        return source_from_stdin(session, program, arguments);
     }
 
-    let single = match &*arguments.command {
+    let single_step = match &*arguments.command {
         [] => file.and_then(|file| source::function(session, file)),
         command => Some(single_command::command(command)),
     };
-    let file = match (single, earlier) {
+    let file = match (single_step, earlier) {
         (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),
         (None, Some(record)) => {
             let file = source::locate(session, "run", file)?;
@@ -395,27 +401,27 @@ fn is_on_stdin(arguments: &RunArguments) -> bool {
     arguments.file.as_deref() == Some(Path::new(source::STDIN))
 }
 
-/// The pipeline of a program, which may send parameters before it.
-fn from_program(
+/// Reads the pipeline that `program` sends. With `--stdin-parameters`, a line of JSON precedes it.
+fn source_from_stdin(
     session: &Session,
-    name: &Path,
+    program: &Path,
     arguments: &RunArguments,
 ) -> Result<PipelineSource, Error> {
-    let file = PipelineFile::inline(name, source::read_stdin()?);
+    let file = PipelineFile::inline(program, source::read_stdin()?);
     let mut source = source::build(session, file, &arguments.parameters);
-    // A notebook has no file from which its pipeline could be loaded.
-    let pipeline = arguments
-        .stdin_pipeline
-        .clone()
-        .filter(|pipeline| !pipeline.is_empty() && name.is_file());
-    source.python = pipeline.map(|name| PythonPipeline {
-        name,
-        ..PythonPipeline::default()
-    });
+    // Record the pipeline's name, so that a retry can load it from the program again. That needs
+    // a file, which a notebook does not have.
+    source.python = match &arguments.stdin_pipeline {
+        Some(name) if !name.is_empty() && program.is_file() => Some(PythonPipeline {
+            name: name.clone(),
+            ..PythonPipeline::default()
+        }),
+        _ => None,
+    };
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
-        let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
-        source.values = serde_json::from_str(first).map_err(|error| {
+        let (first_line, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
+        source.values = serde_json::from_str(first_line).map_err(|error| {
             let message = "the first line of stdin is not a JSON object of parameters";
             Error::new(Code::Usage, message).with_detail(error.to_string())
         })?;

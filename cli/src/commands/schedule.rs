@@ -91,26 +91,26 @@ fn install(
     session.python.load(&mut source)?;
     let pipeline = source.compile().map_err(Failure::Rejected)?;
     let directory = &session.project.working_dir();
-    let argument = file.unwrap_or(&source.file);
-    let file = shell_quote(&argument.display().to_string());
+    let pipeline_file = file.unwrap_or(&source.file);
+    let quoted_file = shell_quote(&pipeline_file.display().to_string());
     let Some(schedule) = schedules::schedule_of(&pipeline, &session.notices())? else {
         let example = match source.python {
             Some(_) => "@dg.pipeline(on={\"schedule\": \"0 6 * * MON-FRI\"})",
             None => "on: {schedule: 0 6 * * MON-FRI}",
         };
         return Err(
-            Error::new(Code::Usage, format!("{file} has no `on.schedule`"))
+            Error::new(Code::Usage, format!("{quoted_file} has no `on.schedule`"))
                 .with_help(format!("{example}    for 06:00 on weekdays"))
                 .into(),
         );
     };
 
-    let name = schedules::name_for(directory, argument);
+    let name = schedules::name_for(directory, pipeline_file);
     let arguments = run_arguments(parameters);
     let hints = schedules::install(&name, directory, &pipeline, &schedule, arguments)?;
     dagmar_submission::pass_env::report_stored(&pipeline, &session.notices());
     let next = render::next_time(&schedule, clock::wall());
-    print_line(format!("scheduled {file}, next run on {next}"))?;
+    print_line(format!("scheduled {quoted_file}, next run on {next}"))?;
     for hint in hints.iter() {
         session.hint(&format!("  {hint}"));
     }

@@ -48,9 +48,9 @@ pub fn execute(
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
-    // Suggested commands get `--namespace` added unless they have `--local`. This one reads the
-    // directory, which has no namespaces.
-    let target = if session.namespace_flag().is_some() {
+    // A notice repeats the user's `--namespace` in each command that it suggests, unless that has
+    // `--local`. The `dagmar logs` below reads this directory, and would refuse a namespace.
+    let local_flag = if session.namespace_flag().is_some() {
         " --local"
     } else {
         ""
@@ -58,7 +58,7 @@ pub fn execute(
 
     session.notices().info(format!(
         "{run}  continues on {cluster_name}: {reused}\n  earlier logs remain in this directory: \
-         dagmar logs {run}{target}"
+         dagmar logs {run}{local_flag}"
     ));
     follow::report_start(session, &started);
     if arguments.detach {

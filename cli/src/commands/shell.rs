@@ -34,13 +34,14 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
 
     // The shell runs on this machine, wherever the step ran.
     let mut local = session.local()?;
+    // A live progress display would draw over the shell.
     local.err.is_live = false;
     let started = shell.start(&*session.service, local.directory()?)?;
     let run_ids = vec![started.run.to_string()];
     let exit = follow::to_end(&local, started, FollowOptions::silent())?;
 
-    // The shell's run has values and files of the earlier run, which must not outlive that run. A
-    // failed one is kept, because it says why no shell started.
+    // Remove the shell's run, or it would keep values and files of the earlier run after that run
+    // is deleted. If it has failed, keep it, because its record says why no shell started.
     if exit != Exit::Failed {
         local.service.remove(RemoveRunsRequest {
             run_ids,

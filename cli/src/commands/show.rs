@@ -107,6 +107,7 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
     Ok(Exit::Success)
 }
 
+/// The first lines of a command, followed by an ellipsis if it has more.
 fn command_lines(command: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (index, text) in command.lines().take(COMMAND_LINES_MAX + 1).enumerate() {
@@ -178,15 +179,16 @@ impl<'a> Findings<'a> {
     }
 }
 
-/// What is shown only of the step that the target names.
+/// The details that are shown for `RUN/STEP`. They stay empty if the target is a whole run.
 #[derive(Default)]
 struct SelectedStep<'a> {
-    /// False for a composite that has frames.
-    is_single: bool,
+    /// Whether a step is selected, and has no items or branches inside it.
+    is_leaf: bool,
     attempt_lines: Vec<String>,
     usage_lines: Vec<String>,
     code: Option<&'a CodeIdentity>,
-    /// None unless an attempt is selected.
+    /// The project files that changed during the selected attempt, by default the last one.
+    /// None without such an attempt; the edits of the whole run are shown then.
     edits: Option<Vec<&'a ProjectEdit>>,
 }
 
@@ -202,7 +204,7 @@ impl<'a> SelectedStep<'a> {
             None => node.attempts.last(),
         };
         SelectedStep {
-            is_single: node.frame_count == 0,
+            is_leaf: node.frame_count == 0,
             edits: attempt.map(|attempt| context.edits_during(attempt)),
             attempt_lines: runs::attempts(node, screen),
             usage_lines: attempt.map(runs::usage).unwrap_or_default(),
@@ -230,7 +232,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         selected,
     } = Findings::read(entries, target, state, context, screen)?;
     let details = match &target.path {
-        Some(path) if selected.is_single => session.service.step(v1::GetStepRequest {
+        Some(path) if selected.is_leaf => session.service.step(v1::GetStepRequest {
             run_id: target.run.to_string(),
             path: format_step_path(path),
         })?,
@@ -260,12 +262,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.push(format!("  result      {result}"));
     }
     lines.extend(eta_line(session, target, &summary)?);
-    if has_pass_env(&graph) == Ok(true)
-        && let Ok(graph) = decode(&graph)
-    {
-        let path = target.path.as_deref();
-        lines.extend(render::pass_env::lines(&graph, path, context, screen));
-    }
+    lines.extend(pass_env_lines(&graph, target, context, screen));
     lines.push(String::new());
 
     lines.extend(step_lines(steps, &graph, target, screen));
@@ -282,6 +279,21 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     lines.extend(metric_lines(session, target, metrics));
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())
+}
+
+fn pass_env_lines(
+    graph: &[u8],
+    target: &RunTarget,
+    context: &RunContext,
+    screen: &Screen,
+) -> Vec<String> {
+    // Check the encoded graph first, because decoding a large one is expensive.
+    if has_pass_env(graph) == Ok(true)
+        && let Ok(graph) = decode(graph)
+    {
+        return render::pass_env::lines(&graph, target.path.as_deref(), context, screen);
+    }
+    Vec::new()
 }
 
 fn eta_line(

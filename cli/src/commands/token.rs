@@ -28,9 +28,8 @@ use crate::options::OutputFormat;
 use crate::render::members as render;
 use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
-/// In seconds.
-const HOUR: u64 = 3_600;
-const DAY: u64 = 24 * HOUR;
+const SECONDS_PER_HOUR: u64 = 3_600;
+const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
 
 #[derive(Clone, Debug, Args)]
 pub struct TokenArguments {
@@ -160,14 +159,12 @@ fn create(
     arguments: &CreateArguments,
 ) -> CommandResult {
     let created = client.create_token(arguments.request())?;
-    let CreateArguments {
-        days, hours, uses, ..
-    } = *arguments;
     if arguments.output == OutputFormat::Json {
         print_json(&render::created_json(&created))?;
     } else if arguments.quiet {
         print_line(created.token)?;
     } else if let Some(program) = &arguments.program {
+        let days = arguments.days;
         print_line(created.token)?;
         session.hint(&format!(
             "valid for {days} days; {program} must send it as `authorization: Bearer TOKEN`"
@@ -177,57 +174,68 @@ fn create(
             created.token_id
         ));
     } else {
-        // Suggest the address that this command used, unless other hosts cannot join there: it is
-        // loopback, or a URL, which accepts no client certificates. Then use the address that the
-        // coordinator reports, if any.
-        let is_unsuitable = address.is_loopback() || address.scheme == Scheme::Https;
-        let is_local_only = is_unsuitable && created.address.is_empty();
-        let address = if is_unsuitable && !is_local_only {
-            created.address
-        } else {
-            address.to_string()
-        };
-
-        print_line(format!(
-            "echo {} | {} --token-file -",
-            created.token,
-            arguments.join_command(&address)
-        ))?;
-        let machine = if is_local_only {
-            "coordinator's"
-        } else {
-            "other"
-        };
-
-        let within = if hours == 1 {
-            "hour".to_owned()
-        } else {
-            format!("{hours} hours")
-        };
-
-        let times = if uses == 1 {
-            "once".to_owned()
-        } else {
-            format!("{uses} times")
-        };
-
-        session.hint(&format!(
-            "run this command on the {machine} machine within the next {within}; it can be used {times}"
-        ));
-        if is_local_only {
-            session.hint("to accept other machines: dagmar coordinator --listen 0.0.0.0:7420");
-        }
+        print_join_instructions(session, &created, address, arguments)?;
     }
     Ok(Exit::Success)
+}
+
+fn print_join_instructions(
+    session: &BaseSession,
+    created: &v1::CreateTokenResponse,
+    used_address: &Address,
+    arguments: &CreateArguments,
+) -> std::io::Result<()> {
+    let public_address = address_for_other_machines(used_address, created);
+    let is_local_only = public_address.is_none();
+    let address = public_address.unwrap_or_else(|| used_address.to_string());
+    print_line(format!(
+        "echo {} | {} --token-file -",
+        created.token,
+        arguments.join_command(&address)
+    ))?;
+
+    let machine = if is_local_only {
+        "coordinator's"
+    } else {
+        "other"
+    };
+    let within = match arguments.hours {
+        1 => "hour".to_owned(),
+        hours => format!("{hours} hours"),
+    };
+    let times = match arguments.uses {
+        1 => "once".to_owned(),
+        uses => format!("{uses} times"),
+    };
+    session.hint(&format!(
+        "run this command on the {machine} machine within the next {within}; it can be used {times}"
+    ));
+    if is_local_only {
+        session.hint("to accept other machines: dagmar coordinator --listen 0.0.0.0:7420");
+    }
+    Ok(())
+}
+
+/// The address at which another machine can join: the one that this command has used, or else the
+/// one that the coordinator reports. None if the coordinator serves only its own machine.
+fn address_for_other_machines(
+    used_address: &Address,
+    created: &v1::CreateTokenResponse,
+) -> Option<String> {
+    // Joining gives a client certificate, which an `https://` URL does not accept.
+    if !used_address.is_loopback() && used_address.scheme != Scheme::Https {
+        return Some(used_address.to_string());
+    }
+    (!created.address.is_empty()).then(|| created.address.clone())
 }
 
 impl CreateArguments {
     fn request(&self) -> v1::CreateTokenRequest {
         let api_token = self.program.is_some();
         let seconds = if api_token {
-            self.days * DAY
+            self.days * SECONDS_PER_DAY
         } else {
-            self.hours * HOUR
+            self.hours * SECONDS_PER_HOUR
         };
 
         let labels = self

@@ -52,7 +52,8 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         return Ok(Exit::Success);
     }
 
-    let terminal = TerminalGuard::change(read_keys_without_blocking);
+    let keyboard_guard = TerminalGuard::change(read_keys_without_blocking);
+    let has_keyboard = keyboard_guard.is_some();
     loop {
         let lines = lines(session)?;
         // The terminal may have been resized.
@@ -64,7 +65,7 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
             writeln!(out, "{line}")?;
         }
         out.flush()?;
-        if wait_for_quit(&interrupts, terminal.is_some()) {
+        if wait_for_quit(&interrupts, has_keyboard) {
             return Ok(Exit::Success);
         }
     }
@@ -107,20 +108,21 @@ fn live_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
     Ok(runs)
 }
 
-fn lines(session: &Session) -> Result<Vec<String>, Error> {
+/// The live runs, followed by the newest runs that have ended.
+fn listed_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
     let mut runs = live_runs(session)?;
     // The newest runs may include all live ones, so ask for that many more.
-    let (newest, _) = dagmar_api::list_runs(
-        &*session.service,
-        Default::default(),
-        runs.len() + ENDED_RUNS_MAX,
-    )?;
-    runs.extend(
-        newest
-            .into_iter()
-            .filter(|run| run.status != RunStatus::Running)
-            .take(ENDED_RUNS_MAX),
-    );
+    let limit = runs.len() + ENDED_RUNS_MAX;
+    let (newest, _) = dagmar_api::list_runs(&*session.service, ListRunsQuery::default(), limit)?;
+    let ended = newest
+        .into_iter()
+        .filter(|run| run.status != RunStatus::Running);
+    runs.extend(ended.take(ENDED_RUNS_MAX));
+    Ok(runs)
+}
+
+fn lines(session: &Session) -> Result<Vec<String>, Error> {
+    let runs = listed_runs(session)?;
     let running = runs
         .iter()
         .filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted)

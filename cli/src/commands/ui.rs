@@ -54,7 +54,8 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
     Ok(Exit::Success)
 }
 
-/// Opens a browser if a display is available.
+/// Opens a browser if a display is available. The caller must keep the returned file, because the
+/// browser reads it at some later time.
 fn open_browser(link: &str, port: u16) -> Option<Redirect> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
@@ -80,8 +81,9 @@ fn open_browser(link: &str, port: u16) -> Option<Redirect> {
     Some(redirect)
 }
 
-/// A private file that redirects a browser to the link, and is removed on drop. The link contains
-/// the token, and any user can read a process's arguments.
+/// A private file that redirects a browser to the link, and is removed on drop. The browser is
+/// given this file instead of the link, because the link contains the token and any user can read
+/// the arguments of a process.
 struct Redirect(PathBuf);
 
 impl Redirect {

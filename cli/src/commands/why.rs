@@ -7,6 +7,7 @@ use dagmar_api::explanations::describe_shown_file;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunState};
@@ -49,40 +50,44 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     }
 
     let state = session.service.summary(&target.run)?.state();
-    let mut out = stdout();
-    if arguments.output == OutputFormat::Json {
-        let json = serde_json::json!({
+    match arguments.output {
+        OutputFormat::Json => print_json(&serde_json::json!({
             "run_id": target.run.as_str(),
             "is_interrupted": state == RunState::Interrupted,
             "reasons": reasons.iter().map(reason_json).collect::<Vec<_>>(),
-        });
-        writeln!(out, "{json:#}")?;
-    } else {
-        for reason in &reasons {
-            let subject = match &*reason.path {
-                "" => target.run.to_string(),
-                path => format!("{}/{}", target.run, step_name(path)),
-            };
-            writeln!(
-                out,
-                "{subject}  {}",
-                session.suggesting(&escaped(&reason.message))
-            )?;
-            let files = shown_files(&target.run, reason);
-            for detail in reason.details.iter().chain(&files) {
-                writeln!(out, "  {}", session.suggesting(&escaped(detail)))?;
-            }
-        }
-        if state == RunState::Interrupted {
-            writeln!(
-                out,
-                "{0} was interrupted; to continue: dagmar resume {0}",
-                target.run
-            )?;
+        }))?,
+        OutputFormat::Table => print_reasons(session, &target.run, state, &reasons)?,
+    }
+    Ok(Exit::Success)
+}
+
+fn print_reasons(
+    session: &Session,
+    run: &RunId,
+    state: RunState,
+    reasons: &[Explanation],
+) -> std::io::Result<()> {
+    let mut out = stdout();
+    for reason in reasons {
+        let subject = match &*reason.path {
+            "" => run.to_string(),
+            path => format!("{run}/{}", step_name(path)),
+        };
+        let message = session.suggesting(&escaped(&reason.message));
+        writeln!(out, "{subject}  {message}")?;
+
+        let files = shown_files(run, reason);
+        for detail in reason.details.iter().chain(&files) {
+            writeln!(out, "  {}", session.suggesting(&escaped(detail)))?;
         }
     }
-    out.flush()?;
-    Ok(Exit::Success)
+    if state == RunState::Interrupted {
+        writeln!(
+            out,
+            "{run} was interrupted; to continue: dagmar resume {run}"
+        )?;
+    }
+    out.flush()
 }
 
 fn reason_json(reason: &Explanation) -> serde_json::Value {

@@ -62,7 +62,7 @@ pub fn execute(
     namespaces: &[Namespace],
     action: &WorkerAction,
 ) -> CommandResult {
-    let connect = || {
+    let connect_and_list = || {
         let (_, client) = connect_or_local(on, token_file)?;
         client.workers().map(|workers| (client, workers))
     };
@@ -72,7 +72,7 @@ pub fn execute(
             return scale::execute(session, on, token_file, namespaces, arguments);
         }
         WorkerAction::Ls { output } => {
-            let (_, summaries) = connect()?;
+            let (_, summaries) = connect_and_list()?;
             if *output == OutputFormat::Json {
                 print_json(&summaries.iter().map(workers::json).collect())?;
             } else if summaries.is_empty() {
@@ -82,13 +82,13 @@ pub fn execute(
             }
         }
         WorkerAction::Drain { worker, undo } => {
-            let (client, summaries) = connect()?;
+            let (client, summaries) = connect_and_list()?;
             let found = find_worker(&summaries, worker)?;
             client.drain_worker(&found.worker_id, *undo)?;
             print_line(drain_message(found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
-            let (client, summaries) = connect()?;
+            let (client, summaries) = connect_and_list()?;
             let found = find_worker(&summaries, worker)?;
             client.remove_worker(&found.worker_id)?;
             print_line(format!(

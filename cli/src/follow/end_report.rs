@@ -24,11 +24,12 @@ pub fn report(
     completion: CompletedRun,
     options: FollowOptions<'_>,
 ) -> CommandResult {
-    report_end(session, completion, options, false)
+    let has_listed_failures = false;
+    report_end(session, completion, options, has_listed_failures)
 }
 
-/// If failed items were listed as they failed, the report details one for each step instead of
-/// repeating the list.
+/// Like [`report`]. `has_listed_failures` means that the progress display has already listed the
+/// failed items. The report then describes only the first failed item of each step.
 pub(super) fn report_end(
     session: &Session,
     completion: CompletedRun,
@@ -45,6 +46,7 @@ pub(super) fn report_end(
     }
 
     let exit = Exit::from_run_status(summary.status);
+    // Other options mean that the logs were streamed, or that the caller wants JSON or no result.
     let has_default_options = options == FollowOptions::new(options.verbosity);
     if exit == Exit::Success && completion.has_output && has_default_options {
         session.hint(&format!("  logs   dagmar logs {run}"));
@@ -63,7 +65,8 @@ pub(super) fn report_end(
     }
 }
 
-/// Warns if workers had other versions than the submitter. An error must not hide how the run ended.
+/// Warns if the workers' Python environment differed from the submitter's. A failure to find that
+/// out is ignored, so that it does not hide how the run ended.
 pub fn warn_about_python(session: &Session, run: &RunId) {
     if session.service.shares_working_tree() {
         return;
@@ -113,13 +116,7 @@ fn print_advice(
     let mut imports = SlowImports::default();
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
-    // Reading the run log of a large run is slow, so skip it if it can have nothing to report.
-    if summary.counts.failed > 0
-        || !completion.ran_in_place
-        || completion.may_use_cache
-        || completion.may_fork
-        || completion.may_have_restored
-    {
+    if may_have_notable_steps(completion) {
         for entry in session.service.run_log(run)?.entries {
             let entry = entry?;
             failures.push(&entry);
@@ -155,6 +152,18 @@ fn print_advice(
     Ok(())
 }
 
+/// Whether the run log is worth reading, which is slow for a large run.
+fn may_have_notable_steps(completion: &CompletedRun) -> bool {
+    let may_have_unstored_files = !completion.ran_in_place;
+    // Only forked steps time their imports.
+    let may_have_slow_imports = completion.may_fork;
+    completion.summary.counts.failed > 0
+        || may_have_unstored_files
+        || may_have_slow_imports
+        || completion.may_use_cache
+        || completion.may_have_restored
+}
+
 /// The value that the run has returned. An unreadable run log gives None rather than an error, so
 /// that the exit code still reports how the run ended.
 fn result_line(session: &Session, run: &RunId) -> Option<String> {
@@ -162,8 +171,8 @@ fn result_line(session: &Session, run: &RunId) -> Option<String> {
     render::runs::result(&run_log.record, &run_log.graph).map(|result| format!("  result {result}"))
 }
 
-/// The command that retries a failed run. `unknown_step` is a step that may have run, and runs
-/// again only if it is named.
+/// The command that retries a failed run. `unknown_step` is a step that is not idempotent and may
+/// already have run. A retry repeats such a step only if `--step` names it.
 pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
     if status != RunStatus::Failed {
         return None;

@@ -18,13 +18,14 @@ const LISTED_MAX: usize = 3;
 
 #[derive(Default)]
 pub struct Files {
-    rows: Vec<[String; 4]>,
+    rows: Vec<Vec<Cell>>,
     omitted: u64,
     limit: RowLimit,
 }
 
 impl Files {
-    pub fn push(&mut self, node: &NodeRecord, path: &str) {
+    /// `label` is the text by which the table names the step.
+    pub fn push(&mut self, node: &NodeRecord, label: &str) {
         // Skip composites, which have no attempts: they only repeat the artifacts of their frames.
         let Some(attempt) = node.attempts.last() else {
             return;
@@ -32,14 +33,19 @@ impl Files {
 
         // An input reads "from DIR", because the step may have selected only some of its files.
         let inputs = list_files(&attempt.parameters, "from ");
-        let put = list_files(&node.outputs, "");
+        let outputs = list_files(&node.outputs, "");
         let unstored = unstored_files::unstored_files(node);
-        if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
+        if inputs.is_empty() && outputs.is_empty() && unstored.is_empty() {
             return;
         }
 
-        if self.rows.len() < STEPS_MAX && self.limit.admits(&node.path) {
-            self.rows.push([path.to_owned(), put, inputs, unstored]);
+        if self.rows.len() < STEPS_MAX && self.limit.try_add(&node.path) {
+            self.rows.push(vec![
+                Cell::plain(label),
+                Cell::plain(&outputs),
+                Cell::plain(&inputs),
+                Cell::plain(&unstored),
+            ]);
         } else {
             self.omitted += 1;
         }
@@ -51,7 +57,7 @@ impl Files {
         }
         let mut table = Table::new(&["STEP", "OUTPUTS", "INPUTS", "NOT STORED"], &[]);
         for row in self.rows {
-            table.row(row.iter().map(|text| Cell::plain(text)).collect());
+            table.row(row);
         }
 
         let mut lines = vec![String::new()];

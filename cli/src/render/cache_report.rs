@@ -23,10 +23,10 @@ pub struct CacheReport {
     retried_at: Option<WallTime>,
     total: Lookups,
     /// The steps inside maps and loops, by names such as `each[*].fit`.
-    repeated: Vec<(String, Lookups)>,
+    item_lookups: Vec<(String, Lookups)>,
     /// At most one entry for each step, even if several of its items were not stored.
     not_stored: Vec<NotStored>,
-    has_omitted: bool,
+    has_more_not_stored: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,7 +47,8 @@ struct NotStored {
 
 impl CacheReport {
     pub fn of(summary: &RunSummary) -> Self {
-        let retried_at = summary.first_submitted_at.map(|_| summary.submitted_at);
+        let is_retry = summary.first_submitted_at.is_some();
+        let retried_at = is_retry.then_some(summary.submitted_at);
         CacheReport {
             retried_at,
             ..CacheReport::default()
@@ -68,13 +69,14 @@ impl CacheReport {
         }
     }
 
+    /// Records `count` steps with the outcome of `node`. `path` is the dot path of the first.
     fn add(&mut self, node: &NodeRecord, path: &str, count: u64) {
         // A result from `--use-cached` has no attempt, and involved no lookup.
-        let is_new = node
+        let was_attempted_this_time = node
             .attempts
             .last()
             .is_some_and(|attempt| self.retried_at.is_none_or(|at| attempt.started_at >= at));
-        if !is_new {
+        if !was_attempted_this_time {
             return;
         }
         let Some(status) = CacheStatus::find(&node.outputs) else {
@@ -82,27 +84,35 @@ impl CacheReport {
         };
 
         self.total.add(&status, count);
-        let wildcard = item_wildcard_name(path);
-        if let Some(name) = &wildcard {
-            if self.repeated.len() < STEPS_MAX
-                && self.repeated.iter().all(|(known, _)| known != name)
-            {
-                self.repeated.push((name.clone(), Lookups::default()));
-            }
-            if let Some((_, lookups)) = self.repeated.iter_mut().find(|(known, _)| known == name) {
-                lookups.add(&status, count);
-            }
+        let wildcard_name = item_wildcard_name(path);
+        if let Some(name) = &wildcard_name {
+            self.count_item_lookups(name, &status, count);
         }
-
-        let CacheStatus::Miss {
+        if let CacheStatus::Miss {
             not_stored: Some(reason),
             ..
         } = status
-        else {
-            return;
-        };
+        {
+            let name = wildcard_name.map_or_else(|| step_name(path), |name| escaped(&name));
+            self.add_not_stored(node, name, path, reason);
+        }
+    }
 
-        let name = wildcard.map_or_else(|| step_name(path), |name| escaped(&name));
+    fn count_item_lookups(&mut self, name: &str, status: &CacheStatus, count: u64) {
+        if let Some((_, lookups)) = self
+            .item_lookups
+            .iter_mut()
+            .find(|(known, _)| known == name)
+        {
+            lookups.add(status, count);
+        } else if self.item_lookups.len() < STEPS_MAX {
+            let mut lookups = Lookups::default();
+            lookups.add(status, count);
+            self.item_lookups.push((name.to_owned(), lookups));
+        }
+    }
+
+    fn add_not_stored(&mut self, node: &NodeRecord, name: String, path: &str, reason: String) {
         if self.not_stored.iter().any(|step| step.name == name) {
             return;
         }
@@ -116,7 +126,7 @@ impl CacheReport {
                 trace,
             });
         } else {
-            self.has_omitted = true;
+            self.has_more_not_stored = true;
         }
     }
 
@@ -126,7 +136,7 @@ impl CacheReport {
             return Vec::new();
         }
         let mut lines = vec![format!("  cache  {}", self.total)];
-        for (name, lookups) in &self.repeated {
+        for (name, lookups) in &self.item_lookups {
             lines.push(format!("         {}: {lookups}", escaped(name)));
         }
 
@@ -152,7 +162,7 @@ impl CacheReport {
             }
         }
 
-        if self.has_omitted {
+        if self.has_more_not_stored {
             lines.push(format!("more steps were not cached: dagmar show {run}"));
         }
         lines

@@ -71,19 +71,19 @@ pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
         format_bytes(artifact.size)
     };
 
-    let second = match kind {
+    let hash_or_count = match kind {
         _ if with_hashes => format!("{:.12}", artifact.sha256),
         ArtifactKind::Directory => artifact.file_count.to_string(),
         _ => String::new(),
     };
-    escaped(&columns(&size, &second, &name, with_hashes))
+    escaped(&columns(&size, &hash_or_count, &name, with_hashes))
 }
 
-fn columns(size: &str, second: &str, name: &str, with_hashes: bool) -> String {
+fn columns(size: &str, hash_or_count: &str, name: &str, with_hashes: bool) -> String {
     if with_hashes {
-        format!("{size:>10}  {second:<12}  {name}")
+        format!("{size:>10}  {hash_or_count:<12}  {name}")
     } else {
-        format!("{size:>10}  {second:>7}  {name}")
+        format!("{size:>10}  {hash_or_count:>7}  {name}")
     }
 }
 
@@ -101,7 +101,7 @@ fn link_target(artifact: &v1::Artifact) -> String {
 
 /// Keys that do not apply are left out.
 pub fn artifact_json(artifact: &v1::Artifact) -> Json {
-    let (kind, key, value) = match artifact.kind() {
+    let (kind, detail_key, detail) = match artifact.kind() {
         ArtifactKind::Directory => ("dir", "files", json!(artifact.file_count)),
         ArtifactKind::Link => ("link", "target", json!(link_target(artifact))),
         ArtifactKind::Object => ("object", "executable", json!(false)),
@@ -109,7 +109,7 @@ pub fn artifact_json(artifact: &v1::Artifact) -> Json {
     };
 
     let mut json = json!({ "path": artifact.path, "type": kind, "size": artifact.size });
-    json[key] = value;
+    json[detail_key] = detail;
     for (key, text) in [("sha256", &artifact.sha256), ("url", &artifact.url)] {
         if !text.is_empty() {
             json[key] = json!(text);

@@ -14,7 +14,9 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             "" => "unknown",
             address => address,
         };
-        let state = if member.store_error.is_empty() {
+        let state = if !member.is_reachable {
+            DISCONNECTED
+        } else if member.store_error.is_empty() {
             READY
         } else {
             NO_STORE
@@ -22,11 +24,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
 
         table.row(vec![
             Cell::plain(&escaped(address)),
-            Cell::marked(if member.is_reachable {
-                state
-            } else {
-                DISCONNECTED
-            }),
+            Cell::marked(state),
             Cell::plain(role(member)),
             Cell::plain(&id_text(member)[..8]),
         ]);
@@ -53,7 +51,8 @@ pub fn role(member: &Coordinator) -> &'static str {
     }
 }
 
-/// The id as 16 digits. A coordinator that started alone has an id of 8, which is not padded.
+/// The id as 16 hexadecimal digits. A coordinator that started alone has a 32-bit id, which gets
+/// only 8: tables show the first 8 digits, and those would all be zeros.
 pub fn id_text(member: &Coordinator) -> String {
     let digits = if member.replica_id >> 32 == 0 { 8 } else { 16 };
     format!("{:0digits$x}", member.replica_id)

@@ -14,7 +14,7 @@ const VALUE_WIDTH_MAX: usize = 60;
 const CAUSES_MAX: usize = 20;
 const DIFF_LINES_MAX: usize = 40;
 
-/// `runs` names both runs.
+/// `runs` is the subject of the first sentence, such as `etl-1 and etl-2`.
 pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
     let first = diff.steps.first().map(|step| step.path.as_str());
     let mut lines = vec![match first {
@@ -30,8 +30,8 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         lines.extend([String::new(), "no recorded input differs".to_owned()]);
     }
 
-    add_causes(&mut lines, "caused by", diff, Relevance::Input);
-    add_causes(&mut lines, "possible causes", diff, Relevance::Candidate);
+    lines.extend(cause_section("caused by", diff, Relevance::Input));
+    lines.extend(cause_section("possible causes", diff, Relevance::Candidate));
     for step in &diff.steps {
         lines.extend([String::new(), escaped(&step.path)]);
         lines.extend(step.differences.iter().map(line));
@@ -50,7 +50,7 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         "inputs that differ"
     };
 
-    add_causes(&mut lines, heading, diff, Relevance::Unrelated);
+    lines.extend(cause_section(heading, diff, Relevance::Unrelated));
     if diff.omitted_cause_count > 0 {
         lines.extend([
             String::new(),
@@ -60,49 +60,50 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
     lines
 }
 
-fn add_causes(
-    lines: &mut Vec<String>,
-    heading: &str,
-    diff: &DiffRunsResponse,
-    relevance: Relevance,
-) {
-    let mut causes = diff
+/// The causes that have this relevance, below a heading; empty if there are none.
+fn cause_section(heading: &str, diff: &DiffRunsResponse, relevance: Relevance) -> Vec<String> {
+    let causes: Vec<&Cause> = diff
         .causes
         .iter()
         .filter(|cause| cause.relevance() == relevance)
-        .peekable();
-    if causes.peek().is_some() {
-        lines.extend([String::new(), heading.to_owned()]);
+        .collect();
+    if causes.is_empty() {
+        return Vec::new();
     }
 
-    for cause in causes.by_ref().take(CAUSES_MAX) {
-        let is_elsewhere = diff
-            .steps
-            .first()
-            .is_some_and(|first| first.path != cause.step)
-            && relevance == Relevance::Input
-            && cause.kind() != CauseKind::Definition;
-        let place = if is_elsewhere {
-            format!("  (in {})", escaped(&cause.step))
-        } else {
-            String::new()
-        };
-
-        lines.push(cause_line(cause) + &place);
-        let mut text = cause.text_diff.lines();
-        lines.extend(
-            text.by_ref()
-                .take(DIFF_LINES_MAX)
-                .map(|line| format!("    {}", escaped(line))),
-        );
-        if let more @ 1.. = text.count() {
-            lines.push(format!("    and {more} more lines"));
+    let mut lines = vec![String::new(), heading.to_owned()];
+    for cause in causes.iter().take(CAUSES_MAX) {
+        let mut line = cause_line(cause);
+        if is_input_of_upstream_step(cause, diff) {
+            line += &format!("  (in {})", escaped(&cause.step));
         }
+        lines.push(line);
+        lines.extend(text_diff_lines(&cause.text_diff));
     }
+    if causes.len() > CAUSES_MAX {
+        lines.push(format!("  and {} more", causes.len() - CAUSES_MAX));
+    }
+    lines
+}
 
-    if let more @ 1.. = causes.count() {
-        lines.push(format!("  and {more} more"));
+/// Whether the cause reached the first differing step through another step, which wrote its input.
+fn is_input_of_upstream_step(cause: &Cause, diff: &DiffRunsResponse) -> bool {
+    let first_step = diff.steps.first();
+    cause.relevance() == Relevance::Input
+        && cause.kind() != CauseKind::Definition
+        && first_step.is_some_and(|step| step.path != cause.step)
+}
+
+fn text_diff_lines(text_diff: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for line in text_diff.lines().take(DIFF_LINES_MAX) {
+        lines.push(format!("    {}", escaped(line)));
     }
+    let omitted = text_diff.lines().count() - lines.len();
+    if omitted > 0 {
+        lines.push(format!("    and {omitted} more lines"));
+    }
+    lines
 }
 
 fn cause_line(cause: &Cause) -> String {
@@ -116,6 +117,7 @@ fn cause_line(cause: &Cause) -> String {
     }
     let change = match (&difference.left, &difference.right) {
         (None, None) => "changed",
+        // Show the two values, unless a text diff follows this line.
         _ if cause.text_diff.is_empty() => return line(&difference),
         (None, _) => "added",
         (_, None) => "removed",

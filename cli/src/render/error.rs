@@ -38,10 +38,12 @@ pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
 
 /// The error of a program that cannot be loaded, in the form of a diagnostic.
 pub fn json_of_program_error(error: &Error) -> serde_json::Value {
+    let mut lines = vec![error.message.clone()];
+    lines.extend_from_slice(&error.details);
     serde_json::json!({
         "code": error.code.to_string(),
         "severity": "error",
-        "message": ([std::slice::from_ref(&error.message), &error.details].concat().join("\n")),
+        "message": lines.join("\n"),
         "location": error.location,
         "help": error.help.join("\n"),
     })

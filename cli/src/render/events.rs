@@ -26,9 +26,7 @@ pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
                 RunStatus::Failed => "FAILED",
                 RunStatus::Cancelled => "CANCELLED",
             };
-            let mut line = format!("{} {run} {label}", at.rfc3339());
-            message(&mut line, reason);
-            line
+            format!("{} {run} {label}{}", at.rfc3339(), message_field(reason))
         }
     })
 }
@@ -37,29 +35,8 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
     let time = step.at.rfc3339();
     let path = field(&escaped(&format_step_path(&step.path)));
     if let Some(ended) = &step.ended {
-        let mut line = format!(
-            "{time} {run} {path}:{} {}",
-            ended.number,
-            attempt_label(ended)
-        );
-        if let Some(reason) = ended.reason {
-            line += &format!(" {}", display::exit_field(reason));
-        }
-        if let Some(duration) = display::format_attempt_duration(ended.status, ended.duration) {
-            line += &format!(" dur={duration}");
-        }
-        if ended.is_cached {
-            line += " cached=true";
-        }
-        // The attempt is over but the step is not, so another attempt follows.
-        if !step.status.has_ended() {
-            line += &format!(" next={}", step.attempt.max(ended.number + 1));
-        }
-        if !step.item.is_empty() {
-            line += &format!(" item={}", field(&item_text(&step.item)));
-        }
-        message(&mut line, &ended.last_line);
-        return Some(line);
+        let outcome = attempt_outcome(step, ended);
+        return Some(format!("{time} {run} {path}:{} {outcome}", ended.number));
     }
 
     let label = match step.status {
@@ -77,9 +54,30 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         NodeStatus::Cancelled => "CANCELLED",
     };
 
-    let mut line = format!("{time} {run} {path} {label}");
-    message(&mut line, &step.reason);
-    Some(line)
+    let message = message_field(&step.reason);
+    Some(format!("{time} {run} {path} {label}{message}"))
+}
+
+/// `FAILED exit=1 dur=0.2s next=2 msg="ValueError"`
+fn attempt_outcome(step: &StepChange, ended: &AttemptEnd) -> String {
+    let mut text = attempt_label(ended).to_owned();
+    if let Some(reason) = ended.reason {
+        text += &format!(" {}", display::exit_field(reason));
+    }
+    if let Some(duration) = display::format_attempt_duration(ended.status, ended.duration) {
+        text += &format!(" dur={duration}");
+    }
+    if ended.is_cached {
+        text += " cached=true";
+    }
+    // The attempt is over but the step is not, so another attempt follows.
+    if !step.status.has_ended() {
+        text += &format!(" next={}", step.attempt.max(ended.number + 1));
+    }
+    if !step.item.is_empty() {
+        text += &format!(" item={}", field(&item_text(&step.item)));
+    }
+    text + &message_field(&ended.last_line)
 }
 
 fn attempt_label(ended: &AttemptEnd) -> &'static str {
@@ -102,11 +100,13 @@ fn field(text: &str) -> String {
     }
 }
 
-fn message(line: &mut String, text: &str) {
+/// ` msg="TEXT"`, or nothing for a blank text.
+fn message_field(text: &str) -> String {
     let text = text.trim();
-    if !text.is_empty() {
-        *line += &format!(" msg=\"{}\"", escaped(text).replace('"', "\\\""));
+    if text.is_empty() {
+        return String::new();
     }
+    format!(" msg=\"{}\"", escaped(text).replace('"', "\\\""))
 }
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ const LOG_WIDTH_MIN: usize = 12;
 /// Collects failures inside maps and other composites. Top-level steps have rows of their own.
 #[derive(Debug, Default)]
 pub struct FailedItems {
-    /// The first failures in each top-level step, including one beyond the limit.
+    /// The paths of the listed failures, by top-level step. The first failure beyond [`LISTED_MAX`]
+    /// is recorded too, so that [`Entry::LimitReached`] is reported only once.
     seen: HashMap<String, Vec<Arc<str>>>,
     pending: Vec<Entry>,
 }
@@ -44,8 +45,11 @@ impl FailedItems {
         }
 
         let seen = self.seen.entry(step.to_owned()).or_default();
-        // A composite fails because of a step inside, which is already listed.
-        if seen.len() > LISTED_MAX || seen.iter().any(|path| is_below(path, &change.path)) {
+        if seen.len() > LISTED_MAX {
+            return;
+        }
+        // Skip a composite that has failed because of a step inside it that is already listed.
+        if seen.iter().any(|path| is_below(path, &change.path)) {
             return;
         }
 
@@ -93,8 +97,9 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
         .max(line.available / 2);
     let mut name = short_name(&change.path, name_width);
 
-    // An item that equals its index adds nothing.
-    if !change.item.is_empty() && change.path.rsplit('.').nth(1) != Some(&*change.item) {
+    // Show the item unless it only repeats its index, which is the `3` in `each.3.fit`.
+    let index = change.path.rsplit('.').nth(1);
+    if !change.item.is_empty() && index != Some(&*change.item) {
         let with_item = format!("{name} ({})", item_text(&change.item));
         if width(&with_item) <= name_width {
             name = with_item;

@@ -30,9 +30,10 @@ type WrappedLine = Vec<String>;
 pub struct Failures {
     finder: FailureFinder,
     shown: Vec<NamedStep>,
+    /// All failed steps, including those that are shown.
     count: u64,
     /// The first map that has succeeded although items failed.
-    first_tolerant: Option<NamedStep>,
+    first_tolerant_map: Option<NamedStep>,
     items: Items,
 }
 
@@ -42,23 +43,36 @@ struct NamedStep {
     name: String,
     node: NodeRecord,
     /// Inside a composite that has succeeded nevertheless.
-    is_allowed: bool,
+    is_tolerated: bool,
+}
+
+impl NamedStep {
+    fn new(failure: FailedStep) -> Self {
+        let is_tolerated = failure.is_tolerated();
+        let mut items = Items::default();
+        for outer in failure.frames {
+            items.push(&RunLogEntry::Frame(outer.frame));
+        }
+        NamedStep {
+            name: items.name(&failure.node.path),
+            node: failure.node,
+            is_tolerated,
+        }
+    }
 }
 
 impl Failures {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
         if let RunLogEntry::Node(node) = entry
-            && node.status == NodeStatus::Succeeded
-            && node.frame_count > 0
-            && !node.reason.is_empty()
-            && self.first_tolerant.is_none()
+            && has_tolerated_failures(node)
+            && self.first_tolerant_map.is_none()
         {
             let name = self.items.name(&node.path);
-            self.first_tolerant = Some(NamedStep {
+            self.first_tolerant_map = Some(NamedStep {
                 name,
                 node: node.clone(),
-                is_allowed: true,
+                is_tolerated: true,
             });
         }
 
@@ -71,49 +85,29 @@ impl Failures {
 
     fn add(&mut self, failure: FailedStep) {
         self.count += failure.count;
-        let Some(slot) = self.slot_for(&failure.node.path) else {
-            return;
-        };
-
-        let is_allowed = failure.is_tolerated();
-        let mut items = Items::default();
-        for (frame, _) in failure.frames {
-            items.push(&RunLogEntry::Frame(frame));
-        }
-
-        let step = NamedStep {
-            name: items.name(&failure.node.path),
-            node: failure.node,
-            is_allowed,
-        };
-        match self.shown.get_mut(slot) {
-            Some(repeated) => *repeated = step,
-            None => self.shown.push(step),
+        if self.shown.len() < STEPS_MAX {
+            self.shown.push(NamedStep::new(failure));
+        } else if let Some(index) = self.index_to_replace(&failure.node.path) {
+            self.shown[index] = NamedStep::new(failure);
         }
     }
 
-    /// The index in `shown` for a new failure. Once the list is full, a step that is not listed yet
-    /// replaces a repeated step (another item of the same map).
-    fn slot_for(&self, path: &str) -> Option<usize> {
-        if self.shown.len() < STEPS_MAX {
-            return Some(self.shown.len());
-        }
-        let step = step_of(path);
-        let shown: Vec<String> = self
+    /// The entry of the full list that gives way to the failure at `path`: the last one that is
+    /// merely another item of a step listed before it. None if the step of `path` is itself listed.
+    fn index_to_replace(&self, path: &str) -> Option<usize> {
+        let steps: Vec<String> = self
             .shown
             .iter()
             .map(|shown| step_of(&shown.node.path))
             .collect();
-        if shown.contains(&step) {
+        if steps.contains(&step_of(path)) {
             return None;
         }
-        (1..shown.len())
-            .rev()
-            .find(|index| shown[..*index].contains(&shown[*index]))
+        (1..steps.len()).rfind(|&index| steps[..index].contains(&steps[index]))
     }
 
-    /// The first failed step, if all of them may have run and are not idempotent. Such steps are
-    /// only retried when they are named.
+    /// The first failed step, if the outcome of every listed step is unknown. Such a step may have
+    /// run and is not idempotent, so a retry repeats it only if `--step` names it.
     pub fn first_unknown_step(&self) -> Option<String> {
         let is_unknown = |failure: &NamedStep| {
             let last = failure.node.attempts.last();
@@ -129,8 +123,11 @@ impl Failures {
     /// Keeps only the first failed item of each step, which leaves more lines for its output.
     pub fn keep_first_items(&mut self) {
         let mut steps = HashSet::new();
-        self.shown
-            .retain(|failure| steps.insert(step_of(&failure.node.path)));
+        for failure in std::mem::take(&mut self.shown) {
+            if steps.insert(step_of(&failure.node.path)) {
+                self.shown.push(failure);
+            }
+        }
     }
 
     /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
@@ -140,7 +137,7 @@ impl Failures {
         }
 
         // Tolerated failures go last, since they are not why the run has failed.
-        self.shown.sort_by_key(|failure| failure.is_allowed);
+        self.shown.sort_by_key(|failure| failure.is_tolerated);
         let Some(first) = self.shown.first() else {
             return Vec::new();
         };
@@ -163,7 +160,7 @@ impl Failures {
             ));
         }
 
-        if let Some(map) = &self.first_tolerant {
+        if let Some(map) = &self.first_tolerant_map {
             lines.push(headline(map, screen.width));
         }
         lines.push(String::new());
@@ -180,7 +177,14 @@ impl Failures {
     }
 }
 
-/// Divides the remaining lines fairly: a step that needs fewer leaves the rest to the others.
+/// Whether `node` is a composite that has succeeded although items failed. Its reason then says so:
+/// "1 of 3 items failed (allowed)".
+fn has_tolerated_failures(node: &NodeRecord) -> bool {
+    node.status == NodeStatus::Succeeded && node.frame_count > 0 && !node.reason.is_empty()
+}
+
+/// How many screen rows each step gets for its output. [`STEP_LINES`] is divided evenly, and a step
+/// that needs fewer rows leaves the rest to the others.
 fn shares(outputs: &[Vec<WrappedLine>]) -> Vec<usize> {
     let needs: Vec<usize> = outputs
         .iter()
@@ -218,6 +222,7 @@ fn step_of(path: &str) -> String {
 /// middle, so that the item and the reason stay visible.
 fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     let reason = escaped(&display::failure_reason(node));
+    // The indent and the gap before the reason take two columns each, and a final ellipsis one.
     let name_width = width
         .saturating_sub(text::width(&reason) + 5)
         .max(NAME_WIDTH_MIN);

@@ -23,12 +23,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
     }];
     for step in &lineage.steps {
         lines.extend([String::new(), heading(step)]);
-        // An entry without a step stands for the inputs that the run was submitted with.
-        let verb = if step.step.is_empty() {
-            "given"
-        } else {
-            "wrote"
-        };
+        let verb = if is_run_input(step) { "given" } else { "wrote" };
 
         let outputs = step
             .outputs
@@ -42,7 +37,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
         if is_forward {
             lines.extend(inputs.chain(outputs));
         } else {
-            lines.extend(outputs.chain(inputs).chain(code(step)));
+            lines.extend(outputs.chain(inputs).chain(code_line(step)));
         }
 
         if step.omitted_item_count > 0 {
@@ -85,7 +80,7 @@ fn heading(step: &v1::LineageStep) -> String {
         cached_from,
         ..
     } = step;
-    if path.is_empty() {
+    if is_run_input(step) {
         format!("input of {run_id}")
     } else if !cached_from.is_empty() {
         format!("{run_id}/{path}  (cached from {cached_from})")
@@ -136,7 +131,16 @@ fn noun(kind: LineageItemKind) -> &'static str {
     }
 }
 
-fn code(step: &v1::LineageStep) -> Option<String> {
+/// Whether the entry is no step, but stands for the inputs that the run was submitted with.
+fn is_run_input(step: &v1::LineageStep) -> bool {
+    step.step.is_empty()
+}
+
+/// `  code   snapshot 7d48e0d6, commit 1f2e3d4c`
+fn code_line(step: &v1::LineageStep) -> Option<String> {
+    if is_run_input(step) {
+        return None;
+    }
     let changes = if step.uncommitted_changes {
         " with uncommitted changes"
     } else {
@@ -149,7 +153,7 @@ fn code(step: &v1::LineageStep) -> Option<String> {
     if !step.commit.is_empty() {
         parts.push(format!("commit {:.8}{changes}", step.commit));
     }
-    (!parts.is_empty() && !step.step.is_empty()).then(|| format!("  code   {}", parts.join(", ")))
+    (!parts.is_empty()).then(|| format!("  code   {}", parts.join(", ")))
 }
 
 fn list(names: &[String]) -> String {

@@ -8,8 +8,8 @@ use std::io::{self, Write};
 use super::text::{truncate, width};
 use super::{Screen, progress};
 
-/// Requests redrawing from a program whose output is shown by something other than a terminal.
-const VARIABLE: &str = "DAGMAR_REDRAW";
+/// A caller sets this variable to `1` if it is not a terminal but understands `\r`.
+const REDRAW_VARIABLE: &str = "DAGMAR_REDRAW";
 /// `\r` can redraw only one line, so up to this many live lines are joined into one.
 const JOINED_LINES_MAX: usize = 3;
 
@@ -25,7 +25,7 @@ impl RedrawMode {
     pub fn of(screen: Screen) -> Self {
         if screen.is_live {
             RedrawMode::Terminal(screen)
-        } else if std::env::var_os(VARIABLE).is_some_and(|value| value == "1") {
+        } else if std::env::var_os(REDRAW_VARIABLE).is_some_and(|value| value == "1") {
             RedrawMode::CarriageReturn
         } else {
             RedrawMode::Never
@@ -84,12 +84,16 @@ impl<W: Write> LiveWriter<W> {
 
     fn erase(&mut self) -> io::Result<()> {
         let drawn = std::mem::take(&mut self.drawn);
-        match (self.mode, drawn.first()) {
-            (_, None) => Ok(()),
-            (RedrawMode::Terminal(screen), _) => self
+        let Some(first_line) = drawn.first() else {
+            return Ok(());
+        };
+        match self.mode {
+            RedrawMode::Never => Ok(()),
+            RedrawMode::Terminal(screen) => self
                 .out
                 .write_all(progress::erase(&drawn, &screen).as_bytes()),
-            (_, Some(line)) => write!(self.out, "\r{}\r", " ".repeat(width(line))),
+            // This mode draws a single line, which is overwritten with spaces.
+            RedrawMode::CarriageReturn => write!(self.out, "\r{}\r", " ".repeat(width(first_line))),
         }
     }
 }

@@ -17,7 +17,14 @@ const ITEM_WIDTH_MAX: usize = 30;
 /// The frames around the current entry of a run log.
 #[derive(Debug, Default)]
 pub struct Items {
-    frames: Vec<(Arc<str>, Arc<str>)>,
+    /// Outermost first.
+    frames: Vec<OpenFrame>,
+}
+
+#[derive(Debug)]
+struct OpenFrame {
+    path: Arc<str>,
+    label: Arc<str>,
 }
 
 impl Items {
@@ -25,18 +32,22 @@ impl Items {
     pub fn push(&mut self, entry: &RunLogEntry) {
         if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
             // No entry marks the end of a frame. Drop those that do not enclose the new one.
-            self.frames.retain(|(outer, _)| is_below(path, outer));
-            self.frames.push((path.clone(), label.clone()));
+            self.frames.retain(|outer| is_below(path, &outer.path));
+            self.frames.push(OpenFrame {
+                path: path.clone(),
+                label: label.clone(),
+            });
         }
     }
 
     /// Formats the path of the current node.
     pub fn name(&self, path: &str) -> String {
         let mut texts = Vec::new();
-        for (frame, label) in &self.frames {
+        for frame in &self.frames {
+            let label = &*frame.label;
+            let index = frame.path.rsplit('.').next();
             // A label that equals the item's index adds nothing.
-            if is_below(path, frame) && !label.is_empty() && frame.rsplit('.').next() != Some(label)
-            {
+            if is_below(path, &frame.path) && !label.is_empty() && index != Some(label) {
                 texts.push(item_text(label));
             }
         }
@@ -60,7 +71,7 @@ pub struct RowLimit {
 
 impl RowLimit {
     /// Counts a row for the step at `path`; false if the step has reached its limit.
-    pub fn admits(&mut self, path: &str) -> bool {
+    pub fn try_add(&mut self, path: &str) -> bool {
         let Some(step) = item_wildcard_name(path) else {
             return true;
         };
@@ -81,6 +92,7 @@ pub fn item_text(label: &str) -> String {
     truncate_middle(&escaped(label), ITEM_WIDTH_MAX)
 }
 
+/// Whether the dot path `path` is strictly inside `outer`, as `each.3.fit` is inside `each`.
 pub fn is_below(path: &str, outer: &str) -> bool {
     path.strip_prefix(outer)
         .is_some_and(|rest| rest.starts_with('.'))

@@ -16,7 +16,7 @@ pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
         &["CREATED BY"],
     );
     for member in members {
-        let access = match labels(member) {
+        let access = match allowed_labels(member) {
             _ if member.revoked => "revoked".to_owned(),
             None => roles(&member.roles),
             Some(labels) if labels.is_empty() => format!("{}; no labels", roles(&member.roles)),
@@ -35,7 +35,8 @@ pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
     table.lines(screen)
 }
 
-/// Mentions no namespace for a single role in its default scope.
+/// Lists the grants as `ROLE in NAMESPACE`. If the only grant has its role's default scope, the text
+/// is just the role.
 pub fn roles(grants: &[v1::RoleGrant]) -> String {
     if grants.is_empty() {
         return "no role".to_owned();
@@ -57,7 +58,8 @@ fn role_name(grant: &v1::RoleGrant) -> &'static str {
     role_from_wire(grant.role).map_or("unknown", Role::as_str)
 }
 
-fn labels(member: &v1::MemberSummary) -> Option<Vec<String>> {
+/// The labels that the workers of a member may have; None if they may have any.
+fn allowed_labels(member: &v1::MemberSummary) -> Option<Vec<String>> {
     let labels = member.allowed_labels.as_ref()?.labels.iter();
     Some(
         labels
@@ -73,7 +75,7 @@ pub fn json(member: &v1::MemberSummary) -> Json {
     });
     json!({
         "id": member.id, "name": member.name, "kind": member.kind, "roles": Json::from_iter(roles),
-        "labels": labels(member), "revoked": member.revoked, "created_by": member.creator,
+        "labels": allowed_labels(member), "revoked": member.revoked, "created_by": member.creator,
         "created_at": member.create_time.map(|time| wall_time(&time).rfc3339_seconds()),
     })
 }
@@ -83,6 +85,7 @@ pub fn token_table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String
     let mut table = Table::new(&headers, &["CREATED BY"]);
     for (member, token) in tokens(members) {
         let uses = match token.max_uses {
+            // Only join tokens count their uses.
             0 => "-".to_owned(),
             max => format!("{}/{max}", token.use_count),
         };

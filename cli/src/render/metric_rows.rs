@@ -127,7 +127,7 @@ impl MetricRow {
 }
 
 /// For a comparison of runs: gives the steps of a run outside of maps and loops one row, unless that
-/// would hide a value or a status.
+/// would hide a value or a status. The rows of each run must be adjacent.
 pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
     let mut merged: Vec<MetricRow> = Vec::new();
     for mut row in rows {
@@ -135,12 +135,12 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
             merged.push(row);
             continue;
         }
-        let same_run = merged
-            .iter_mut()
-            .rev()
-            .take_while(|other| other.run == row.run);
-        // The search runs backwards, so `last` is the earliest row that fits.
-        match same_run.filter(|other| other.can_absorb(&row)).last() {
+        let run_start = merged
+            .iter()
+            .rposition(|other| other.run != row.run)
+            .map_or(0, |index| index + 1);
+        let same_run = &mut merged[run_start..];
+        match same_run.iter_mut().find(|other| other.can_absorb(&row)) {
             Some(other) => {
                 other.step += &format!(", {}", row.step);
                 other.arguments.append(&mut row.arguments);
@@ -179,17 +179,24 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
             row.metrics.get(name).map(|metric| value(&metric.last_json))
         }));
         columns.push(column("", &|row| {
-            let metric = row.metrics.get(name).filter(|metric| metric.count > 1)?;
-            if screen.has_symbols
-                && let Some(curve) = sparkline(metric)
-            {
-                return Some(curve);
-            }
-            Some(format!("(of {})", metric.count))
+            series_cell(row.metrics.get(name)?, screen)
         }));
     }
 
     join_columns(columns, rows.len() + 1)
+}
+
+/// The cell beside the last value of a series: its sparkline, or else its length.
+fn series_cell(metric: &v1::Metric, screen: &Screen) -> Option<String> {
+    if metric.count <= 1 {
+        return None;
+    }
+    if screen.has_symbols
+        && let Some(curve) = sparkline(metric)
+    {
+        return Some(curve);
+    }
+    Some(format!("(of {})", metric.count))
 }
 
 /// Puts columns of `height` cells side by side, and omits the empty ones.
@@ -213,11 +220,13 @@ fn join_columns(columns: Vec<Vec<String>>, height: usize) -> Vec<String> {
 /// The parameters that differ, and the arguments that vary or are small.
 fn input_names(rows: &[MetricRow]) -> BTreeSet<&String> {
     let mut names: BTreeSet<&String> = rows.iter().flat_map(|row| row.parameters.keys()).collect();
-    let mut first = BTreeMap::new();
+    let mut first_values = BTreeMap::new();
     for (name, json) in rows.iter().flat_map(|row| &row.arguments) {
-        let is_known = names.contains(name);
-        let varies = *first.entry(name).or_insert(json) != json;
-        if !is_known && (varies || width(&format_value(json)) <= CONSTANT_WIDTH_MAX) {
+        if names.contains(name) {
+            continue;
+        }
+        let first_value = *first_values.entry(name).or_insert(json);
+        if json != first_value || width(&format_value(json)) <= CONSTANT_WIDTH_MAX {
             names.insert(name);
         }
     }
@@ -232,25 +241,35 @@ fn finite(point: &v1::MetricPoint) -> Option<f64> {
     step_metrics::number(&point.value_json).filter(|number| number.is_finite())
 }
 
-/// The shape of a series, from its lowest to its highest part. A part without numbers is a dot.
-fn sparkline(metric: &v1::Metric) -> Option<String> {
-    let length = metric.points.len().min(SPARKLINE_WIDTH);
-    let total = u128::from(metric.points.last()?.index) + 1;
-    // Average the points in one bucket per character. Use their original indices, because the
-    // series may have been downsampled unevenly.
-    let mut parts = vec![(0.0, 0_u32); length];
-    for point in &metric.points {
-        let at = (u128::from(point.index) * length as u128 / total) as usize;
-        if let (Some((sum, count)), Some(number)) = (parts.get_mut(at), finite(point)) {
+/// Divides a series into buckets, and averages the finite numbers in each. A bucket without any has
+/// no mean.
+fn bucket_means(points: &[v1::MetricPoint], bucket_count: usize) -> Vec<Option<f64>> {
+    // Place the points by their original indices, which ascend, because the series may have been
+    // downsampled unevenly.
+    let series_length = points.last().map_or(0, |last| u128::from(last.index) + 1);
+    let mut sums_and_counts = vec![(0.0, 0_u32); bucket_count];
+    for point in points {
+        let bucket = (u128::from(point.index) * bucket_count as u128 / series_length) as usize;
+        if let Some((sum, count)) = sums_and_counts.get_mut(bucket)
+            && let Some(number) = finite(point)
+        {
             *sum += number;
             *count += 1;
         }
     }
-
-    let means: Vec<Option<f64>> = parts
+    sums_and_counts
         .into_iter()
         .map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)))
-        .collect();
+        .collect()
+}
+
+/// Draws a bar for each bucket of a series, scaled between the lowest and the highest mean. A bucket
+/// without numbers is a dot.
+fn sparkline(metric: &v1::Metric) -> Option<String> {
+    if metric.points.len() < 2 {
+        return None;
+    }
+    let means = bucket_means(&metric.points, metric.points.len().min(SPARKLINE_WIDTH));
     let low = means.iter().flatten().copied().reduce(f64::min)?;
     let high = means.iter().flatten().copied().reduce(f64::max)?;
     let top = (SPARKLINE_LEVELS.len() - 1) as f64;
@@ -263,7 +282,7 @@ fn sparkline(metric: &v1::Metric) -> Option<String> {
         let level = ((mean - low) / (high - low) * top).round().clamp(0.0, top);
         SPARKLINE_LEVELS[level as usize]
     });
-    (length > 1).then(|| bars.collect())
+    Some(bars.collect())
 }
 
 pub fn write_json(

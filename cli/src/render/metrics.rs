@@ -23,12 +23,22 @@ const DIGITS: usize = 6;
 
 #[derive(Default)]
 pub struct Metrics {
-    rows: Vec<(String, String)>,
-    /// The paths and names of steps whose metrics, if any, are only in their logs.
-    unsummarized: Vec<(Arc<str>, String)>,
+    rows: Vec<Row>,
+    unsummarized: Vec<UnsummarizedStep>,
     omitted: usize,
     items: Items,
     limit: RowLimit,
+}
+
+struct Row {
+    name: String,
+    values: String,
+}
+
+/// A step whose metrics, if it has any, are only in its log.
+struct UnsummarizedStep {
+    path: Arc<str>,
+    name: String,
 }
 
 impl Metrics {
@@ -61,8 +71,10 @@ impl Metrics {
                 )
         });
         if (has_no_outcome || is_partial) && self.unsummarized.len() < STEPS_MAX {
-            self.unsummarized
-                .push((node.path.clone(), self.items.name(&node.path)));
+            self.unsummarized.push(UnsummarizedStep {
+                path: node.path.clone(),
+                name: self.items.name(&node.path),
+            });
         }
     }
 
@@ -72,7 +84,7 @@ impl Metrics {
     }
 
     pub fn add_from_logs(&mut self, attempts: &[v1::AttemptMetrics]) {
-        for (path, name) in std::mem::take(&mut self.unsummarized) {
+        for UnsummarizedStep { path, name } in std::mem::take(&mut self.unsummarized) {
             let step = format_step_path(&path);
             let Some(attempt) = attempts.iter().find(|attempt| attempt.step == step) else {
                 continue;
@@ -87,11 +99,11 @@ impl Metrics {
         }
     }
 
-    fn add(&mut self, path: &str, name: String, text: String) {
-        if self.rows.len() == STEPS_MAX || !self.limit.admits(path) {
+    fn add(&mut self, path: &str, name: String, values: String) {
+        if self.rows.len() == STEPS_MAX || !self.limit.try_add(path) {
             self.omitted += 1;
         } else {
-            self.rows.push((name, text));
+            self.rows.push(Row { name, values });
         }
     }
 
@@ -99,15 +111,15 @@ impl Metrics {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let column = self
+        let name_width = self
             .rows
             .iter()
-            .map(|(step, _)| width(step))
+            .map(|row| width(&row.name))
             .max()
             .unwrap_or(0);
         let mut lines = vec![String::new(), "METRICS".to_owned()];
-        for (step, text) in &self.rows {
-            lines.push(format!("{}  {text}", padded(step, column)));
+        for Row { name, values } in &self.rows {
+            lines.push(format!("{}  {values}", padded(name, name_width)));
         }
         if self.omitted > 0 {
             lines.push(format!(
@@ -135,7 +147,7 @@ fn describe(name: &str, json: &str, count: u64) -> String {
 
 /// A value for a terminal: text without quotes, and a long fraction rounded.
 pub fn format_value(json: &str) -> String {
-    let is_long_fraction = json.contains('.') && json.len() > DIGITS + 2;
+    let is_long_fraction = json.contains('.') && json.len() > "0.".len() + DIGITS;
     // Scientific notation rounds to significant digits, and parsing it again drops trailing zeros.
     let rounded = match json.parse::<f64>() {
         Ok(number) if is_long_fraction => format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok(),

@@ -31,7 +31,11 @@ pub fn lines(
     let mut withheld = BTreeSet::from_iter(&context.shell_variables);
     withheld.retain(|name| !passed.contains(name));
     // A variable that a step gets as a secret is not withheld.
-    for task in selected.map_or(&graph.tasks[..], std::slice::from_ref) {
+    let tasks = match selected {
+        Some(task) => std::slice::from_ref(task),
+        None => &graph.tasks[..],
+    };
+    for task in tasks {
         for secret in task.secrets.exposed() {
             withheld.remove(secret);
         }
@@ -46,7 +50,8 @@ pub fn lines(
     lines
 }
 
-/// Nothing is truncated, because the reader looks for one particular name.
+/// Lists `items` after a label, on as many lines as they need. Nothing is truncated, because the
+/// reader looks for one particular name.
 fn field(label: &str, items: impl Iterator<Item = String>, screen: &Screen) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for item in items {

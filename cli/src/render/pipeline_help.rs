@@ -35,7 +35,15 @@ pub fn lines(
     add_section(&mut lines, "Parameters:", &rows);
     add_section(&mut lines, "Options:", options);
 
-    // The example sets all required parameters. If there are none, it sets one to show the syntax.
+    let example = format!("  dagmar run {file}{}", example_arguments(&parameters));
+    lines.extend([String::new(), "Example:".to_owned(), example, String::new()]);
+    lines.push("All options: dagmar run --help".to_owned());
+    lines
+}
+
+/// ` -p NAME=VALUE` for each required parameter. If none is required, the first parameter serves to
+/// show the syntax.
+fn example_arguments(parameters: &[&Parameter]) -> String {
     let mut shown: Vec<_> = parameters
         .iter()
         .filter(|parameter| parameter.default.is_none() && !parameter.is_bound)
@@ -46,19 +54,13 @@ pub fn lines(
 
     let arguments = shown.into_iter().map(|parameter| {
         let choice = parameter.choices.first().map(Value::unquoted);
-        let value = choice.as_deref().unwrap_or(example(parameter.kind));
+        let value = choice.as_deref().unwrap_or(example_value(parameter.kind));
         format!(
             " -p {}",
             shell_quote(&format!("{}={value}", parameter.name))
         )
     });
-    let example = format!(
-        "  dagmar run {file}{}",
-        escaped(&arguments.collect::<String>())
-    );
-    lines.extend([String::new(), "Example:".to_owned(), example, String::new()]);
-    lines.push("All options: dagmar run --help".to_owned());
-    lines
+    escaped(&arguments.collect::<String>())
 }
 
 /// `epochs: int` and `Passes over the data [default: 10]`
@@ -106,7 +108,7 @@ fn declared_default(parameter: &Parameter) -> Option<String> {
     Some(default.raw_json().to_owned())
 }
 
-fn example(kind: ParameterKind) -> &'static str {
+fn example_value(kind: ParameterKind) -> &'static str {
     match kind {
         ParameterKind::Boolean => "true",
         ParameterKind::Integer => "1",

@@ -11,7 +11,7 @@ use dagmar_proto::v1::{self, PartitionState};
 use serde_json::{Value as Json, json};
 
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
-use super::schedules::due_time;
+use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::screen::mark_of_run;
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate};
@@ -29,18 +29,18 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
     let mut table = Table::new(&headers, &["RUN", "ACTIVE"]);
     for pipeline in pipelines {
         let last = pipeline.last_run.as_ref();
-        let is_paused = !pipeline.paused_by.is_empty();
+        let next = if pipeline.paused_by.is_empty() {
+            next_run(pipeline)
+        } else {
+            "paused".to_owned()
+        };
         table.row(vec![
             plain(&pipeline.name),
             plain(&version_number(pipeline).to_string()),
             last.map_or_else(|| plain("-"), run_cell),
             plain(last.map_or("", |run| &run.run_id)),
             plain(&activity(pipeline)),
-            plain(&if is_paused {
-                "paused".to_owned()
-            } else {
-                next_run(pipeline)
-            }),
+            plain(&next),
             plain(&triggers(pipeline).join("; ")),
         ]);
     }
@@ -54,12 +54,12 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
     table.lines(screen).into_iter().chain(errors).collect()
 }
 
-pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
-    let pipeline = &found.pipeline.clone().unwrap_or_default();
+pub fn details(response: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
+    let pipeline = &response.pipeline.clone().unwrap_or_default();
     let name = screen.bold(&escaped(&pipeline.name));
     let mut lines = vec![format!("{name}  version {}", version_number(pipeline))];
 
-    for (label, values) in fields(found, pipeline) {
+    for (label, values) in fields(response, pipeline) {
         let values = values.iter().filter(|value| !value.is_empty());
         for (index, value) in values.enumerate() {
             let label = padded(if index == 0 { label } else { "" }, LABEL_WIDTH);
@@ -67,10 +67,10 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
         }
     }
 
-    let latest_backfills = &found.backfills[..found.backfills.len().min(HISTORY_MAX)];
+    let latest_backfills = &response.backfills[..response.backfills.len().min(HISTORY_MAX)];
     let tables = [
-        version_table(pipeline, &found.versions, screen),
-        partition_table(&found.partitions, screen),
+        version_table(pipeline, &response.versions, screen),
+        partition_table(&response.partitions, screen),
         backfills::table(latest_backfills, screen),
     ];
     for table in tables {
@@ -85,7 +85,7 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
 
 /// The labels of `pipeline show`, each with its lines.
 fn fields(
-    found: &v1::GetPipelineResponse,
+    response: &v1::GetPipelineResponse,
     pipeline: &v1::PipelineSummary,
 ) -> Vec<(&'static str, Vec<String>)> {
     let description = pipeline.description.lines().map(str::to_owned).collect();
@@ -112,8 +112,8 @@ fn fields(
         .deadline
         .as_ref()
         .map(|deadline| format_span_short(span(deadline)));
-    let parameters = found.parameters.iter().map(assignment).collect();
-    let runs = vec![activity(pipeline), found.active_runs.join(", ")];
+    let parameters = response.parameters.iter().map(assignment).collect();
+    let runs = vec![activity(pipeline), response.active_runs.join(", ")];
     let last_run = pipeline
         .last_run
         .as_ref()
@@ -126,8 +126,8 @@ fn fields(
         ("errors", pipeline.errors.clone()),
         ("triggers", triggers(pipeline)),
         ("next run", vec![next_run(pipeline)]),
-        ("waiting for", vec![found.waiting_for.join(", ")]),
-        ("downstream", vec![found.downstream.join(", ")]),
+        ("waiting for", vec![response.waiting_for.join(", ")]),
+        ("downstream", vec![response.downstream.join(", ")]),
         ("partition", Vec::from_iter(partition)),
         ("max runs", Vec::from_iter(max_runs)),
         ("deadline", Vec::from_iter(deadline)),
@@ -160,7 +160,10 @@ fn version_table(
                 version.number,
                 if is_current { " (current)" } else { "" }
             )),
-            plain(&due_time(version.create_time.as_ref().map(wall_time), "")),
+            plain(&due_time(
+                version.create_time.as_ref().map(wall_time),
+                LOCAL_TIME_ZONE,
+            )),
             plain(author(version)),
             plain(&format!("{:.10}{changes}", version.commit)),
         ]);
@@ -334,15 +337,15 @@ pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
     })
 }
 
-pub fn details_json(found: &v1::GetPipelineResponse) -> Json {
-    let mut json = summary_json(&found.pipeline.clone().unwrap_or_default());
-    json["parameters"] = values_json(&found.parameters);
-    json["versions"] = found.versions.iter().map(version_json).collect();
-    json["partitions"] = found.partitions.iter().map(partition_json).collect();
-    json["backfills"] = found.backfills.iter().map(backfills::json).collect();
-    json["active_runs"] = json!(found.active_runs);
-    json["downstream"] = json!(found.downstream);
-    json["waiting_for"] = json!(found.waiting_for);
+pub fn details_json(response: &v1::GetPipelineResponse) -> Json {
+    let mut json = summary_json(&response.pipeline.clone().unwrap_or_default());
+    json["parameters"] = values_json(&response.parameters);
+    json["versions"] = response.versions.iter().map(version_json).collect();
+    json["partitions"] = response.partitions.iter().map(partition_json).collect();
+    json["backfills"] = response.backfills.iter().map(backfills::json).collect();
+    json["active_runs"] = json!(response.active_runs);
+    json["downstream"] = json!(response.downstream);
+    json["waiting_for"] = json!(response.waiting_for);
     json
 }
 

@@ -34,7 +34,7 @@ const RESERVED_LINES: usize = 5;
 /// Widest column for step names; longer names are truncated.
 const NAME_WIDTH_MAX: usize = 32;
 const BAR_WIDTH_MAX: usize = 24;
-/// If the labels would leave less for the bar, they are abbreviated.
+/// If labels such as `3 failed` would leave fewer columns for the bar, they are abbreviated.
 const BAR_WIDTH_LABELLED_MIN: usize = 10;
 /// A narrower bar is omitted.
 const BAR_WIDTH_MIN: usize = 4;
@@ -82,7 +82,11 @@ impl ProgressView {
     ) -> Vec<String> {
         let summary = progress.summary.clone();
         let (rows, omitted) = select_rows(progress, steps_that_fit(screen));
-        self.observe(&rows, &summary, now);
+        self.measure_maps(&rows, &summary, now);
+        for step in &rows {
+            self.name_width = self.name_width.max(width(&step_name(&step.name)));
+        }
+
         let mut lines = Vec::new();
         if summary.status == RunStatus::Running {
             let slowest_map = rows
@@ -120,13 +124,14 @@ impl ProgressView {
         self.maps.get(&map.name)?.time_left(remaining, now)
     }
 
-    fn observe(&mut self, rows: &[StepProgress], summary: &RunSummary, now: WallTime) {
+    /// Updates the throughput of the running maps among `rows`, and forgets all other maps.
+    fn measure_maps(&mut self, rows: &[StepProgress], summary: &RunSummary, now: WallTime) {
         let mut earlier = std::mem::take(&mut self.maps);
         // Drop the measurements during a pause, so that its idle time does not lower the rate.
         let is_active = summary.status == RunStatus::Running && summary.state() != RunState::Paused;
         for step in rows {
-            self.name_width = self.name_width.max(width(&step_name(&step.name)));
-            // The maps in different items take turns, so only the outer map has a steady rate.
+            // A map inside another map has no steady rate, because it takes turns with the maps in
+            // the other items.
             let is_in_map = rows
                 .iter()
                 .any(|row| row.is_map && is_below(&step.name, &row.name));
@@ -253,6 +258,7 @@ fn estimate(eta: Eta, slowest_map: Option<Span>, now: WallTime) -> Option<String
     })
 }
 
+/// In microseconds, the unit of [`Span`].
 const SECOND: u64 = 1_000_000;
 
 /// Formats a duration without fractions of a second, which would change with every redraw.
@@ -272,19 +278,18 @@ fn format_time_left(span: Span) -> String {
 fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) {
     let total = map.frame_count.to_string();
     let count = format!("{:>digits$}/{total}", finished(map), digits = total.len());
-    let labelled_bar = line
-        .available
-        .saturating_sub(count.len() + LABELS_WIDTH + 4);
-    let is_labelled = labelled_bar >= BAR_WIDTH_LABELLED_MIN;
-    let (gap, bar_width) = if is_labelled {
-        ("  ", labelled_bar)
-    } else {
-        (
-            " ",
-            line.available
-                .saturating_sub(count.len() + SHORT_LABELS_WIDTH + 2),
-        )
+    // There is one gap before the bar and one before the count.
+    let room_for_bar = |gap: &str, labels_width: usize| {
+        line.available
+            .saturating_sub(2 * gap.len() + count.len() + labels_width)
     };
+    let has_full_labels = room_for_bar("  ", LABELS_WIDTH) >= BAR_WIDTH_LABELLED_MIN;
+    let (gap, labels_width) = if has_full_labels {
+        ("  ", LABELS_WIDTH)
+    } else {
+        (" ", SHORT_LABELS_WIDTH)
+    };
+    let bar_width = room_for_bar(gap, labels_width);
 
     if bar_width >= BAR_WIDTH_MIN {
         line.push(PLAIN, gap);
@@ -294,7 +299,7 @@ fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) 
     match map.failed_frame_count {
         0 if map.reason.is_empty() => {}
         0 => line.push(PLAIN, &format!("{gap}{}", escaped(&map.reason))),
-        failed if is_labelled => line.push(RED, &format!("  {failed} failed")),
+        failed if has_full_labels => line.push(RED, &format!("  {failed} failed")),
         failed if line.screen.has_symbols => line.push(RED, &format!(" ✗{failed}")),
         failed => line.push(RED, &format!(" !{failed}")),
     }
@@ -302,12 +307,13 @@ fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) 
     if let Some(time) = time_left.map(format_time_left) {
         line.push(
             PLAIN,
-            &format!("{gap}{time}{}", if is_labelled { " left" } else { "" }),
+            &format!("{gap}{time}{}", if has_full_labels { " left" } else { "" }),
         );
     }
 }
 
-/// The bar is full only when every item has finished, and any failed item gets a cell.
+/// The bar is full only when every item has finished, and has at least one red cell if any item has
+/// failed. The map must have items.
 fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
     let cells = |items: u32| {
         let share = u64::from(items.min(map.frame_count)) * bar_width as u64;
@@ -425,15 +431,18 @@ impl<'a> Line<'a> {
 /// The width of text without its colour codes.
 fn visible_width(text: &str) -> usize {
     let mut parts = text.split('\u{1b}');
-    let first = parts.next().map_or(0, width);
-    first
-        + parts
-            .map(|part| part.split_once('m').map_or(0, |(_, text)| width(text)))
-            .sum::<usize>()
+    let mut total = parts.next().map_or(0, width);
+    // Each further part starts with the rest of a colour code, such as `[32m`.
+    for part in parts {
+        if let Some((_code, visible)) = part.split_once('m') {
+            total += width(visible);
+        }
+    }
+    total
 }
 
-/// The control sequence that erases the lines above the cursor. A terminal that has become narrower
-/// since they were drawn has wrapped them.
+/// The control sequence that erases the lines above the cursor. A line takes several rows if the
+/// terminal has become narrower since the line was drawn.
 pub fn erase(lines: &[String], screen: &Screen) -> String {
     let rows: usize = lines
         .iter()

@@ -35,6 +35,8 @@ pub fn refused(original: &RunId, error: &Error) -> Report {
     }
 }
 
+/// `has_changes` means that the reproduction ran changed code (`--with-changes`), so that some steps
+/// may have kept their results. `is_verbose` also lists the outputs that do not differ.
 pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String> {
     let mut lines = Vec::new();
     for output in &report.outputs {
@@ -67,6 +69,12 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
         lines.push(line.trim_start().to_owned());
     }
 
+    lines.push(conclusion(report, has_changes));
+    lines
+}
+
+/// `etl-1 and etl-2 first differ in fit; 3 outputs identical`
+fn conclusion(report: &Report, has_changes: bool) -> String {
     let Report {
         original_run_id: original,
         run_id: run,
@@ -97,8 +105,7 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
     if has_changes {
         conclusion += &format!("; {}", step_counts(report));
     }
-    lines.push(conclusion);
-    lines
+    conclusion
 }
 
 /// `3 runs: 1 different, 2 same, 0 not verified`

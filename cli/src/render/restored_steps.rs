@@ -14,7 +14,7 @@ const STEPS_MAX: usize = 3;
 pub struct RestoredSteps {
     names: Vec<String>,
     omitted: usize,
-    /// Only a success discards the checkpoint, so that `retry --step` starts without it.
+    /// Whether the first step in `names` has succeeded.
     has_first_succeeded: bool,
 }
 
@@ -46,6 +46,8 @@ impl RestoredSteps {
         if self.omitted > 0 {
             steps += &format!(" and {} more", self.omitted);
         }
+        // A step discards its checkpoint only when it succeeds. A retry of any other step would
+        // continue from the checkpoint again, so starting from scratch takes a new run.
         let redo = if self.has_first_succeeded {
             format!("dagmar retry {run} --step {first}")
         } else {

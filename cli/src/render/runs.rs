@@ -68,73 +68,76 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
         "TRIGGER",
         "REASON",
     ];
-    let mut table = Table::new(
-        &headers,
-        &[
-            "TRIGGER",
-            "DURATION",
-            "PARTITION",
-            "STEPS",
-            "AGE",
-            "REASON",
-            "PIPELINE",
-        ],
-    );
+    let optional = [
+        "TRIGGER",
+        "DURATION",
+        "PARTITION",
+        "STEPS",
+        "AGE",
+        "REASON",
+        "PIPELINE",
+    ];
+    let mut table = Table::new(&headers, &optional);
     for summary in runs {
-        let counts = &summary.counts;
-        let duration = match (summary.ended_at, summary.state()) {
-            (Some(ended), _) => display::format_span_short(ended.since(summary.submitted_at)),
-            (None, RunState::Interrupted) => "-".to_owned(),
-            (None, _) => display::format_span_short(now.since(summary.submitted_at)),
-        };
-
-        // The counts of an interrupted run would need a replay of its log, too slow for a list.
-        let steps = match counts.total() {
-            _ if summary.state() == RunState::Interrupted => "-".to_owned(),
-            // The process that executes the run did not answer.
-            0 => "-".to_owned(),
-            all => format!("{}/{all}", counts.ended()),
-        };
-
-        let mut cause = summary.reason.clone();
-        if cause.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
-            cause = format!("{} failed", counts.failed);
-        }
-        table.row(vec![
-            Cell::plain(&truncate(summary.run_id.as_str(), RUN_WIDTH_MAX)),
-            Cell::marked(mark_of(summary)),
-            Cell::plain(&steps),
-            Cell::plain(&age(
-                now.since(summary.first_submitted_at.unwrap_or(summary.submitted_at))
-            )),
-            Cell::plain(&duration),
-            Cell::plain(&truncate_middle(
-                &escaped(&summary.pipeline),
-                PIPELINE_WIDTH_MAX,
-            )),
-            Cell::plain(&truncate(&escaped(&summary.partition), VALUE_WIDTH_MAX)),
-            Cell::plain(if summary.version > 0 {
-                summary.trigger.as_str()
-            } else {
-                ""
-            }),
-            Cell::plain(&escaped(&cause)),
-        ]);
+        table.row(run_cells(summary, now));
     }
     table.lines(screen)
 }
 
-/// Collects the rows of a step table up to a bound. Failed and running steps displace others, and
-/// single items of maps are displaced first; the rest is counted.
+fn run_cells(summary: &RunSummary, now: WallTime) -> Vec<Cell> {
+    let counts = &summary.counts;
+    let duration = match (summary.ended_at, summary.state()) {
+        (Some(ended), _) => display::format_span_short(ended.since(summary.submitted_at)),
+        (None, RunState::Interrupted) => "-".to_owned(),
+        (None, _) => display::format_span_short(now.since(summary.submitted_at)),
+    };
+
+    // The counts of an interrupted run would need a replay of its log, too slow for a list.
+    let steps = match counts.total() {
+        _ if summary.state() == RunState::Interrupted => "-".to_owned(),
+        // The process that executes the run did not answer.
+        0 => "-".to_owned(),
+        all => format!("{}/{all}", counts.ended()),
+    };
+
+    let mut cause = summary.reason.clone();
+    if cause.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
+        cause = format!("{} failed", counts.failed);
+    }
+
+    let first_submitted_at = summary.first_submitted_at.unwrap_or(summary.submitted_at);
+    let pipeline = truncate_middle(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX);
+    let is_deployed = summary.version > 0;
+    let trigger = if is_deployed {
+        summary.trigger.as_str()
+    } else {
+        ""
+    };
+    vec![
+        Cell::plain(&truncate(summary.run_id.as_str(), RUN_WIDTH_MAX)),
+        Cell::marked(mark_of(summary)),
+        Cell::plain(&steps),
+        Cell::plain(&age(now.since(first_submitted_at))),
+        Cell::plain(&duration),
+        Cell::plain(&pipeline),
+        Cell::plain(&truncate(&escaped(&summary.partition), VALUE_WIDTH_MAX)),
+        Cell::plain(trigger),
+        Cell::plain(&escaped(&cause)),
+    ]
+}
+
+/// Collects the rows of a step table, within two limits.
+///
+/// A step inside a map gets rows for its first items, and one summary row for all further items. The
+/// whole table keeps the [`STEPS_MAX`] rows with the best [`Rank`], and only counts the other steps.
 pub struct StepTable {
-    /// Whether a part of the run is selected. Its items may then fill the table.
-    is_selection: bool,
-    /// The rows of each step inside of maps, by its name and state.
-    groups: HashMap<(String, &'static str), Group>,
+    /// The rows that a group gets before its further items are summarized.
+    group_rows_max: usize,
+    groups: HashMap<GroupKey, Group>,
     /// If the run is interrupted, its leased steps are shown as interrupted instead of running.
     run_state: RunState,
     rows: BTreeMap<RowKey, StepRow>,
-    next: u64,
+    next_position: u64,
     omitted: u64,
     items: Items,
     files: Files,
@@ -158,31 +161,55 @@ enum Rank {
     OtherItem,
 }
 
+/// Items are grouped by state too, so that successful ones cannot use up the rows of failed ones.
+#[derive(PartialEq, Eq, Hash)]
+struct GroupKey {
+    /// Such as `each[*].fit`.
+    wildcard_name: String,
+    state: &'static str,
+}
+
 #[derive(Default)]
 struct Group {
+    /// The number of rows that items were given for themselves.
     rows: usize,
     /// The key of the row that summarizes the remaining items.
     summary_key: Option<RowKey>,
 }
 
 struct StepRow {
+    kind: RowKind,
     /// The number of steps that the row represents.
     count: u64,
+    label: String,
+    /// The cells to the right of the label.
     cells: Vec<Cell>,
-    /// The path of a composite, and the number of its frames.
-    frames: Option<(Arc<str>, u32)>,
-    /// Whether the row summarizes the items that have no row of their own.
-    is_summary: bool,
+}
+
+enum RowKind {
+    Plain,
+    Composite {
+        path: Arc<str>,
+        frame_count: u32,
+    },
+    /// Stands for the items of a group that have no row of their own.
+    Summary,
 }
 
 impl StepTable {
+    /// `is_selection` means that the user has asked for a part of the run. The items of one step may
+    /// then fill the table.
     pub fn new(run_state: RunState, is_selection: bool) -> Self {
         StepTable {
-            is_selection,
+            group_rows_max: if is_selection {
+                STEPS_MAX
+            } else {
+                ROWS_PER_STEP
+            },
             groups: HashMap::new(),
             run_state,
             rows: BTreeMap::new(),
-            next: 0,
+            next_position: 0,
             omitted: 0,
             items: Items::default(),
             files: Files::default(),
@@ -193,8 +220,8 @@ impl StepTable {
         self.items.push(entry);
         match entry {
             RunLogEntry::Node(node) => {
-                let path = self.items.name(&node.path);
-                self.add(node, &path, item_wildcard_name(&node.path), 1);
+                let label = self.items.name(&node.path);
+                self.add(node, &label, item_wildcard_name(&node.path), 1);
             }
             RunLogEntry::Frame(_) => {}
             // One entry stands for a range of items with the same outcome: `each[0..99].fit`.
@@ -202,22 +229,24 @@ impl StepTable {
                 let last = repeated.first_index + repeated.count.saturating_sub(1);
                 let composite = escaped(&format_step_path(&repeated.composite));
                 for node in &repeated.nodes {
-                    let path = format!(
+                    let label = format!(
                         "{composite}[{}..{last}].{}",
                         repeated.first_index,
                         escaped(&format_step_path(&node.path))
                     );
-                    let step =
-                        item_wildcard_name(&format!("{}.0.{}", repeated.composite, node.path));
-                    self.add(node, &path, step, repeated.count.into());
+                    // Any index will do, since the wildcard replaces it.
+                    let item_path = format!("{}.0.{}", repeated.composite, node.path);
+                    let wildcard_name = item_wildcard_name(&item_path);
+                    self.add(node, &label, wildcard_name, repeated.count.into());
                 }
             }
         }
     }
 
-    /// `step` is the node's item-independent name, if the node is inside an item.
-    fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, count: u64) {
-        self.files.push(node, path);
+    /// Adds `count` steps with the outcome of `node`. A node inside a map or a loop has a
+    /// `wildcard_name`, such as `each[*].fit`.
+    fn add(&mut self, node: &NodeRecord, label: &str, wildcard_name: Option<String>, count: u64) {
+        self.files.push(node, label);
         let mark = match node.status {
             NodeStatus::Leased if self.run_state == RunState::Interrupted => INTERRUPTED,
             NodeStatus::Succeeded if CacheStatus::is_hit_in(&node.outputs) => CACHED,
@@ -231,52 +260,36 @@ impl StepTable {
             _ => Rank::Other,
         };
 
-        let position = self.next;
-        self.next += 1;
-        let Some(step) = step else {
-            return self.insert(
-                RowKey { rank, position },
-                StepRow::new(node, path, mark, count),
-            );
+        let mut key = RowKey {
+            rank,
+            position: self.next_position,
+        };
+        self.next_position += 1;
+        let Some(wildcard_name) = wildcard_name else {
+            self.insert(key, StepRow::new(node, label, mark, count));
+            return;
         };
 
-        // Group by state too, so that successful items cannot use up the rows of failed ones.
-        let group = self.groups.entry((step.clone(), mark.label)).or_default();
-        let rows_max = if self.is_selection {
-            STEPS_MAX
-        } else {
-            ROWS_PER_STEP
+        let group_key = GroupKey {
+            wildcard_name: wildcard_name.clone(),
+            state: mark.label,
         };
-        if group.rows < rows_max {
+        let group = self.groups.entry(group_key).or_default();
+        if group.rows < self.group_rows_max {
             group.rows += 1;
-            let rank = match rank {
-                Rank::Other => Rank::OtherItem,
-                rank => rank,
-            };
-            return self.insert(
-                RowKey { rank, position },
-                StepRow::new(node, path, mark, count),
-            );
-        }
-
-        // The group is full. Count this item in its summary row, which the first such item creates.
-        let key = *group.summary_key.get_or_insert(RowKey { rank, position });
-        if let Some(rest) = self.rows.get_mut(&key) {
-            rest.count += count;
+            if rank == Rank::Other {
+                key.rank = Rank::OtherItem;
+            }
+            self.insert(key, StepRow::new(node, label, mark, count));
             return;
         }
 
-        let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
-        cells.extend(["-", "-", ""].map(Cell::plain));
-        self.insert(
-            key,
-            StepRow {
-                count,
-                cells,
-                frames: None,
-                is_summary: true,
-            },
-        );
+        // The group is full. Count this item in its summary row, which the first such item creates.
+        let summary_key = *group.summary_key.get_or_insert(key);
+        match self.rows.get_mut(&summary_key) {
+            Some(summary) => summary.count += count,
+            None => self.insert(summary_key, StepRow::summary(&wildcard_name, mark, count)),
+        }
     }
 
     /// Adds a row; if the table is full, the row with the highest key is only counted.
@@ -288,7 +301,9 @@ impl StepTable {
     }
 
     pub fn has_composites(&self) -> bool {
-        self.rows.values().any(|row| row.frames.is_some())
+        self.rows
+            .values()
+            .any(|row| matches!(row.kind, RowKind::Composite { .. }))
     }
 
     /// Renders the table. `names` knows what the frames of composites are called.
@@ -304,17 +319,10 @@ impl StepTable {
         let headers = ["STEP", "STATE", "ATTEMPT", "DURATION", "REASON"];
         let mut table = Table::new(&headers, &["DURATION", "ATTEMPT", "REASON"]);
         for row in in_order.into_values() {
-            let mut cells = row.cells;
-            if row.is_summary {
-                cells[0].text += &format!(" ({} more)", row.count);
-            }
-            if let Some((path, count)) = row.frames
-                && let Some(noun) = names.and_then(|names| names.frame_noun(&path))
-            {
-                cells[0].text += &format!(" ({})", display::format_count(count.into(), noun));
-            }
             // Reserve half of the width for the state; `-o json` has the full name.
-            cells[0].text = truncate_middle(&cells[0].text, screen.width / 2);
+            let label = truncate_middle(&row.label_with_count(names), screen.width / 2);
+            let mut cells = vec![Cell::plain(&label)];
+            cells.extend(row.cells);
             table.row(cells);
         }
 
@@ -331,60 +339,97 @@ impl StepTable {
 }
 
 impl StepRow {
-    fn new(node: &NodeRecord, path: &str, mark: StatusMark, count: u64) -> Self {
+    fn new(node: &NodeRecord, label: &str, mark: StatusMark, count: u64) -> Self {
         let last = node.deciding_attempt();
-        let cause = match last.and_then(|last| last.reason) {
-            Some(reason) if node.status != NodeStatus::Succeeded && node.reason.is_empty() => {
-                display::exit_reason(reason)
-            }
-            _ => escaped(&node.reason),
-        };
-
-        let lost = node
-            .attempts
-            .iter()
-            .filter(|attempt| attempt.status == AttemptStatus::Lost)
-            .count();
-        let lost = match lost {
-            0 => String::new(),
-            1 => "lost once".to_owned(),
-            count => format!("lost {count} times"),
-        };
-
-        let missing = last.map(display::missing_output).unwrap_or_default();
-        let reuse = match CacheStatus::find(&node.outputs) {
-            Some(CacheStatus::Miss {
-                not_stored: Some(reason),
-                ..
-            }) => {
-                format!("not cached: {}", escaped(&reason))
-            }
-            _ if has_restored_checkpoint(node) => "continued from a checkpoint".to_owned(),
-            _ => String::new(),
-        };
-
-        let mut causes = vec![cause, lost, missing, reuse];
-        causes.retain(|cause| !cause.is_empty());
-        let cause = causes.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);
         let duration = ended
             .and_then(|last| display::format_attempt_duration(last.status, last.duration))
             .unwrap_or_else(|| "-".to_owned());
         let cells = vec![
-            Cell::plain(path),
             Cell::marked(mark),
             Cell::plain(&last.map_or_else(|| "-".to_owned(), |last| last.number.to_string())),
             Cell::plain(&duration),
-            Cell::plain(&cause),
+            Cell::plain(&reason_text(node)),
         ];
-        let frames = (node.frame_count > 0).then(|| (node.path.clone(), node.frame_count));
+        let kind = match node.frame_count {
+            0 => RowKind::Plain,
+            frame_count => RowKind::Composite {
+                path: node.path.clone(),
+                frame_count,
+            },
+        };
         StepRow {
+            kind,
             count,
+            label: label.to_owned(),
             cells,
-            frames,
-            is_summary: false,
         }
     }
+
+    fn summary(wildcard_name: &str, mark: StatusMark, count: u64) -> Self {
+        let mut cells = vec![Cell::marked(mark)];
+        // The items have no common attempt, duration or reason.
+        cells.extend(["-", "-", ""].map(Cell::plain));
+        StepRow {
+            kind: RowKind::Summary,
+            count,
+            label: escaped(wildcard_name),
+            cells,
+        }
+    }
+
+    /// `each (1000 items)` for a composite, and `each[*].fit (990 more)` for a summary.
+    fn label_with_count(&self, names: Option<&StepIndex<'_>>) -> String {
+        let count = match &self.kind {
+            RowKind::Plain => None,
+            RowKind::Composite { path, frame_count } => names
+                .and_then(|names| names.frame_noun(path))
+                .map(|noun| display::format_count(u64::from(*frame_count), noun)),
+            RowKind::Summary => Some(format!("{} more", self.count)),
+        };
+        match count {
+            Some(count) => format!("{} ({count})", self.label),
+            None => self.label.clone(),
+        }
+    }
+}
+
+/// The `REASON` column of a step, such as `exit 1; lost once`.
+fn reason_text(node: &NodeRecord) -> String {
+    let last = node.deciding_attempt();
+    let cause = match last.and_then(|last| last.reason) {
+        Some(reason) if node.status != NodeStatus::Succeeded && node.reason.is_empty() => {
+            display::exit_reason(reason)
+        }
+        _ => escaped(&node.reason),
+    };
+
+    let lost = node
+        .attempts
+        .iter()
+        .filter(|attempt| attempt.status == AttemptStatus::Lost)
+        .count();
+    let lost = match lost {
+        0 => String::new(),
+        1 => "lost once".to_owned(),
+        count => format!("lost {count} times"),
+    };
+
+    let missing = last.map(display::missing_output).unwrap_or_default();
+    let reuse = match CacheStatus::find(&node.outputs) {
+        Some(CacheStatus::Miss {
+            not_stored: Some(reason),
+            ..
+        }) => {
+            format!("not cached: {}", escaped(&reason))
+        }
+        _ if has_restored_checkpoint(node) => "continued from a checkpoint".to_owned(),
+        _ => String::new(),
+    };
+
+    let mut causes = vec![cause, lost, missing, reuse];
+    causes.retain(|cause| !cause.is_empty());
+    causes.join("; ")
 }
 
 /// The attempts at one step, if there were several.
@@ -466,14 +511,14 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     )];
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {
+            let prefix = format!("  {}  ", padded(name, 10));
             // These two are never truncated: changed files and object URLs are shown nowhere else.
             let width = if matches!(name, "code" | "trigger") {
                 usize::MAX
             } else {
-                screen.width.saturating_sub(14)
+                screen.width.saturating_sub(prefix.len())
             };
-            let value = truncate(&value, width);
-            lines.push(format!("  {}  {value}", padded(name, 10)));
+            lines.push(prefix + &truncate(&value, width));
         }
     };
 
@@ -547,7 +592,8 @@ impl Origin<'_> {
             .join("  ")
     }
 
-    /// The commit, and whether the files differed from it.
+    /// The commit of each snapshot, with a message if the files differed from it. A commit is named
+    /// only where it changes: `COMMIT, MESSAGE; then no changes; then OTHER_COMMIT`.
     fn code(&self) -> String {
         let mut known: Vec<&CodeIdentity> = self
             .code

@@ -10,6 +10,9 @@ use super::screen::mark_of_run;
 use super::table::{Cell, Table};
 use super::text::escaped;
 
+/// Makes [`due_time`] use the time zone of this machine.
+pub const LOCAL_TIME_ZONE: &str = "";
+
 pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> Vec<String> {
     let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "CRON", "PIPELINE"];
     let mut table = Table::new(&headers, &["CRON", "RUN"]);
@@ -40,11 +43,11 @@ pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> V
 pub fn next_time(schedule: &Schedule, now: WallTime) -> String {
     due_time(
         schedule.next_time(now),
-        schedule.time_zone.as_deref().unwrap_or_default(),
+        schedule.time_zone.as_deref().unwrap_or(LOCAL_TIME_ZONE),
     )
 }
 
-/// `Mon 21 Dec 06:00 CET`, in the schedule's time zone, or if that is empty, in the local one.
+/// `Mon 21 Dec 06:00 CET`, in `time_zone`. An unknown zone is treated as the local one.
 pub fn due_time(time: Option<WallTime>, time_zone: &str) -> String {
     let Some(time) = time else {
         return String::new();

@@ -20,6 +20,7 @@ pub struct Screen {
     /// Whether lines can be redrawn: a terminal that is not dumb.
     pub is_live: bool,
     pub has_color: bool,
+    /// Whether characters outside ASCII, such as `✓`, can be shown.
     pub has_symbols: bool,
     pub width: usize,
     pub height: usize,
@@ -29,7 +30,7 @@ pub struct Screen {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusMark {
     symbol: &'static str,
-    plain: &'static str,
+    ascii: &'static str,
     pub label: &'static str,
     color: Option<AnsiColor>,
 }
@@ -54,11 +55,11 @@ impl Screen {
     ) -> Self {
         let size = rustix::termios::tcgetwinsize(stream)
             .ok()
-            .filter(|size| size.ws_col > 0)
             .map(|size| (usize::from(size.ws_col), usize::from(size.ws_row)));
         Screen::detect(stream.is_terminal(), size, color, variable)
     }
 
+    /// `size` is the width and height of the window, and `variable` reads an environment variable.
     fn detect(
         is_terminal: bool,
         size: Option<(usize, usize)>,
@@ -77,7 +78,7 @@ impl Screen {
         // A terminal without a window, as in some CI systems, reports a size of zero.
         let size = size.filter(|&(width, height)| width > 0 && height > 0);
         let (width, height) = size.unwrap_or((DEFAULT_WIDTH, DEFAULT_HEIGHT));
-        let requested = variable("COLUMNS").and_then(|text| text.to_str()?.parse().ok());
+        let requested_width = variable("COLUMNS").and_then(|text| text.to_str()?.parse().ok());
         Screen {
             is_live: is_terminal && !is_dumb,
             has_color: match color {
@@ -92,7 +93,7 @@ impl Screen {
             // Without a locale, assume UTF-8, as other tools do.
             has_symbols: !is_dumb
                 && locale.is_none_or(|locale| locale.contains("utf-8") || locale.contains("utf8")),
-            width: requested.unwrap_or(width).max(WIDTH_MIN),
+            width: requested_width.unwrap_or(width).max(WIDTH_MIN),
             height,
         }
     }
@@ -112,7 +113,7 @@ impl Screen {
         let text = if self.has_symbols {
             mark.symbol
         } else {
-            mark.plain
+            mark.ascii
         };
         match mark.color {
             Some(color) => self.paint(Style::new().fg_color(Some(color.into())), text),
@@ -143,13 +144,13 @@ impl Screen {
 
 const fn mark(
     symbol: &'static str,
-    plain: &'static str,
+    ascii: &'static str,
     label: &'static str,
     color: Option<AnsiColor>,
 ) -> StatusMark {
     StatusMark {
         symbol,
-        plain,
+        ascii,
         label,
         color,
     }

@@ -43,16 +43,17 @@ pub type ReplayedOutput = BTreeMap<(Arc<str>, u32), String>;
 pub struct OutputPrinter<W> {
     out: W,
     style: OutputStyle,
-    /// Incomplete lines of each step and stream.
+    /// The incomplete lines, by [`Self::name`] and stream. The selected step has the empty name.
     partial: BTreeMap<(String, LogStream), PartialLine>,
     /// Incomplete characters at the end of raw output.
-    incomplete: BTreeMap<LogStream, Vec<u8>>,
+    incomplete_characters: BTreeMap<LogStream, Vec<u8>>,
     /// The cache hits that have not been announced yet.
     replayed: ReplayedOutput,
 }
 
 #[derive(Default)]
 struct PartialLine {
+    /// Holds text back while the step may still redraw it, and then moves it to `line`.
     filter: RedrawFilter,
     line: Vec<u8>,
     /// When the first byte of the line was written.
@@ -67,7 +68,7 @@ impl<W: Write> OutputPrinter<W> {
             out,
             style,
             partial: BTreeMap::new(),
-            incomplete: BTreeMap::new(),
+            incomplete_characters: BTreeMap::new(),
             replayed: BTreeMap::new(),
         }
     }
@@ -77,8 +78,8 @@ impl<W: Write> OutputPrinter<W> {
         OutputPrinter { replayed, ..self }
     }
 
-    /// Prints one chunk. Gaps in raw output are reported to `warn`, so that the output stays
-    /// unchanged.
+    /// Prints one fragment. Messages about the selected step, such as a gap in its log, go to `warn`,
+    /// so that they are not mixed into its raw output.
     pub fn print(&mut self, fragment: &LogFragment, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
         let name = self.name(fragment);
         if !fragment.bytes.is_empty()
@@ -110,19 +111,23 @@ impl<W: Write> OutputPrinter<W> {
             };
         }
 
-        // Settle the step's other stream first. Otherwise a finished progress bar there would
-        // appear below this fragment, which was written later.
+        self.print_text(&name, fragment)
+    }
+
+    fn print_text(&mut self, name: &str, fragment: &LogFragment) -> io::Result<()> {
         let other = match fragment.stream {
             LogStream::Stdout => LogStream::Stderr,
             LogStream::Stderr => LogStream::Stdout,
             LogStream::Metrics => return Ok(()),
         };
 
-        self.update(&name, other, None, |partial| {
+        // First print any finished progress bar on the step's other stream. Otherwise the bar would
+        // appear below this fragment, which was written later.
+        self.append_and_print(name, other, None, |partial| {
             partial.filter.settle(&mut partial.line)
         })?;
         let keeps_redraws = self.style.keeps_redraws;
-        self.update(&name, fragment.stream, fragment.at, |partial| {
+        self.append_and_print(name, fragment.stream, fragment.at, |partial| {
             if keeps_redraws {
                 partial.line.extend_from_slice(&fragment.bytes);
             } else {
@@ -157,13 +162,14 @@ impl<W: Write> OutputPrinter<W> {
         self.out.flush()
     }
 
-    /// Adds text that was written at `at` to a stream, and prints what is complete.
-    fn update(
+    /// Lets `append` extend the buffered line of a stream, and prints what is then complete. `at` is
+    /// when the step wrote the text; with None, the time that is already known stays.
+    fn append_and_print(
         &mut self,
         name: &str,
         stream: LogStream,
         at: Option<WallTime>,
-        add: impl FnOnce(&mut PartialLine),
+        append: impl FnOnce(&mut PartialLine),
     ) -> io::Result<()> {
         let key = (name.to_owned(), stream);
         // Take the entry out of the map while printing, which borrows all of `self`.
@@ -172,11 +178,14 @@ impl<W: Write> OutputPrinter<W> {
             partial.at = at.or(partial.at);
         }
 
-        add(&mut partial);
+        append(&mut partial);
         let text = std::mem::take(&mut partial.line);
-        if name.is_empty() && !self.style.has_timestamps {
+        let is_selected = name.is_empty();
+        if is_selected && !self.style.has_timestamps {
             self.print_raw(stream, &text)?;
         } else {
+            // Put the text back one line at a time. Printing a line empties the buffer, so only an
+            // unfinished last line remains in it.
             for part in text.split_inclusive(|byte| *byte == b'\n') {
                 partial.line.extend_from_slice(part);
                 if part.ends_with(b"\n") || part.len() > LINE_BYTES_MAX {
@@ -193,13 +202,14 @@ impl<W: Write> OutputPrinter<W> {
         if !self.style.is_terminal {
             return self.out.write_all(bytes);
         }
-        let incomplete = self.incomplete.entry(stream).or_default();
+        let incomplete = self.incomplete_characters.entry(stream).or_default();
         incomplete.extend_from_slice(bytes);
         let (text, rest) = escaped_for_terminal(incomplete);
         *incomplete = rest;
         self.out.write_all(text.as_bytes())
     }
 
+    /// Prints the buffered line with its prefix, and empties the buffer.
     fn print_line(&mut self, name: &str, partial: &mut PartialLine) -> io::Result<()> {
         let separator = if partial.is_continued {
             CONTINUATION
@@ -275,7 +285,7 @@ impl<W: Write> OutputPrinter<W> {
 
     /// Prints the incomplete line of a stream.
     fn end_line(&mut self, name: &str, stream: LogStream) -> io::Result<()> {
-        self.update(name, stream, None, |partial| {
+        self.append_and_print(name, stream, None, |partial| {
             partial.filter.finish(&mut partial.line)
         })?;
         match self.partial.remove(&(name.to_owned(), stream)) {

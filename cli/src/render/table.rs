@@ -58,12 +58,12 @@ impl Cell {
 
 pub struct Table {
     headers: Vec<&'static str>,
-    /// Columns that are dropped on a narrow screen, in this order.
     optional: Vec<&'static str>,
     rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
+    /// `optional` names the columns that a narrow screen drops, the least important first.
     pub fn new(headers: &[&'static str], optional: &[&'static str]) -> Self {
         Table {
             headers: headers.to_vec(),
@@ -72,12 +72,13 @@ impl Table {
         }
     }
 
+    /// Adds a row, which must have one cell for each header.
     pub fn row(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
     }
 
     /// The first two columns are never truncated. The last column takes the remaining width; if that is
-    /// too little, dispensable columns are dropped.
+    /// too little, optional columns are dropped.
     pub fn lines(&self, screen: &Screen) -> Vec<String> {
         let columns = self.visible_columns(screen);
         let headers: Vec<Cell> = self.headers.iter().copied().map(Cell::plain).collect();

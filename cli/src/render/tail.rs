@@ -16,11 +16,12 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Adds a chunk. If it starts another attempt, returns the tail of the previous one.
+    /// Adds a chunk. If it starts another attempt, returns the tail of the previous one. The chunks
+    /// of different attempts must not be interleaved.
     pub fn push(&mut self, chunk: LogFragment) -> Vec<LogFragment> {
-        let is_next =
+        let is_other_attempt =
             |last: &LogFragment| (&last.path, last.attempt) != (&chunk.path, chunk.attempt);
-        let ended = if self.chunks.back().is_some_and(is_next) {
+        let ended = if self.chunks.back().is_some_and(is_other_attempt) {
             self.finish()
         } else {
             Vec::new()

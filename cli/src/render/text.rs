@@ -9,8 +9,12 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::terminal;
 
-/// Escapes control characters before the text is measured, and keeps it on one line. Whatever is
-/// not escaped here is escaped when it is printed.
+const WRAPPED_LINES_MAX: usize = 3;
+
+/// Escapes control characters, including line breaks, and expands tabs.
+///
+/// This serves the layout: the result is one line whose width can be measured. Safety does not depend
+/// on it, because [`terminal`] escapes control characters when text is printed.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -58,6 +62,7 @@ pub fn escaped_for_terminal(bytes: &[u8]) -> (String, Vec<u8>) {
 
         match std::str::from_utf8(chunk.invalid()) {
             Ok(_) => {}
+            // An error without a length means that further bytes could complete the character.
             Err(error) if error.error_len().is_none() => rest = chunk.invalid().to_vec(),
             Err(_) => out.push(char::REPLACEMENT_CHARACTER),
         }
@@ -74,41 +79,41 @@ pub fn truncate(text: &str, max: usize) -> String {
     if width(text) <= max {
         return text.to_owned();
     }
-    let mut out = String::new();
     // One column is reserved for the ellipsis.
-    let mut used = 1;
-    for character in text.chars() {
-        used += character.width().unwrap_or(0);
-        if used > max {
-            break;
-        }
-        out.push(character);
-    }
-    out.push('…');
-    out
+    let end = max
+        .checked_sub(1)
+        .map_or(0, |columns| fitting_bytes(text.chars(), columns));
+    format!("{}…", &text[..end])
 }
 
-/// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns. The
-/// third line is truncated.
+/// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns. Text that
+/// needs more than [`WRAPPED_LINES_MAX`] lines is truncated.
 pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut rest = text;
     let available = max.saturating_sub(width(prefix));
-    while lines.len() < 2 && width(rest) > available {
-        let fits = fitting_bytes(rest.chars(), available);
-        let indent = rest.len() - rest.trim_start().len();
-        // Break at the last space that fits, but not in the indentation, which would give an empty
-        // line.
-        let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
-        let at = match blank {
-            Some(at) if !rest[fits..].starts_with(' ') => at,
-            _ => fits,
-        };
-        lines.push(format!("{prefix}{}", &rest[..at]));
-        rest = rest[at..].trim_start();
+    while lines.len() < WRAPPED_LINES_MAX - 1 && width(rest) > available {
+        let (line, after) = rest.split_at(line_break(rest, available));
+        lines.push(format!("{prefix}{line}"));
+        rest = after.trim_start();
     }
     lines.push(truncate(&format!("{prefix}{rest}"), max));
     lines
+}
+
+/// The byte offset after the last word that fits into `columns`. If not even the first word fits,
+/// the offset is within that word.
+fn line_break(text: &str, columns: usize) -> usize {
+    let limit = fitting_bytes(text.chars(), columns);
+    if text[limit..].starts_with(' ') {
+        return limit;
+    }
+    // A break in the indentation would give an empty line.
+    let indent = text.len() - text.trim_start().len();
+    match text[..limit].rfind(' ') {
+        Some(space) if space > indent => space,
+        _ => limit,
+    }
 }
 
 /// The length in bytes of as many of `characters` as fit into `columns`.

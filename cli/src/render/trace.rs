@@ -84,65 +84,86 @@ fn accessed_paths(trace: &Trace) -> impl Iterator<Item = AccessedPath<'_>> {
     inputs.chain(writes)
 }
 
-/// One line for each path. Unless `is_verbose`, paths outside the project and variables are only
-/// counted.
+/// One line for each path, connection, doubt and part of the key. Unless `is_verbose`, paths outside
+/// the project and variables are only counted.
 pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut add = |label: &str, text: &str| lines.push(format!("{label:<8} {}", escaped(text)));
-    let mut outside = Vec::new();
-    for access in Access::ALL {
-        if access == Access::Found && !is_verbose {
-            continue;
-        }
-        let paths = accessed_paths(trace)
-            .filter(|accessed| accessed.access == access)
-            .map(|accessed| accessed.path);
-        let (mut listed, others): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_in_project());
-        if is_verbose {
-            listed.extend(others);
-        } else if !others.is_empty() {
-            outside.push(format!("{} {}", others.len(), access.label()));
-        }
-
-        let limit = if is_verbose { listed.len() } else { PATHS_MAX };
-        for path in listed.iter().take(limit) {
-            add(access.label(), &path.to_string());
-        }
-        if listed.len() > limit {
-            add(
-                access.label(),
-                &format!("and {} more (use -v to see all)", listed.len() - limit),
-            );
-        }
-    }
-
-    if !outside.is_empty() {
-        add(
-            "outside",
-            &format!("{} (use -v to see all)", outside.join(", ")),
-        );
-    }
-
-    for address in trace.connections.iter() {
-        add("network", address);
+    let mut lines = if is_verbose {
+        all_path_lines(trace)
+    } else {
+        path_summary(trace)
+    };
+    for address in &trace.connections {
+        lines.push(line("network", address));
     }
     for doubt in trace.doubts.iter() {
-        add("doubt", &doubt.to_string());
+        lines.push(line("doubt", &doubt.to_string()));
     }
 
-    let is_counted = |part: &&KeyPart| !is_verbose && matches!(part, KeyPart::Variable(_));
-    let (counted, named): (Vec<_>, Vec<_>) = trace.key.parts.keys().partition(is_counted);
-    for part in named.iter() {
-        add("key", &part.to_string());
+    let mut variable_count = 0;
+    for part in trace.key.parts.keys() {
+        if !is_verbose && matches!(part, KeyPart::Variable(_)) {
+            variable_count += 1;
+        } else {
+            lines.push(line("key", &part.to_string()));
+        }
     }
-
-    if !counted.is_empty() {
-        add(
-            "key",
-            &format_count(counted.len() as u64, "environment variable"),
-        );
+    if variable_count > 0 {
+        let variables = format_count(variable_count, "environment variable");
+        lines.push(line("key", &variables));
     }
     lines
+}
+
+fn all_path_lines(trace: &Trace) -> Vec<String> {
+    let mut lines = Vec::new();
+    for access in Access::ALL {
+        let (inside, outside) = paths_inside_and_outside_project(trace, access);
+        for path in inside.iter().chain(&outside) {
+            lines.push(line(access.label(), &path.to_string()));
+        }
+    }
+    lines
+}
+
+fn path_summary(trace: &Trace) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut outside_counts = Vec::new();
+    for access in Access::ALL {
+        if access == Access::Found {
+            continue;
+        }
+        let (inside, outside) = paths_inside_and_outside_project(trace, access);
+        for path in inside.iter().take(PATHS_MAX) {
+            lines.push(line(access.label(), &path.to_string()));
+        }
+        if inside.len() > PATHS_MAX {
+            let more = format!("and {} more (use -v to see all)", inside.len() - PATHS_MAX);
+            lines.push(line(access.label(), &more));
+        }
+        if !outside.is_empty() {
+            outside_counts.push(format!("{} {}", outside.len(), access.label()));
+        }
+    }
+
+    if !outside_counts.is_empty() {
+        let counts = format!("{} (use -v to see all)", outside_counts.join(", "));
+        lines.push(line("outside", &counts));
+    }
+    lines
+}
+
+fn paths_inside_and_outside_project(
+    trace: &Trace,
+    access: Access,
+) -> (Vec<&TracedPath>, Vec<&TracedPath>) {
+    accessed_paths(trace)
+        .filter(|accessed| accessed.access == access)
+        .map(|accessed| accessed.path)
+        .partition(|path| path.is_in_project())
+}
+
+fn line(label: &str, text: &str) -> String {
+    format!("{label:<8} {}", escaped(text))
 }
 
 fn file_json(accessed: AccessedPath<'_>) -> Json {

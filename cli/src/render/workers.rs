@@ -31,15 +31,6 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         let used = cpus(worker.cpu_millis_used);
         let total = cpus(worker.cpu_millis.into());
 
-        // Secrets are advertised as labels, too. Labels from the operator come first.
-        let (secrets, plain): (Vec<_>, Vec<_>) = worker
-            .labels
-            .iter()
-            .partition(|label| SecretLocation::from_label(&label.key).is_some());
-        let labels = plain
-            .into_iter()
-            .chain(secrets)
-            .map(|label| format!("{}={}", label.key, label.value));
         table.row(vec![
             Cell::plain(&escaped(&worker.name)),
             Cell::marked(mark_of(worker)),
@@ -48,11 +39,18 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             Cell::plain(&escaped(&resources(worker))),
             Cell::plain(enforcement_from_wire(worker.enforcement).label()),
             Cell::plain(&id_text(worker)[..8]),
-            Cell::plain(&escaped(&labels.collect::<Vec<_>>().join(" "))),
+            Cell::plain(&escaped(&labels(worker))),
         ]);
     }
 
     let mut lines = table.lines(screen);
+    lines.extend(footnotes(workers));
+    lines
+}
+
+/// The lines below the table: which workers are dedicated to namespaces, and which are unhealthy.
+fn footnotes(workers: &[v1::WorkerSummary]) -> Vec<String> {
+    let mut lines = Vec::new();
     for worker in workers {
         // Serving only `default` is not reported: every worker that cannot separate namespaces
         // does so, even in a cluster with a single team.
@@ -74,6 +72,19 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         }
     }
     lines
+}
+
+fn labels(worker: &v1::WorkerSummary) -> String {
+    // Secrets are advertised as labels, too. Labels from the operator come first.
+    let (secrets, plain): (Vec<_>, Vec<_>) = worker
+        .labels
+        .iter()
+        .partition(|label| SecretLocation::from_label(&label.key).is_some());
+    let labels = plain
+        .into_iter()
+        .chain(secrets)
+        .map(|label| format!("{}={}", label.key, label.value));
+    labels.collect::<Vec<_>>().join(" ")
 }
 
 /// `gpus 1/2  memory 4.0 GB/16.0 GB`

@@ -122,7 +122,9 @@ fn describe(path: &Path, kind: ArtifactKind) -> v1::Artifact {
 pub fn to_entry(artifact: &v1::Artifact) -> Result<Entry, Error> {
     let kind = match artifact.kind() {
         ArtifactKind::Directory => EntryKind::EmptyDir,
-        ArtifactKind::Link => EntryKind::Link(path_from_wire("", &artifact.link_target).into()),
+        ArtifactKind::Link => {
+            EntryKind::Link(Path::new(OsStr::from_bytes(&artifact.link_target)).into())
+        }
         _ => EntryKind::File(content_of(artifact)?),
     };
     Ok(Entry {
@@ -158,6 +160,7 @@ pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> 
         };
         FileLocation::Bucket(Arc::new(object))
     } else if artifact.hash_only || artifact.size == 0 {
+        // An empty file needs no blob.
         FileLocation::Unstored
     } else {
         FileLocation::Blob

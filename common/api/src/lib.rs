@@ -174,7 +174,7 @@ pub trait RunAccess: Send + Sync + 'static {
     /// Lays out the graph of a run, with the states of its steps.
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error>;
 
-    /// Lists the failed steps of a run, those that fail it first.
+    /// Lists the failed steps of a run, starting with those that make the run fail.
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
@@ -209,8 +209,9 @@ pub trait RunAccess: Send + Sync + 'static {
     /// Streams the metrics of attempts. See [`collect_metrics`].
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error>;
 
-    /// Returns a handle whose streams stop their threads when `closed` disconnects. Without one
-    /// they stop at their next event, which a long-lived server cannot afford.
+    /// Returns a handle to the same runs, whose streams stop their threads as soon as `closed`
+    /// disconnects; None if that is not supported. An ordinary stream notices only at its next event
+    /// that its reader has gone, so a long-lived server would accumulate idle threads.
     fn for_stream(&self, _closed: Receiver<()>) -> Option<Box<dyn RunAccess>> {
         None
     }
@@ -317,7 +318,8 @@ pub fn list_runs(
     }
 }
 
-/// Determines why the change stream of a run in another process closed before the run ended.
+/// Checks a run in another process after its change stream has closed without [`RunChange::Ended`].
+/// Unless the run has ended, the error says whether it was interrupted or the connection was lost.
 pub fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
     let lost = Error::new(
         Code::Unreachable,

@@ -10,7 +10,7 @@ use dagmar_common::value::Value;
 
 /// The embedded worker of a directory, which can run steps in the caller's working tree.
 pub trait LocalWorker {
-    /// Its resources if steps may use `jobs` CPUs, by default all.
+    /// The worker's resources if steps may use `jobs` CPUs. None allows all CPUs.
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity;
 
     /// The state directory, which has passed its checks.

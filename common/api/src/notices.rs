@@ -15,7 +15,7 @@ pub enum NoticeLevel {
 pub struct DataProgress {
     pub parameter: String,
     pub done_bytes: u64,
-    /// Without the files that are known to be stored. It can grow.
+    /// Excludes the files that are known to be stored already. It can grow between reports.
     pub total_bytes: u64,
     /// Whether the files are only hashed.
     pub is_dry_run: bool,

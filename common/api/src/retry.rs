@@ -15,9 +15,9 @@ pub struct RetryRequest {
     pub selection: RetrySelection,
     pub mark: Option<MarkSucceeded>,
     pub source: RetrySource,
-    /// Successful steps keep their results even if their inputs have changed. That much is implied
-    /// if `selection` names steps. Outdated steps with `idempotent: false` keep theirs too, instead
-    /// of causing an error.
+    /// Successful steps keep their results even if their inputs have changed. Naming steps in
+    /// `selection` has the same effect, with one difference: without this flag, an outdated step
+    /// with `idempotent: false` is an error.
     pub keep_successful: bool,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,
@@ -32,11 +32,12 @@ pub enum RetrySource {
     Recorded,
     /// Taken from the record. A run that ran in place continues in a fresh directory.
     Original,
-    /// The current version of the run's deployed pipeline. Only a coordinator has a ticket.
+    /// The current version of the run's deployed pipeline. The ticket is present if a coordinator
+    /// retries the run for a backfill, and absent if a user asks for the retry.
     Latest(Option<DueTicket>),
 }
 
-/// The due run of a backfill that a retry fulfils.
+/// Identifies a run that a backfill has called for, and that a retry provides instead of a new run.
 #[derive(Clone, Copy, Debug)]
 pub struct DueTicket {
     pub ticket: u64,
@@ -46,13 +47,12 @@ pub struct DueTicket {
 impl RetryRequest {
     /// A retry with the recorded pipeline and code.
     pub fn recorded(run: RunId, request: RequestId, selection: RetrySelection) -> Self {
-        let source = RetrySource::Recorded;
         RetryRequest {
             request,
             run,
             selection,
             mark: None,
-            source,
+            source: RetrySource::Recorded,
             keep_successful: false,
             submitter: None,
         }

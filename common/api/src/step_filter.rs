@@ -41,28 +41,27 @@ impl StepFilter {
         let Some(selected) = self.path.as_deref() else {
             return emit(entry);
         };
-        // Similar items of a map are stored as one `Repeated` entry. Expand it to match their
-        // paths.
+        // Similar items of a map are stored as one `Repeated` entry. `unfold` expands it into
+        // nodes and frames, whose paths can be matched.
         unfold(entry, &mut |mut entry| {
-            let path = match &mut entry {
-                RunLogEntry::Node(node) => {
-                    if let Some(number) = self.attempt
-                        && *node.path == *selected
-                    {
-                        node.attempts = node.attempt(number).cloned().into_iter().collect();
-                        self.found_attempt |= !node.attempts.is_empty();
-                    }
-                    let has_name = node.path.rsplit('.').next() == selected.rsplit('.').next();
-                    if has_name && self.namesake.is_none() {
-                        self.namesake = Some(node.path.to_string());
-                    }
-                    node.path.clone()
-                }
+            let path = match &entry {
+                RunLogEntry::Node(node) => node.path.clone(),
                 RunLogEntry::Frame(frame) => frame.path.clone(),
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
+            let is_selected = *path == *selected;
+            self.found_step |= is_selected;
 
-            self.found_step |= *path == *selected;
+            if let RunLogEntry::Node(node) = &mut entry {
+                if is_selected && let Some(number) = self.attempt {
+                    node.attempts = node.attempt(number).cloned().into_iter().collect();
+                    self.found_attempt |= !node.attempts.is_empty();
+                }
+                if self.namesake.is_none() && last_component(&path) == last_component(selected) {
+                    self.namesake = Some(path.to_string());
+                }
+            }
+
             if is_inside(&path, selected) || is_inside(selected, &path) {
                 emit(entry)?;
             }
@@ -87,6 +86,10 @@ impl StepFilter {
             _ => Ok(()),
         }
     }
+}
+
+fn last_component(dot_path: &str) -> &str {
+    dot_path.rsplit('.').next().unwrap_or_default()
 }
 
 pub fn no_such_step(run: &RunId, path: &str) -> Error {

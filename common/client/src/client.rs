@@ -215,8 +215,7 @@ impl Client {
         }
     }
 
-    /// Makes one call, with the time limit of a query. Calls to services other than `RunService`
-    /// ignore the argument of `send`, and bring their own client.
+    /// Makes one call to `RunService`, with the time limit of a query.
     fn call<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
         send: impl FnOnce(RunServiceClient<Connection>) -> A,
@@ -236,8 +235,8 @@ impl Client {
         })
     }
 
-    /// Makes a slow read-only call.
-    fn analyze<R: Clone, M>(
+    /// Makes a read-only call that may have to read whole run logs, with retries.
+    fn call_slow_query<R: Clone, M>(
         &self,
         request: R,
         call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
@@ -277,10 +276,25 @@ impl Client {
     ) -> Result<M, Error> {
         let service =
             RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let send = send(service);
+        self.wait_with_timeout(timeout, send(service))
+    }
+
+    /// Waits for the response of a call to any service, with the time limit of a query.
+    fn wait_for<M>(
+        &self,
+        call: impl Future<Output = Result<tonic::Response<M>, tonic::Status>>,
+    ) -> Result<M, Error> {
+        self.wait_with_timeout(self.target.timeout, call)
+    }
+
+    fn wait_with_timeout<M>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<tonic::Response<M>, tonic::Status>>,
+    ) -> Result<M, Error> {
         let response = self
             .runtime
-            .block_on(async { tokio::time::timeout(timeout, send).await })
+            .block_on(async { tokio::time::timeout(timeout, call).await })
             .map_err(|_| self.target.timeout_error(timeout))?;
         response
             .map(tonic::Response::into_inner)
@@ -291,7 +305,7 @@ impl Client {
 async fn open(addresses: &AddressList, credentials: &Credentials) -> Result<Connection, Error> {
     match addresses.all().len() {
         1 => connection::connect(addresses, credentials).await,
-        // One of several coordinators may be cut off from the others.
+        // The first coordinator to respond may be cut off from the others, so look for the leader.
         _ => connection::connect_to_leader(addresses, credentials).await,
     }
 }

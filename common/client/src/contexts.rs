@@ -89,8 +89,10 @@ fn find_context(name: &str) -> Result<Option<(AddressList, Credentials)>, Error>
     Ok(Some((addresses, context.credentials)))
 }
 
-/// `DAGMAR_ADDR` and the local token in `DAGMAR_TOKEN_FILE` are a pair, as `dagmar dev env` prints
-/// them. A caller that names a context instead has replaced both.
+/// Whether a token belongs to the cluster in `DAGMAR_ADDR`, and not to `context`.
+///
+/// `dagmar dev env` sets `DAGMAR_ADDR` together with a local token in `DAGMAR_TOKEN_FILE`. If the
+/// user then passes `--on production` in that shell, the local token must be ignored.
 fn is_for_another_target(token: &GivenToken, context: &str) -> bool {
     token.is_from_file_variable()
         && !token.is_api_token()
@@ -110,7 +112,7 @@ fn given_credentials(addresses: &AddressList, token: &GivenToken) -> Result<Cred
     token.local_token(&address).map(Credentials::Token)
 }
 
-/// Verifies the cluster as a context does, but authenticates with the given token.
+/// Credentials that trust the same CA as `saved`, but authenticate with the given token.
 fn with_token(saved: Credentials, token: &GivenToken) -> Result<Credentials, Error> {
     let token = token.api_token()?;
     let authority = match saved {
@@ -217,15 +219,13 @@ pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namesp
     // Use the saved credentials even if a token is given, since it may be another member's.
     let (addresses, credentials) = find_context(name)?.ok_or_else(|| not_found_error(name))?;
     let visible = Client::connect(&addresses, &credentials)?.namespaces()?;
+    let is_visible = |wanted: &str| visible.iter().any(|listed| listed.name == wanted);
     let namespace = match requested {
-        None => Namespace::from_field(visible.first().map_or("", |first| &first.name))?,
-        Some(namespace)
-            if visible
-                .iter()
-                .any(|listed| listed.name == namespace.as_str()) =>
-        {
-            namespace.clone()
-        }
+        None => match visible.first() {
+            Some(first) => Namespace::from_field(&first.name)?,
+            None => Namespace::DEFAULT,
+        },
+        Some(namespace) if is_visible(namespace.as_str()) => namespace.clone(),
         Some(namespace) => {
             let message =
                 format!("namespace {namespace} does not exist, or you have no role in it");

@@ -37,67 +37,34 @@ pub struct LoginTarget {
 }
 
 impl LoginTarget {
-    /// `cluster` is a saved context, a URL, or the addresses of coordinators.
+    /// `cluster` is a saved context, a URL, or the addresses of coordinators. `context` is the name
+    /// to save the session under; without `cluster`, it also selects the cluster.
     pub fn resolve(
         cluster: Option<&str>,
         context: Option<&str>,
         ca_file: Option<&Path>,
     ) -> Result<LoginTarget, Error> {
         let saved = contexts::list()?;
-        // Find the cluster: in the named, the only or the default context, or else by its address.
-        let source = match (cluster.or(context), &saved[..]) {
-            (None, [only]) => Some(only),
-            (name, _) => saved
-                .iter()
-                .find(|candidate| candidate.name == name.unwrap_or(DEFAULT_CONTEXT)),
-        };
-
-        let addresses = match source.and_then(|source| source.addresses.clone()) {
+        let selected = select_context(&saved, cluster.or(context));
+        let addresses = match selected.and_then(|selected| selected.addresses.clone()) {
             Some(addresses) => addresses,
             None => AddressList::parse_target(cluster.ok_or_else(no_cluster_error)?)?,
         };
-        // Choose the context to save to. Never overwrite a certificate, or another cluster's token.
-        let is_renewable = |candidate: &&SavedContext| {
-            candidate.has_any_of(&addresses)
-                && !matches!(candidate.credentials, Credentials::Certificate(_))
-        };
-        let source = source.or_else(|| saved.iter().find(is_renewable));
+
+        // A context that is already saved for this cluster supplies the default name, and the CA.
+        let known = selected.or_else(|| {
+            saved
+                .iter()
+                .find(|candidate| has_token_for(candidate, &addresses))
+        });
         let context = context
-            .or(source.map(|source| &*source.name))
+            .or(known.map(|known| &*known.name))
             .unwrap_or(DEFAULT_CONTEXT)
             .to_owned();
         contexts::prepare_directory(&context)?;
-        if saved
-            .iter()
-            .any(|existing| existing.name == context && !is_renewable(&existing))
-        {
-            let message = format!("the context {context} has a certificate, or another address");
-            return Err(Error::new(Code::Usage, message)
-                .with_help("--context NAME    saves the session under another name")
-                .with_help(format!("dagmar context rm {context}")));
-        }
+        check_replaceable(&saved, &context, &addresses)?;
 
-        // Decide how to verify the server.
-        let authority = match (
-            addresses.first().scheme,
-            ca_file,
-            source.map(|source| &source.credentials),
-        ) {
-            (Scheme::Https, None, _) => None,
-            (Scheme::Https, Some(_), _) => {
-                return Err(
-                    Error::new(Code::Usage, "--ca-file does not work with a URL")
-                        .with_help("omit https:// to trust the cluster's own certificate authority")
-                        .with_help("export SSL_CERT_FILE=FILE    to trust another private one"),
-                );
-            }
-            (Scheme::Direct, Some(path), _) => Some(connection::read_authority_hash(path)?),
-            (Scheme::Direct, None, Some(Credentials::PinnedToken { authority, .. })) => {
-                Some(authority.clone())
-            }
-            (Scheme::Direct, None, _) => return Err(unknown_authority_error(&addresses)),
-        };
-
+        let authority = trusted_authority(&addresses, ca_file, known)?;
         Ok(LoginTarget {
             context,
             addresses,
@@ -129,7 +96,8 @@ impl LoginTarget {
     async fn save(&self, session: &v1::LoginSession) -> Result<(), Error> {
         let token = ApiToken::parse(&session.token).ok_or_else(malformed_error)?;
         if let Some(authority) = self.authority.clone() {
-            // Learn the other coordinators, so that the context still works if this one is lost.
+            // Discovery adds the other coordinators to `self.addresses`, so that the saved context
+            // still works if this coordinator is lost.
             let credentials = Credentials::PinnedToken {
                 token: token.clone(),
                 authority,
@@ -155,6 +123,58 @@ impl LoginTarget {
             }
             selected => selected,
         }
+    }
+}
+
+/// The context with this name. Without a name, the only context, or else the default one.
+fn select_context<'a>(saved: &'a [SavedContext], name: Option<&str>) -> Option<&'a SavedContext> {
+    if name.is_none() && saved.len() == 1 {
+        return saved.first();
+    }
+    let name = name.unwrap_or(DEFAULT_CONTEXT);
+    saved.iter().find(|candidate| candidate.name == name)
+}
+
+fn has_token_for(context: &SavedContext, addresses: &AddressList) -> bool {
+    context.has_any_of(addresses) && !matches!(context.credentials, Credentials::Certificate(_))
+}
+
+/// A login must never overwrite a certificate, or the token of another cluster.
+fn check_replaceable(
+    saved: &[SavedContext],
+    context: &str,
+    addresses: &AddressList,
+) -> Result<(), Error> {
+    let existing = saved.iter().find(|candidate| candidate.name == context);
+    if existing.is_none_or(|existing| has_token_for(existing, addresses)) {
+        return Ok(());
+    }
+
+    let message = format!("the context {context} has a certificate, or another address");
+    Err(Error::new(Code::Usage, message)
+        .with_help("--context NAME    saves the session under another name")
+        .with_help(format!("dagmar context rm {context}")))
+}
+
+/// The hash of the CA that verifies the cluster. None for a URL, which the system's CAs verify.
+fn trusted_authority(
+    addresses: &AddressList,
+    ca_file: Option<&Path>,
+    known: Option<&SavedContext>,
+) -> Result<Option<String>, Error> {
+    match (addresses.first().scheme, ca_file) {
+        (Scheme::Https, None) => Ok(None),
+        (Scheme::Https, Some(_)) => {
+            let message = "--ca-file does not work with a URL";
+            Err(Error::new(Code::Usage, message)
+                .with_help("omit https:// to trust the cluster's own certificate authority")
+                .with_help("export SSL_CERT_FILE=FILE    to trust another private one"))
+        }
+        (Scheme::Direct, Some(path)) => connection::read_authority_hash(path).map(Some),
+        (Scheme::Direct, None) => match known.map(|known| &known.credentials) {
+            Some(Credentials::PinnedToken { authority, .. }) => Ok(Some(authority.clone())),
+            _ => Err(unknown_authority_error(addresses)),
+        },
     }
 }
 

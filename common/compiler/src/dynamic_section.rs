@@ -13,9 +13,9 @@ use dagmar_common::graph::{
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
+use crate::compile_source;
 use crate::configuration::Configuration;
 use crate::diagnostic::{Diagnostics, Report, Severity};
-use crate::finish;
 use crate::source::Source;
 
 const SOURCE_NAME: &str = "the section";
@@ -73,7 +73,7 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
     report.value_defaults = value_defaults;
     report.inherited_variables = pass_env;
     report.packages_file = project_defaults.packages_file;
-    let compiled = finish(&source, report);
+    let compiled = compile_source(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(SectionError::Invalid(compiled.diagnostics));
     };
@@ -83,7 +83,7 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
         return Err(SectionError::DeclaresParameter { name });
     }
 
-    if graph.time_limit.take().is_some() {
+    if graph.time_limit.is_some() {
         return Err(SectionError::HasTimeLimit);
     }
     graph.rebase_tasks(&project_defaults.base_dir);

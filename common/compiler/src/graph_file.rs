@@ -54,20 +54,24 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
         return None;
     }
 
-    let read = file.read_to_end(&mut bytes).map_err(LoadError::Read);
-    let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
+    Some(read_rest(file, bytes).map_err(|reason| {
         let name = path.display();
         let message = format!("cannot load the compiled graph {name}: {reason}");
         let help = "compile the pipeline again".to_owned();
         Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
-    });
-    Some(graph.map(|graph| GraphFile {
-        graph,
-        digest: Digest::of(&bytes),
     }))
 }
 
-fn open(bytes: &[u8]) -> Result<Graph, LoadError> {
+/// `bytes` is the start of the file, which has already been read.
+fn read_rest(mut file: File, mut bytes: Vec<u8>) -> Result<GraphFile, LoadError> {
+    file.read_to_end(&mut bytes).map_err(LoadError::Read)?;
+    Ok(GraphFile {
+        graph: decode_and_validate(&bytes)?,
+        digest: Digest::of(&bytes),
+    })
+}
+
+fn decode_and_validate(bytes: &[u8]) -> Result<Graph, LoadError> {
     let (_, graph) = envelope::open(EnvelopeKind::Graph, VERSION, bytes)?;
     let graph = graph::decode(graph)?;
     check_conditions(

@@ -73,7 +73,7 @@ pub struct Compilation {
 /// Compiles the text of a pipeline without reading other files. `source_name` is for messages.
 pub fn compile(source_name: &str, text: &str) -> Compilation {
     let source = Source::new(source_name, text);
-    finish(&source, Report::new(&source))
+    compile_source(&source, Report::new(&source))
 }
 
 /// Compiles the text of the file at `path` together with its nested pipelines. Warns about steps
@@ -116,10 +116,11 @@ fn compile_file_with(
         path,
         project.path_to_base(),
     ));
-    finish(&source, report)
+    compile_source(&source, report)
 }
 
-fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
+/// Compiles an outermost text in the context that the caller has set in `report`.
+fn compile_source(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
     let compiled = compile_into(source, &mut report);
     let is_valid = !report.has_errors();
     let (graph, declarations) = match compiled {
@@ -132,10 +133,8 @@ fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
                 is_exhaustive: is_valid,
             };
             if is_valid {
-                report
-                    .configuration
-                    .clone()
-                    .check_patches(&graph, &mut report);
+                let configuration = report.configuration.clone();
+                configuration.check_patches(&graph, &mut report);
             }
             (is_valid.then_some(graph), Some(declarations))
         }
@@ -161,6 +160,8 @@ struct CompiledFile {
     locations: Vec<SourceLocation>,
 }
 
+/// Runs the stages on one text, which may be a nested file. The graph is only valid if `report` has
+/// no errors afterwards.
 fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<CompiledFile> {
     if source.text.len() > PIPELINE_FILE_BYTES_MAX {
         report.nested = file::too_large();

@@ -34,7 +34,7 @@ impl PipelineElement {
         let mut report = Report::new(&source);
         let tree = yaml::load(text, &mut report)?;
         let span = match self {
-            PipelineElement::Step(path) => find(tree.root(), tree.root(), path),
+            PipelineElement::Step(path) => find_step(tree.root(), tree.root(), path),
             PipelineElement::Parameter(name) => {
                 entry_in(tree.root(), "parameters", name).map(|(span, _)| span)
             }
@@ -51,7 +51,7 @@ impl PipelineElement {
 }
 
 /// Follows a dot path from a section, as far as the file has it.
-fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan> {
+fn find_step<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan> {
     // A path alternates between steps and frames. A frame is a branch name, or `*` for map items.
     let mut parts = path.splitn(3, '.');
     let (span, step) = entry_in(section, "steps", parts.next()?)?;
@@ -59,14 +59,27 @@ fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan>
         return Some(span);
     };
 
-    let branch = entry(step, "branches").and_then(|(_, branches)| entry(branches, frame));
-    let used = || match entry(step, "use")?.1.view() {
-        View::Scalar(name) => entry_in(root, "sections", name.text),
-        _ => None,
-    };
-    let inline = || entry(step, if frame == "*" { "branch" } else { frame });
-    let body = branch.or_else(used).or_else(inline);
-    find(root, body.map_or(step, |(_, body)| body), rest).or(Some(span))
+    let body = find_body(root, step, frame).unwrap_or(step);
+    find_step(root, body, rest).or(Some(span))
+}
+
+/// The mapping with the steps that a composite runs in `frame`.
+fn find_body<'t>(root: Yaml<'t>, composite: Yaml<'t>, frame: &str) -> Option<Yaml<'t>> {
+    if let Some((_, branches)) = entry(composite, "branches")
+        && let Some((_, branch)) = entry(branches, frame)
+    {
+        return Some(branch);
+    }
+    if let Some((_, used)) = entry(composite, "use")
+        && let View::Scalar(name) = used.view()
+        && let Some((_, section)) = entry_in(root, "sections", name.text)
+    {
+        return Some(section);
+    }
+
+    // The body is directly under a key, such as `branch` in a map or `default` in a conditional.
+    let key = if frame == "*" { "branch" } else { frame };
+    entry(composite, key).map(|(_, body)| body)
 }
 
 /// An entry of a group such as `steps`. Files of Magnus have their groups under `dag`.

@@ -17,7 +17,7 @@ use crate::source::{Source, Spanned};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileStack {
     files: Vec<PathBuf>,
-    /// The directory at which the paths in all of them start.
+    /// The pipeline's base directory, against which all of these files resolve relative paths.
     pub base: PathBuf,
 }
 
@@ -96,7 +96,17 @@ pub(crate) fn compile(
     report
         .nested_files
         .insert(file_name.clone(), Digest::of(text.as_bytes()));
-    let mut nested = Report::new(&source);
+    compile_with_own_report(&source, stack, cache_defaults, report)
+}
+
+/// Compiles a nested file in the context of the including one, and adds its diagnostics to `report`.
+fn compile_with_own_report(
+    source: &Source<'_>,
+    stack: FileStack,
+    cache_defaults: &CacheDefaults,
+    report: &mut Report<'_>,
+) -> Option<Graph> {
+    let mut nested = Report::new(source);
     nested.capacity = report.capacity.clone();
     nested.files = Some(stack);
     nested.cache_defaults = cache_defaults.clone();
@@ -105,7 +115,9 @@ pub(crate) fn compile(
     // All files share one budget. Otherwise files that each include the next one twice would expand
     // exponentially.
     nested.step_budget = report.step_budget;
-    let compiled = crate::compile_into(&source, &mut nested);
+
+    let compiled = crate::compile_into(source, &mut nested);
+
     report.step_budget = nested.step_budget;
     report.nested_files.append(&mut nested.nested_files);
     let is_valid = !nested.has_errors();

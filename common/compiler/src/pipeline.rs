@@ -14,7 +14,7 @@ use dagmar_common::context::{PythonPipeline, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     self, CacheDefaults, CompositeMode, Function, Graph, LocalCapacity, PYTHON_PATH_VARIABLE,
-    PassEnvError, PassedVariables, SCHEDULED_TIME_PARAMETER, TaskCommand,
+    Partitioning, PassEnvError, PassedVariables, SCHEDULED_TIME_PARAMETER, TaskCommand,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
@@ -33,7 +33,7 @@ use crate::{
 /// A pipeline, with every source of its parameters and its configuration.
 #[derive(Clone, Debug, Default)]
 pub struct PipelineSource {
-    /// A YAML file, a compiled graph or a Python program. With `text`, it is not compiled.
+    /// A YAML file, a compiled graph or a Python program. If `text` is set, that is compiled instead.
     pub file: PathBuf,
     /// The text of an inline pipeline, which has no file.
     pub text: Option<String>,
@@ -91,7 +91,7 @@ pub struct CompiledPipeline {
     pub step_count: usize,
     /// Sorted by name.
     pub parameters: Vec<(Arc<str>, Value)>,
-    /// The variables of all steps; None if no step has `pass_env`.
+    /// The variables that the steps list in `pass_env`; None if no step has that key.
     pub passed: Option<PassedVariables>,
     /// The data that the parameters name, until it is stored.
     pub given_data: Vec<GivenData>,
@@ -109,14 +109,16 @@ pub struct CompiledPipeline {
 
 /// The contents of the files of a [`PipelineSource`].
 struct InputFiles {
-    name: String,
-    /// Empty if the pipeline is precompiled.
-    text: String,
-    precompiled: Option<GraphFile>,
+    pipeline: PipelineContent,
     /// The name and the text of the parameters file, if there is one and it is readable.
     parameters_file: Option<(String, String)>,
     configuration: Arc<Configuration>,
     diagnostics: Diagnostics,
+}
+
+enum PipelineContent {
+    Text(String),
+    Precompiled(Box<GraphFile>),
 }
 
 impl PipelineSource {
@@ -130,8 +132,8 @@ impl PipelineSource {
         &self,
         capacity: Option<LocalCapacity>,
     ) -> Result<CompiledPipeline, Diagnostics> {
-        let mut files = self.read_files()?;
-        let (digest, compiled) = self.compile_graph(&mut files, capacity);
+        let files = self.read_files()?;
+        let (digest, compiled) = self.compile_graph(files.pipeline, &files.configuration, capacity);
 
         let sources = self.parameter_sources(files.parameters_file.as_ref());
         // If the parameters file is unreadable, there is no way to know which values are missing.
@@ -204,19 +206,14 @@ impl PipelineSource {
 
     /// Fails only if the pipeline itself cannot be read.
     fn read_files(&self) -> Result<InputFiles, Diagnostics> {
-        let precompiled = if self.text.is_none() {
-            graph_file::read(&self.file).transpose()?
-        } else {
-            None
-        };
-
         let mut diagnostics = Diagnostics::default();
-        let text = match (&self.text, &precompiled) {
-            (None, None) => read_or_report(&self.file, &mut diagnostics),
-            (text, _) => Some((
-                file_name(Some(&self.file)),
-                text.clone().unwrap_or_default(),
-            )),
+        let pipeline = if let Some(text) = &self.text {
+            Some(PipelineContent::Text(text.clone()))
+        } else if let Some(file) = graph_file::read(&self.file) {
+            Some(PipelineContent::Precompiled(Box::new(file?)))
+        } else {
+            read_or_report(&self.file, &mut diagnostics)
+                .map(|(_, text)| PipelineContent::Text(text))
         };
         let parameters_file = self
             .parameters_file
@@ -225,13 +222,11 @@ impl PipelineSource {
         let (configuration, found) = self.configuration.read();
         let diagnostics = diagnostics.merge(found);
 
-        let Some((name, text)) = text else {
+        let Some(pipeline) = pipeline else {
             return Err(diagnostics);
         };
         Ok(InputFiles {
-            name,
-            text,
-            precompiled,
+            pipeline,
             parameters_file,
             configuration: Arc::new(configuration),
             diagnostics,
@@ -241,34 +236,37 @@ impl PipelineSource {
     /// Compiles the text, or takes the precompiled graph. Also returns the digest of either.
     fn compile_graph(
         &self,
-        files: &mut InputFiles,
+        pipeline: PipelineContent,
+        configuration: &Arc<Configuration>,
         capacity: Option<LocalCapacity>,
     ) -> (Digest, Compilation) {
-        if let Some(file) = files.precompiled.take() {
-            let digest = file.digest;
-            let mut compiled = file.into_compiled();
-            if self.is_traced
-                && let Some(graph) = &mut compiled.graph
-            {
-                trace_all_tasks(graph);
+        let text = match pipeline {
+            PipelineContent::Text(text) => text,
+            PipelineContent::Precompiled(file) => {
+                let digest = file.digest;
+                let mut compiled = file.into_compiled();
+                if self.is_traced
+                    && let Some(graph) = &mut compiled.graph
+                {
+                    trace_all_tasks(graph);
+                }
+                return (digest, compiled);
             }
-            return (digest, compiled);
-        }
+        };
 
         let defaults = CacheDefaults {
             cache: None,
             trace: self.is_traced,
         };
-        let configuration = files.configuration.clone();
         let compiled = compile_file_with(
-            &files.name,
-            &files.text,
+            &self.file.display().to_string(),
+            &text,
             capacity,
-            configuration,
+            configuration.clone(),
             defaults,
             &self.project,
         );
-        (Digest::of(files.text.as_bytes()), compiled)
+        (Digest::of(text.as_bytes()), compiled)
     }
 
     /// Whether the file is a graph from `dagmar compile`.
@@ -280,7 +278,7 @@ impl PipelineSource {
     pub fn recorded_file(&self) -> String {
         // The name of an inline pipeline need not be a path.
         if self.text.is_some() && !self.file.is_file() {
-            return file_name(Some(&self.file));
+            return self.file.display().to_string();
         }
         self.project.recorded_name(&self.file)
     }
@@ -300,13 +298,7 @@ impl PipelineSource {
             base_dir: self.project.defaults.base_dir.clone(),
             pipeline_name: graph.name.clone(),
             pipeline_file: self.recorded_file(),
-            pipeline_digest: match &self.python {
-                // `digest` covers the generated document, not the program that the user wrote.
-                Some(_) => std::fs::read(&self.file)
-                    .ok()
-                    .map(|program| Digest::of(&program)),
-                None => self.text.is_none().then_some(digest),
-            },
+            pipeline_digest: self.file_digest(digest),
             python_pipeline: self
                 .python
                 .as_ref()
@@ -324,6 +316,16 @@ impl PipelineSource {
         }
     }
 
+    /// The digest of the file that the user wrote; None for an inline pipeline.
+    fn file_digest(&self, compiled_digest: Digest) -> Option<Digest> {
+        if self.python.is_some() {
+            // What was compiled is the document that the program generated, not the program.
+            let program = std::fs::read(&self.file).ok()?;
+            return Some(Digest::of(&program));
+        }
+        self.text.is_none().then_some(compiled_digest)
+    }
+
     /// Fixes the partition and the scheduled time, and returns the notice about a default partition.
     fn bind_logical_time(
         &self,
@@ -334,49 +336,25 @@ impl PipelineSource {
         if self.is_graph_only {
             return Ok(None);
         }
-        let has_value = |name: &String| parameters.iter().any(|(other, _)| **other == **name);
-        let is_argument = |name: &str| {
-            self.arguments.iter().any(|argument| {
-                argument
-                    .split_once('=')
-                    .is_some_and(|(given, _)| given == name)
-            })
-        };
-
-        let mut defaulted = None;
-        if let Some(partitioning) = &graph.settings.partition {
-            let key = &partitioning.name;
-            let names = partitioning.parameter_names();
-            if self.is_template
-                && let Some(name) = names.iter().find(|name| has_value(name))
-            {
-                let message = format!("{name} cannot be set here: each run has its own partition");
-                return Err(Error::new(Code::Usage, message).with_help(format!(
-                    "remove the value, and pass `-p {key}=…` to `dagmar run`"
-                )));
-            }
-
-            // The names after the key are the bounds of the partition, such as `day_start`.
-            if let Some(name) = names[1..].iter().find(|name| is_argument(name)) {
-                let message = format!("{name} cannot be set, because it follows from {key}");
-                return Err(
-                    Error::new(Code::Usage, message).with_help(format!("pass `-p {key}=…`"))
-                );
-            }
-            if !has_value(key) {
-                defaulted = Some(partitioning);
-            }
+        let partitioning = graph.settings.partition.as_ref();
+        if let Some(partitioning) = partitioning {
+            self.check_partition_values(partitioning, parameters)?;
         }
-
         if self.is_template {
             return Ok(None);
         }
-        context.scheduled_time = if is_argument(SCHEDULED_TIME_PARAMETER) {
+
+        // Find out now whether the user chose a partition, because `bind` adds the default one.
+        let defaulted =
+            partitioning.filter(|partitioning| !has_value(parameters, &partitioning.name));
+        // In `bind`, a time in the context would override the user's argument.
+        context.scheduled_time = if self.has_argument(SCHEDULED_TIME_PARAMETER) {
             None
         } else {
             self.scheduled_time
         };
         logical_time::bind(graph, parameters, context, jiff::Timestamp::now().into())?;
+
         let (Some(partitioning), Some(partition)) = (defaulted, &context.partition) else {
             return Ok(None);
         };
@@ -386,6 +364,36 @@ impl PipelineSource {
         Ok(Some(format!(
             "running for {name}={key}, the last complete {period}"
         )))
+    }
+
+    /// Rejects values for those parameters of a partition that the user may not set.
+    fn check_partition_values(
+        &self,
+        partitioning: &Partitioning,
+        parameters: &[(Arc<str>, Value)],
+    ) -> Result<(), Error> {
+        let names = partitioning.parameter_names();
+        let [key, bounds @ ..] = &names;
+        if self.is_template
+            && let Some(name) = names.iter().find(|name| has_value(parameters, name))
+        {
+            let message = format!("{name} cannot be set here: each run has its own partition");
+            let help = format!("remove the value, and pass `-p {key}=…` to `dagmar run`");
+            return Err(Error::new(Code::Usage, message).with_help(help));
+        }
+        if let Some(name) = bounds.iter().find(|name| self.has_argument(name)) {
+            let message = format!("{name} cannot be set, because it follows from {key}");
+            let help = format!("pass `-p {key}=…`");
+            return Err(Error::new(Code::Usage, message).with_help(help));
+        }
+        Ok(())
+    }
+
+    fn has_argument(&self, name: &str) -> bool {
+        self.arguments
+            .iter()
+            .filter_map(|argument| argument.split_once('='))
+            .any(|(given, _)| given == name)
     }
 
     /// The values from the parameters file, the environment and the arguments, for a program that
@@ -402,7 +410,7 @@ impl PipelineSource {
         let file = self
             .parameters_file
             .as_deref()
-            .map(|path| read_file(path).map(|text| (file_name(Some(path)), text)))
+            .map(|path| read_file(path).map(|text| (path.display().to_string(), text)))
             .transpose()?;
         let sources = self.parameter_sources(file.as_ref());
         let diagnostics = initial_values(&Default::default(), &sources).diagnostics;
@@ -466,30 +474,43 @@ impl ConfigurationSource {
     }
 }
 
-/// Records how the steps import a program. If a retry imported it in another way, all of their
-/// definitions would change.
+fn has_value(parameters: &[(Arc<str>, Value)], name: &str) -> bool {
+    parameters.iter().any(|(other, _)| &**other == name)
+}
+
+/// Adds the module name and the search path with which the tasks import the program in `file`. Both
+/// are part of the tasks' definitions, so a retry must reuse them, or all tasks would look changed.
 fn with_imports(pipeline: &PythonPipeline, file: &Path, graph: &Graph) -> PythonPipeline {
-    let stem = file.with_extension("");
-    let mut modules = graph.tasks.iter().filter_map(|task| match &task.function {
-        Function::Process(TaskCommand::Python(function)) => Some(function.path.split_once(':')?.0),
-        _ => None,
-    });
-    let module = modules.find(|module| stem.ends_with(module.replace('.', "/")));
-    let in_root = graph
-        .tasks
-        .iter()
-        .filter(|task| task.environment.working_dir.is_none());
-    let mut variables = in_root.flat_map(|task| &task.environment.env);
-    let search_path = variables.find(|(name, _)| name == PYTHON_PATH_VARIABLE);
     PythonPipeline {
         name: pipeline.name.clone(),
-        module: module.unwrap_or_default().to_owned(),
-        search_path: Some(
-            search_path
-                .map(|(_, dirs)| dirs.clone())
-                .unwrap_or_default(),
-        ),
+        module: module_name_of(file, graph).unwrap_or_default().to_owned(),
+        search_path: Some(python_search_path(graph).unwrap_or_default().to_owned()),
     }
+}
+
+/// The name under which tasks import `file`, such as `flows.train` for `src/flows/train.py`.
+fn module_name_of<'g>(file: &Path, graph: &'g Graph) -> Option<&'g str> {
+    let stem = file.with_extension("");
+    for task in &graph.tasks {
+        if let Function::Process(TaskCommand::Python(function)) = &task.function
+            && let Some((module, _)) = function.path.split_once(':')
+            && stem.ends_with(module.replace('.', "/"))
+        {
+            return Some(module);
+        }
+    }
+    None
+}
+
+/// The first search path that is set by a task without a working directory of its own.
+fn python_search_path(graph: &Graph) -> Option<&str> {
+    graph
+        .tasks
+        .iter()
+        .filter(|task| task.environment.working_dir.is_none())
+        .flat_map(|task| &task.environment.env)
+        .find(|(name, _)| name == PYTHON_PATH_VARIABLE)
+        .map(|(_, dirs)| dirs.as_str())
 }
 
 /// Traces every task, because a compiled graph no longer shows which steps have opted out.
@@ -507,15 +528,10 @@ fn trace_all_tasks(graph: &mut Graph) {
 /// Returns the name and the text of a file, or adds the reason why it cannot be read.
 fn read_or_report(path: &Path, diagnostics: &mut Diagnostics) -> Option<(String, String)> {
     match read_file(path) {
-        Ok(text) => Some((file_name(Some(path)), text)),
+        Ok(text) => Some((path.display().to_string(), text)),
         Err(found) => {
             *diagnostics = std::mem::take(diagnostics).merge(found);
             None
         }
     }
-}
-
-fn file_name(path: Option<&Path>) -> String {
-    path.map(|path| path.display().to_string())
-        .unwrap_or_default()
 }

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use dagmar_common::graph::ProjectDefaults;
 use dagmar_common::project_path;
 
-/// The default stands for the root of any project.
+/// The project of a pipeline. The default value describes a process in the root directory, for which
+/// all paths stay as they are given.
 #[derive(Clone, Debug, Default)]
 pub struct SourceProject {
     pub root: PathBuf,

@@ -35,7 +35,8 @@ pub struct Source<'a> {
     pub name: &'a str,
     pub text: &'a str,
     line_starts: OnceCell<Vec<u32>>,
-    /// The offset and column of the last lookup, because a file can be a single line of 64 MiB.
+    /// The offset and column of the last lookup. A file can be a single line of 64 MiB, in which
+    /// counting every column from the start of the line would be too slow.
     last_lookup: Cell<(usize, usize)>,
 }
 
@@ -54,16 +55,16 @@ impl<'a> Source<'a> {
         let line = self.line_of(offset);
         let start = self.line_range(line).start;
         let offset = offset as usize;
-        let (last_offset, column) = self.last_lookup.get();
+        let (last_offset, last_column) = self.last_lookup.get();
         // Continue from the last lookup if it was earlier on this line, instead of counting again.
-        let (from, column) = if (start..=offset).contains(&last_offset) {
-            (last_offset, column)
+        let (from, from_column) = if (start..=offset).contains(&last_offset) {
+            (last_offset, last_column)
         } else {
             (start, 1)
         };
 
         let between = self.text.get(from..offset).unwrap_or_default();
-        let column = column + between.chars().count();
+        let column = from_column + between.chars().count();
         self.last_lookup.set((offset, column));
         (line, column)
     }

@@ -13,22 +13,30 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
     let lower = word.to_lowercase();
 
     // One third of the letters may differ, in short words one letter.
-    let max = (word.chars().count() / 3).max(1);
+    let edits_max = (word.chars().count() / 3).max(1);
+    // The lengths may differ by more than that, so that `start` finds `start_at` as a prefix.
+    let length_difference_max = 2 * edits_max + 2;
     known
         .into_iter()
-        .filter(|candidate| candidate.len().abs_diff(word.len()) <= 2 * max + 2)
+        .filter(|candidate| candidate.len().abs_diff(word.len()) <= length_difference_max)
         .take(CANDIDATES_MAX)
-        .map(|candidate| (distance(&lower, &candidate.to_lowercase(), max), candidate))
+        .map(|candidate| {
+            (
+                distance(&lower, &candidate.to_lowercase(), edits_max),
+                candidate,
+            )
+        })
         .filter(|(distance, candidate)| {
             // Short words without a common letter are not similar: `a` is not a mistyped `b`.
-            *distance <= max && *distance < candidate.chars().count()
+            *distance <= edits_max && *distance < candidate.chars().count()
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
 
-/// The edit distance. If one word is a prefix of the other, the distance is at most `max`.
-fn distance(word: &str, candidate: &str, max: usize) -> usize {
+/// The edit distance. It is capped at `edits_max` if one word is a prefix of the other and has at
+/// least three bytes, so that such words always count as similar.
+fn distance(word: &str, candidate: &str, edits_max: usize) -> usize {
     let (short, long) = if word.len() < candidate.len() {
         (word, candidate)
     } else {
@@ -36,7 +44,11 @@ fn distance(word: &str, candidate: &str, max: usize) -> usize {
     };
     let edits = strsim::osa_distance(word, candidate);
     let is_prefix = short.len() >= 3 && long.starts_with(short);
-    if is_prefix { edits.min(max) } else { edits }
+    if is_prefix {
+        edits.min(edits_max)
+    } else {
+        edits
+    }
 }
 
 /// Formats the suggestion: `did you mean `total`?`

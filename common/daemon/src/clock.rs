@@ -24,7 +24,7 @@ pub fn wall() -> WallTime {
     )
 }
 
-/// Times before 1970 are clamped to 1970.
+/// Converts a wall time to a [`SystemTime`]. Times before 1970 are clamped to 1970.
 pub fn system(wall: WallTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(u64::try_from(wall.0).unwrap_or(0))
 }
@@ -34,7 +34,7 @@ pub fn minus_max_skew(wall: WallTime) -> WallTime {
     WallTime(wall.0.saturating_sub(3_600_000_000))
 }
 
-/// Both clocks, as a member needs them.
+/// Reads both clocks.
 pub fn now() -> Now {
     Now {
         boot: boot(),

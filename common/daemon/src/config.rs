@@ -28,10 +28,11 @@ pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, E
     let Some((daemon, path)) = find_config::<P>(&args) else {
         return P::try_parse_from(args);
     };
-    let settings = daemon.read(&path)?;
+    let settings = daemon.read_settings(&path)?;
 
-    // Flags go directly after the daemon's name, before a subcommand such as `join`.
-    let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
+    // Flags go directly after the daemon's name, before a subcommand such as `join`. The name
+    // is the last word of the shortest prefix of the arguments that selects the daemon.
+    let after_name = (1..args.len()).find(|end| DaemonCommand::find::<P>(&args[..*end]).is_some());
     let position = after_name.unwrap_or(args.len());
     let added = settings
         .iter()
@@ -51,7 +52,7 @@ pub fn parse_size(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("expected a size such as 500MB or 10GB, or 0")
 }
 
-fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
+fn find_config<P: Parser>(args: &[OsString]) -> Option<(DaemonCommand, PathBuf)> {
     // Avoids parsing the arguments of all other commands twice.
     let has_flag = args
         .iter()
@@ -59,12 +60,13 @@ fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
     if !has_flag {
         return None;
     }
-    let daemon = Daemon::find::<P>(args)?;
+    let daemon = DaemonCommand::find::<P>(args)?;
     let path = daemon.matches.get_one::<PathBuf>(ARGUMENT)?.clone();
     Some((daemon, path))
 }
 
-struct Daemon {
+/// The command or subcommand that starts a daemon, with the arguments that it was given.
+struct DaemonCommand {
     command: Command,
     matches: ArgMatches,
 }
@@ -76,9 +78,9 @@ struct Setting {
     args: Vec<String>,
 }
 
-impl Daemon {
+impl DaemonCommand {
     /// Finds the selected command or subcommand that accepts a configuration file.
-    fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
+    fn find<P: Parser>(args: &[OsString]) -> Option<DaemonCommand> {
         // Ignore errors: required flags may be in the file, which has not been read yet.
         let root_matches = P::command()
             .ignore_errors(true)
@@ -96,13 +98,13 @@ impl Daemon {
             matches = inner;
         }
 
-        Some(Daemon {
+        Some(DaemonCommand {
             command: command.clone(),
             matches: matches.clone(),
         })
     }
 
-    fn read(&self, path: &Path) -> Result<Vec<Setting>, Error> {
+    fn read_settings(&self, path: &Path) -> Result<Vec<Setting>, Error> {
         let text = fs::read_to_string(path).map_err(|error| invalid(path, error))?;
         let table = text.parse::<Table>().map_err(|error| {
             // Report only the line number, because the line may hold a password.
@@ -156,6 +158,7 @@ fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
             .map(|(name, item)| arg(&format!("{name}="), item))
             .collect(),
         (ArgAction::Append | ArgAction::Set, item) => Some(vec![arg("", item)?]),
+        // All other flags are switches, which take no value.
         (_, Value::Boolean(true)) => Some(vec![flag.to_owned()]),
         (_, Value::Boolean(false)) => Some(Vec::new()),
         _ => None,

@@ -83,7 +83,7 @@ pub fn message(payload: &(dyn Any + Send)) -> &str {
         .unwrap_or("no message")
 }
 
-/// Runs work that can fail, and turns its panic into a failure.
+/// Like [`isolate`], for work that already returns an [`Error`]: a panic becomes an internal error.
 pub fn isolated<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     isolate(work).unwrap_or_else(|panicked| {
         Err(Error::new(Code::Internal, panicked.to_string())

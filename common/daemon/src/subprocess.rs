@@ -16,7 +16,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The default time limit of a helper program.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// The limit on each of its stdout and stderr.
+/// A program that prints more on stdout is killed. If it prints more on stderr, that pipe is
+/// closed.
 pub const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The interval of checks whether a program that has closed its pipes has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -43,8 +44,8 @@ pub fn command(program: &str) -> Command {
     command
 }
 
-/// Runs a program to its end, and returns its stdout. At a limit, it is killed together with the
-/// process group that it leads.
+/// Runs a program to its end, and returns its stdout. If it exceeds `timeout` or prints too much on
+/// stdout, it is killed together with the process group that it leads.
 pub fn run(
     command: &mut Command,
     input: &[u8],
@@ -89,14 +90,14 @@ fn describe_failure(output: &Output) -> String {
 }
 
 /// Writes the input, and returns the exit status with stdout and stderr. No call blocks beyond the
-/// deadline: a descendant that has left the process group survives a kill with the pipes open.
+/// deadline. Killing the program would not be enough to end a blocking read, because a descendant
+/// that has left the process group can keep the pipes open.
+///
+/// Fails with `TimedOut` at the deadline, and with `FileTooLarge` if stdout exceeds its limit.
 fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Result<Output> {
     let mut stdin = nonblocking(child.stdin.take())?;
-    let mut pipes = [
-        nonblocking(child.stdout.take())?,
-        nonblocking(child.stderr.take())?,
-    ];
-    let mut outputs = [Vec::new(), Vec::new()];
+    let mut stdout = Capture::new(nonblocking(child.stdout.take())?);
+    let mut stderr = Capture::new(nonblocking(child.stderr.take())?);
     loop {
         if let Some(pipe) = &mut stdin {
             let is_done = write(pipe, &mut input);
@@ -104,26 +105,19 @@ fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Re
                 stdin = None;
             }
         }
-        for (slot, text) in pipes.iter_mut().zip(&mut outputs) {
-            let Some(pipe) = slot else { continue };
-            let is_done = read(pipe, text);
-            if is_done {
-                *slot = None;
-            }
-        }
-        let [stdout, _] = &outputs;
-        if stdout.len() as u64 > OUTPUT_BYTES_MAX {
+        stdout.read_available();
+        stderr.read_available();
+        if stdout.bytes.len() as u64 > OUTPUT_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
         let mut remaining = deadline.saturating_duration_since(Instant::now());
-        if pipes.iter().all(Option::is_none) {
+        if stdout.pipe.is_none() && stderr.pipe.is_none() {
             if let Some(status) = child.try_wait()? {
-                let [stdout, stderr] = outputs;
                 return Ok(Output {
                     status,
-                    stdout,
-                    stderr,
+                    stdout: stdout.bytes,
+                    stderr: stderr.bytes,
                 });
             }
             // With the pipes closed, nothing wakes `poll` when the program exits.
@@ -133,8 +127,8 @@ fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Re
         if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let readable = pipes
-            .iter()
+        let readable = [&stdout.pipe, &stderr.pipe]
+            .into_iter()
             .flatten()
             .map(|pipe| PollFd::new(pipe, PollFlags::IN));
         let writable = stdin.iter().map(|pipe| PollFd::new(pipe, PollFlags::OUT));
@@ -166,13 +160,32 @@ fn write(pipe: &mut File, input: &mut &[u8]) -> bool {
     }
 }
 
-/// Reads what has arrived, up to one byte more than the limit, and returns whether the
-/// pipe can be closed.
-fn read(pipe: &mut File, text: &mut Vec<u8>) -> bool {
-    let read = pipe
-        .take(OUTPUT_BYTES_MAX + 1 - text.len() as u64)
-        .read_to_end(text);
-    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+/// One output stream of a program, and what has been read from it.
+struct Capture {
+    /// None once the pipe is closed.
+    pipe: Option<File>,
+    bytes: Vec<u8>,
+}
+
+impl Capture {
+    fn new(pipe: Option<File>) -> Capture {
+        Capture {
+            pipe,
+            bytes: Vec::new(),
+        }
+    }
+
+    /// Reads without blocking. Closes the pipe at its end, after an error, or beyond the limit.
+    fn read_available(&mut self) {
+        let Some(pipe) = &mut self.pipe else { return };
+        // The extra byte shows that the limit was exceeded, and not just reached.
+        let room = OUTPUT_BYTES_MAX + 1 - self.bytes.len() as u64;
+        let result = pipe.take(room).read_to_end(&mut self.bytes);
+        let expects_more = result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        if !expects_more {
+            self.pipe = None;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -8,14 +8,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::namespace::Namespace;
 
-/// A namespace has at most one turn at a time, and then goes to the end of the queue. So however
-/// many threads it has, another namespace waits for one turn of it at most.
+/// A namespace has at most one turn at a time, and then goes to the end of the queue. So it delays
+/// another namespace by at most one turn, however many of its threads are waiting.
 pub struct Turns {
     capacity: usize,
     queue: Mutex<Queue>,
 }
 
 struct Queue {
+    /// The namespaces that have a turn now.
     holders: Vec<Namespace>,
     /// In the order of their next turns.
     waiting: VecDeque<Waiters>,
@@ -24,6 +25,7 @@ struct Queue {
 /// The threads of one namespace that wait; at least one.
 struct Waiters {
     namespace: Namespace,
+    /// Each thread blocks on its channel until a message grants it a turn.
     threads: VecDeque<SyncSender<()>>,
 }
 
@@ -48,7 +50,7 @@ impl Turns {
 
     /// Waits for a turn. A thread that already has one here would wait for ever.
     pub fn wait(&self, namespace: &Namespace) -> Turn<'_> {
-        self.join(self.lock(), namespace)
+        self.enqueue_and_wait(self.lock(), namespace)
     }
 
     /// Like [`wait`](Self::wait), unless `waiting_max` threads of the namespace are waiting.
@@ -65,10 +67,14 @@ impl Turns {
         if own.is_some_and(|waiters| waiters.threads.len() >= waiting_max) {
             return None;
         }
-        Some(self.join(queue, namespace))
+        Some(self.enqueue_and_wait(queue, namespace))
     }
 
-    fn join(&self, mut queue: MutexGuard<'_, Queue>, namespace: &Namespace) -> Turn<'_> {
+    fn enqueue_and_wait(
+        &self,
+        mut queue: MutexGuard<'_, Queue>,
+        namespace: &Namespace,
+    ) -> Turn<'_> {
         let (sender, granted) = sync_channel(1);
         queue.push(namespace, sender);
         queue.grant(self.capacity);
@@ -114,6 +120,7 @@ impl Queue {
         }
     }
 
+    /// Ends the turn of a namespace, and moves its waiting threads to the end of the queue.
     fn release(&mut self, namespace: &Namespace) {
         self.holders.retain(|holder| holder != namespace);
         let own = self
@@ -127,9 +134,10 @@ impl Queue {
 
     fn grant(&mut self, capacity: usize) {
         for waiters in &mut self.waiting {
-            if self.holders.len() < capacity
-                && !self.holders.contains(&waiters.namespace)
-                && let Some(thread) = waiters.threads.pop_front()
+            if self.holders.len() >= capacity || self.holders.contains(&waiters.namespace) {
+                continue;
+            }
+            if let Some(thread) = waiters.threads.pop_front()
                 && thread.send(()).is_ok()
             {
                 self.holders.push(waiters.namespace.clone());

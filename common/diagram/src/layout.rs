@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use bincode::{Decode, Encode};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, StepKind, Wait,
+    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, StepKind, Wait,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 
@@ -52,12 +52,12 @@ const SVG_SIZES: Sizes = Sizes {
 /// A step has an icon and its name, above its note and its duration. A header has them in one line.
 const WEB_UI_SIZES: Sizes = Sizes {
     step_width: |step| {
-        let name = 8.0 * length(&step.name) + 72.0;
-        let note = 7.0 * length(&step.note) + 112.0;
+        let name = 8.0 * char_count(&step.name) + 72.0;
+        let note = 7.0 * char_count(&step.note) + 112.0;
         name.max(note).max(168.0)
     },
     step_height: 56.0,
-    header_width: |group| 8.0 * length(&group.name) + 7.0 * length(&group.note) + 144.0,
+    header_width: |group| 8.0 * char_count(&group.name) + 7.0 * char_count(&group.note) + 144.0,
     header_height: 40.0,
     padding: 16.0,
     gaps: Gaps {
@@ -122,7 +122,7 @@ impl Diagram {
             graph,
             sizes: &SVG_SIZES,
             folded,
-            is_interactive: false,
+            is_for_web_ui: false,
         };
         layout.run("dagmar graph -o dot    to render the graph with another tool")
     }
@@ -134,7 +134,7 @@ impl Diagram {
             graph,
             sizes: &WEB_UI_SIZES,
             folded,
-            is_interactive: true,
+            is_for_web_ui: true,
         };
         layout.run("fold composite steps, or use the timeline")
     }
@@ -144,18 +144,18 @@ struct Layout<'a> {
     graph: &'a Graph,
     sizes: &'a Sizes,
     folded: &'a HashSet<String>,
-    /// Whether paths must be unique, and boxes must not be empty.
-    is_interactive: bool,
+    /// The web UI needs a unique path for each shape, and shows an empty box as a plain step.
+    is_for_web_ui: bool,
 }
 
 impl Layout<'_> {
-    fn run(&self, help: &str) -> Result<Diagram, Error> {
+    fn run(&self, help_if_too_large: &str) -> Result<Diagram, Error> {
         let steps = self.visible_steps(SectionNo(0));
         if steps > STEPS_MAX {
             let message = format!("too many steps for a readable diagram: {steps}");
             return Err(Error::new(Code::Usage, message)
                 .with_detail(format!("the limit is {STEPS_MAX}"))
-                .with_help(help));
+                .with_help(help_if_too_large));
         }
         Ok(self.section(SectionNo(0)))
     }
@@ -183,23 +183,8 @@ impl Layout<'_> {
     /// The sections to draw in a composite, each with the name of its branch.
     fn bodies<'c>(&self, composite: &'c Composite) -> Vec<(SectionNo, Option<&'c str>)> {
         let mut bodies = composite.sections();
-        if self.is_interactive && composite.is_dynamic() {
-            // Generated sections share their paths, and the newest one with a step counts.
-            let mut names = HashSet::new();
-            bodies.reverse();
-            bodies.retain(|body| {
-                let section = self.graph.section(*body);
-                let steps = section
-                    .nodes()
-                    .filter(|node| !section.kind(*node).is_terminal());
-                let own: HashSet<&str> = steps.map(|node| section.name(node)).collect();
-                let is_new = own.is_disjoint(&names);
-                if is_new {
-                    names.extend(own);
-                }
-                is_new
-            });
-            bodies.reverse();
+        if self.is_for_web_ui && composite.is_dynamic() {
+            bodies = self.without_superseded(&bodies);
         }
 
         let branch = |body: SectionNo| {
@@ -214,32 +199,33 @@ impl Layout<'_> {
             .collect()
     }
 
-    /// Terminal nodes are omitted, since every pipeline has them.
+    /// Selects among the sections that a dynamic step has generated, which are given oldest first.
+    /// Steps of the same name in two of them would have the same path, so a section is left out if
+    /// it shares a step name with a newer section that is drawn.
+    fn without_superseded(&self, generated: &[SectionNo]) -> Vec<SectionNo> {
+        let mut drawn = Vec::new();
+        let mut drawn_names: HashSet<&str> = HashSet::new();
+        for body in generated.iter().rev() {
+            let section = self.graph.section(*body);
+            let names: HashSet<&str> = drawn_nodes(section)
+                .map(|node| section.name(node))
+                .collect();
+            if names.is_disjoint(&drawn_names) {
+                drawn_names.extend(names);
+                drawn.push(*body);
+            }
+        }
+        drawn.reverse();
+        drawn
+    }
+
+    /// Lays out one section at the origin.
     fn section(&self, number: SectionNo) -> Diagram {
         let graph = self.graph;
         let section = graph.section(number);
-        let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
-        let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
+        let nodes: Vec<NodeNo> = drawn_nodes(section).collect();
 
         let inner: Vec<Diagram> = nodes.iter().map(|node| self.step(number, *node)).collect();
-        let mut links = Vec::new();
-        for (from, node) in nodes.iter().enumerate() {
-            for (kind, target) in section.edges(*node).iter() {
-                // The target is missing if it is a terminal node, which is not drawn.
-                let Ok(to) = nodes.binary_search(&target) else {
-                    continue;
-                };
-                // A condition that names a step that is needed anyway adds no second line.
-                let is_duplicate = links
-                    .iter()
-                    .rev()
-                    .any(|link: &Edge<_>| (link.from, link.to) == (from, to));
-                if !is_duplicate {
-                    links.push(Edge { from, to, kind });
-                }
-            }
-        }
-
         let vertices: Vec<Vertex> = inner
             .iter()
             .map(|item| Vertex {
@@ -248,27 +234,16 @@ impl Layout<'_> {
             })
             .collect();
 
-        // Invisible edges place the steps that run at the end of a section after all others.
+        let mut links = edges_between(section, &nodes);
         let visible_edges = links.len();
-        let layers = assign_layers(nodes.len(), &links);
-        let condition = |index: &usize| graph.condition(number, nodes[*index]);
-        let others = (0..nodes.len())
-            .filter(|item| condition(item).is_none_or(|item| item.finalizer.is_none()));
-        if let Some(from) = others.max_by_key(|index| layers[*index]) {
-            let last = (0..nodes.len())
-                .filter(|item| condition(item).is_some_and(|item| item.ends_section));
-            links.extend(last.map(|to| Edge {
-                from,
-                to,
-                kind: EdgeKind::State,
-            }));
-        }
+        let invisible = self.edges_to_finalizers(number, &nodes, &links);
+        links.extend(invisible);
 
         let arranged = arrange(&vertices, &links, self.sizes.gaps);
         let mut layout = Diagram {
             width: arranged.width,
             height: arranged.height,
-            ..<_>::default()
+            ..Diagram::default()
         };
         for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
             layout.insert(diagram, x, y);
@@ -283,6 +258,32 @@ impl Layout<'_> {
             points,
         }));
         layout
+    }
+
+    /// Edges that are not drawn, and only move the finalizers that end a section to the right of
+    /// all ordinary steps.
+    fn edges_to_finalizers(
+        &self,
+        section: SectionNo,
+        nodes: &[NodeNo],
+        links: &[Edge<EdgeKind>],
+    ) -> Vec<Edge<EdgeKind>> {
+        let condition_of = |index: usize| self.graph.condition(section, nodes[index]);
+        let layers = assign_layers(nodes.len(), links);
+        let rightmost_ordinary = (0..nodes.len())
+            .filter(|index| condition_of(*index).is_none_or(|when| when.finalizer.is_none()))
+            .max_by_key(|index| layers[*index]);
+        let Some(from) = rightmost_ordinary else {
+            return Vec::new();
+        };
+        (0..nodes.len())
+            .filter(|index| condition_of(*index).is_some_and(|when| when.ends_section))
+            .map(|to| Edge {
+                from,
+                to,
+                kind: EdgeKind::State,
+            })
+            .collect()
     }
 
     /// One node alone, at the origin.
@@ -350,7 +351,7 @@ impl Layout<'_> {
 
     fn leaf(&self, step: Shape) -> Diagram {
         let width = (self.sizes.step_width)(&step);
-        shape(Shape {
+        single_shape(Shape {
             width,
             height: self.sizes.step_height,
             ..step
@@ -368,7 +369,7 @@ impl Layout<'_> {
 
         let parts = parts();
         let padding = self.sizes.padding;
-        if self.is_interactive && parts.iter().all(|part| part.shapes.is_empty()) {
+        if self.is_for_web_ui && parts.iter().all(|part| part.shapes.is_empty()) {
             return self.leaf(Shape {
                 kind: ShapeKind::Step,
                 ..group
@@ -377,7 +378,7 @@ impl Layout<'_> {
 
         let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
         let width = f64::max(inner, (self.sizes.header_width)(&group)) + 2.0 * padding;
-        let mut layout = shape(Shape {
+        let mut layout = single_shape(Shape {
             width,
             height: self.sizes.header_height,
             ..group
@@ -394,7 +395,36 @@ impl Layout<'_> {
     }
 }
 
-fn shape(shape: Shape) -> Diagram {
+/// The nodes of a section in ascending order, without the terminal nodes that every section has.
+pub fn drawn_nodes(section: &Section) -> impl Iterator<Item = NodeNo> {
+    section
+        .nodes()
+        .filter(|node| !section.kind(*node).is_terminal())
+}
+
+/// The edges to draw. Their ends are indices into `nodes`, which must be sorted.
+fn edges_between(section: &Section, nodes: &[NodeNo]) -> Vec<Edge<EdgeKind>> {
+    let mut links = Vec::new();
+    for (from, node) in nodes.iter().enumerate() {
+        for (kind, target) in section.edges(*node).iter() {
+            // The target is missing if it is a terminal node, which is not drawn.
+            let Ok(to) = nodes.binary_search(&target) else {
+                continue;
+            };
+            // A step that names another in both `needs` and `when` gets only one line from it.
+            let is_duplicate = links
+                .iter()
+                .rev()
+                .any(|link: &Edge<_>| (link.from, link.to) == (from, to));
+            if !is_duplicate {
+                links.push(Edge { from, to, kind });
+            }
+        }
+    }
+    links
+}
+
+fn single_shape(shape: Shape) -> Diagram {
     let width = shape.width;
     let height = shape.height;
     Diagram {
@@ -423,10 +453,10 @@ impl Diagram {
 }
 
 pub fn width_of(text: &str) -> f64 {
-    length(text) * CHAR_WIDTH
+    char_count(text) * CHAR_WIDTH
 }
 
-fn length(text: &str) -> f64 {
+fn char_count(text: &str) -> f64 {
     text.chars().count() as f64
 }
 

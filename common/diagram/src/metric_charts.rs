@@ -33,6 +33,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
         }
     }
 
+    // The left margin has room for the widest label that a value axis can have.
     let numbers = panels
         .iter()
         .flat_map(|panel| &panel.curves)
@@ -82,9 +83,9 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], left: f64, t
             .unwrap_or(0)
     };
 
-    let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
+    let has_one_value_per_run = panel.curves.iter().all(|(_, points)| points.len() == 1);
     let points = || panel.curves.iter().flat_map(|(_, points)| points);
-    let (first, last) = if is_single {
+    let (position_min, position_max) = if has_one_value_per_run {
         range(panel.curves.iter().map(|(run, _)| index_of(run) as f64))
     } else {
         range(points().map(|(position, _)| *position))
@@ -93,11 +94,11 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], left: f64, t
     let plot = Plot {
         left,
         top,
-        first,
-        last,
+        position_min,
+        position_max,
         low,
         high,
-        is_single,
+        has_one_value_per_run,
     };
 
     plot.draw_title_and_axes(out, &panel.title);
@@ -110,12 +111,12 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], left: f64, t
 struct Plot {
     left: f64,
     top: f64,
-    first: f64,
-    last: f64,
+    position_min: f64,
+    position_max: f64,
     low: f64,
     high: f64,
-    /// Each run has a single value. Such runs are plotted side by side.
-    is_single: bool,
+    /// If so, the runs are plotted side by side: a run's position is its index in the legend.
+    has_one_value_per_run: bool,
 }
 
 impl Plot {
@@ -124,7 +125,7 @@ impl Plot {
     }
 
     fn x_of(&self, position: f64) -> f64 {
-        self.left + WIDTH * (position - self.first) / (self.last - self.first)
+        self.left + WIDTH * (position - self.position_min) / (self.position_max - self.position_min)
     }
 
     fn y_of(&self, value: f64) -> f64 {
@@ -153,8 +154,8 @@ impl Plot {
             );
         }
 
-        if !self.is_single {
-            for (position, anchor) in [(self.first, "start"), (self.last, "end")] {
+        if !self.has_one_value_per_run {
+            for (position, anchor) in [(self.position_min, "start"), (self.position_max, "end")] {
                 let x = self.x_of(position);
                 let y = base + 16.0;
                 let label = format_number(position);
@@ -171,7 +172,7 @@ impl Plot {
     fn draw_curve(&self, out: &mut String, run: &str, index: usize, points: &[(f64, f64)]) {
         let color = color(index);
         let coordinates = points.iter().map(|&(position, value)| {
-            let position = if self.is_single {
+            let position = if self.has_one_value_per_run {
                 index as f64
             } else {
                 position
@@ -192,7 +193,7 @@ impl Plot {
         let run = escape_xml(run);
         for ((x, y), (position, value)) in coordinates.zip(points) {
             let value = format_number(*value);
-            let tooltip = if self.is_single {
+            let tooltip = if self.has_one_value_per_run {
                 String::new()
             } else {
                 format!(" at {}", format_number(*position))
@@ -224,7 +225,8 @@ fn range(numbers: impl Iterator<Item = f64>) -> (f64, f64) {
     }
 }
 
-/// A number with at most five significant digits.
+/// A short form of a number: up to four decimals, and one fewer for each further digit before the
+/// point. Very small and very large numbers get an exponent, as in `1.20e-5`.
 fn format_number(value: f64) -> String {
     if value == 0.0 || (1e-4..1e7).contains(&value.abs()) {
         let magnitude = value.abs().max(1.0).log10().floor() as usize;

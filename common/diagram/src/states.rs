@@ -19,7 +19,7 @@ use dagmar_common::step_path::format_step_path;
 
 use crate::Diagram;
 
-/// The statuses, from the least to the most significant.
+/// If the instances of a shape have different statuses, it gets the one that is last in this list.
 const SIGNIFICANCE: [NodeStatus; 7] = [
     NodeStatus::Skipped,
     NodeStatus::Succeeded,
@@ -94,21 +94,25 @@ impl StepStates {
         for entry in entries {
             states.add_entry(&entry?, Some(run));
         }
-        // Add each shape's own numbers to all shapes around it. They are copied first, so that a
-        // nested step is not counted again through its parent.
-        let own = states
+        states.add_to_enclosing_shapes();
+        Ok(states)
+    }
+
+    /// Adds the times and cache hits of each shape to all shapes around it.
+    fn add_to_enclosing_shapes(&mut self) {
+        // Copy the numbers first, so that a nested step is not counted again through its parent.
+        let own = self
             .shapes
             .iter()
             .map(|(path, state)| (path.clone(), state.times, state.cached_count));
         for (path, times, cached_count) in own.collect::<Vec<_>>() {
             for (end, _) in path.match_indices('.') {
-                if let Some(outer) = states.shapes.get_mut(&path[..end]) {
+                if let Some(outer) = self.shapes.get_mut(&path[..end]) {
                     outer.times.include(times);
                     outer.cached_count = outer.cached_count.saturating_add(cached_count);
                 }
             }
         }
-        Ok(states)
     }
 
     /// Collects the states from a run log, for the formats that need no layout.
@@ -137,7 +141,8 @@ impl StepStates {
                 .match_indices('.')
                 .map(|(end, _)| end)
                 .chain([path.len()]);
-            // Path components alternate between step names and frame keys.
+            // Path components alternate between step names and frame keys, so every second prefix
+            // is a frame: `a.left.b.right.c` is in the frames `a.left` and `a.left.b.right`.
             drawn_frames.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
 
@@ -153,7 +158,11 @@ impl StepStates {
 
     /// The state of a shape in one word; empty if it is unknown.
     pub fn label(&self, path: &str) -> &'static str {
-        self.get(path).map_or("", |state| class(&state.counts).0)
+        let Some(state) = self.get(path) else {
+            return "";
+        };
+        let (class, _symbol) = class_and_symbol(&state.counts);
+        class
     }
 
     pub fn add(&mut self, entry: &RunLogEntry) {
@@ -170,11 +179,16 @@ impl StepStates {
                 }
             }
             RunLogEntry::Frame(frame) => {
-                self.state(&frame.path).count(&frame.path, frame.status, 1);
-                self.state(frame.composite()).frames.add(frame.status, 1);
+                self.shape_state_mut(&frame.path)
+                    .count(&frame.path, frame.status, 1);
+                self.shape_state_mut(frame.composite())
+                    .frames
+                    .add(frame.status, 1);
             }
+            // One entry stands for `count` items of a map. Its nodes have paths relative to an
+            // item.
             RunLogEntry::Repeated(repeated) => {
-                self.state(&repeated.composite)
+                self.shape_state_mut(&repeated.composite)
                     .frames
                     .add(repeated.status, repeated.count);
                 for node in &repeated.nodes {
@@ -195,7 +209,7 @@ impl StepStates {
         instances: u32,
         run: Option<&RunRecord>,
     ) -> &mut ShapeState {
-        let state = self.state(path);
+        let state = self.shape_state_mut(path);
         state.count(path, node.status, instances);
         state.frames.open(node);
         if CacheStatus::is_hit_in(&node.outputs) {
@@ -208,7 +222,7 @@ impl StepStates {
     }
 
     /// The state of the shape that stands for a step or a frame.
-    fn state(&mut self, path: &str) -> &mut ShapeState {
+    fn shape_state_mut(&mut self, path: &str) -> &mut ShapeState {
         let mut shape_path = String::with_capacity(path.len());
         for (index, name) in path.split('.').enumerate() {
             if index > 0 {
@@ -238,7 +252,7 @@ impl StepStates {
 }
 
 /// The CSS class and the symbol of a shape.
-pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
+pub fn class_and_symbol(counts: &NodeCounts) -> (&'static str, &'static str) {
     match counts {
         counts if counts.failed > 0 => ("failed", "✗ "),
         counts if counts.active > 0 => ("running", "● "),

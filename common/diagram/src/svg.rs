@@ -7,13 +7,16 @@ use dagmar_common::record::NodeCounts;
 use dagmar_common::step_path::format_step_path;
 
 use crate::layout::{CHAR_WIDTH, width_of};
-use crate::states::class;
+use crate::states::class_and_symbol;
 use crate::{Diagram, Line, Shape, ShapeKind, StepStates};
 
 /// The style sheet of all diagrams, with light and dark themes.
 const DIAGRAM_CSS: &str = include_str!("style.css");
 
 const MARGIN: f64 = 10.0;
+/// The position of a shape's text, relative to its upper left corner.
+const TEXT_INSET: f64 = 9.0;
+const TEXT_BASELINE: f64 = 18.5;
 
 pub fn svg(diagram: &Diagram, states: &StepStates) -> String {
     let width = diagram.width + 2.0 * MARGIN;
@@ -72,16 +75,17 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates) {
          <rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" rx=\"5\"/>\
          <text x=\"{:.1}\" y=\"{:.1}\">{symbol}{name}</text>",
         escape_xml(&format_step_path(&shape.path)),
-        x + 9.0,
-        y + 18.5,
+        x + TEXT_INSET,
+        y + TEXT_BASELINE,
     );
     if !shape.note.is_empty() {
-        let note_x = x + 9.0 + width_of(&shape.name) + 3.5 * CHAR_WIDTH;
+        // The extra characters leave room for the symbol before the name, and for a gap after it.
+        let note_x = x + TEXT_INSET + width_of(&shape.name) + 3.5 * CHAR_WIDTH;
         let note = escape_xml(&shape.note);
         let _ = write!(
             out,
             "<text class=\"note\" x=\"{note_x:.1}\" y=\"{:.1}\">{note}</text>",
-            y + 18.5
+            y + TEXT_BASELINE
         );
     }
     out.push_str("</g>\n");
@@ -119,7 +123,7 @@ fn state_style(counts: Option<&NodeCounts>) -> (&'static str, &'static str, Stri
     let Some(counts) = counts else {
         return ("", "", String::new());
     };
-    let (class, symbol) = class(counts);
+    let (class, symbol) = class_and_symbol(counts);
     let labels = [
         (counts.failed, "failed"),
         (counts.active, "running"),

@@ -6,12 +6,13 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
+use dagmar_common::graph::{Composite, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::step_path::format_step_path;
 use serde_json::{Value, json};
 
 use crate::StepStates;
+use crate::layout::drawn_nodes;
 
 struct Writer<'a> {
     graph: &'a Graph,
@@ -19,7 +20,8 @@ struct Writer<'a> {
     out: String,
     depth: usize,
     language: Language,
-    /// A step inside each composite, since Graphviz attaches edges to nodes and not to clusters.
+    /// The id of the DOT node to which the edges of each step attach. A plain step is its own
+    /// anchor. A composite uses the first step inside it, since an edge cannot end at a cluster.
     anchors: HashMap<(SectionNo, NodeNo), String>,
 }
 
@@ -69,12 +71,6 @@ fn render(graph: &Graph, states: &StepStates, language: Language, head: &str) ->
     writer.out
 }
 
-fn steps(section: &Section) -> impl Iterator<Item = NodeNo> {
-    section
-        .nodes()
-        .filter(|node| !section.kind(*node).is_terminal())
-}
-
 impl Writer<'_> {
     fn line(&mut self, text: &str) {
         let _ = writeln!(self.out, "{:1$}{text}", "", self.depth * 2);
@@ -83,58 +79,72 @@ impl Writer<'_> {
     fn section(&mut self, number: SectionNo) {
         let graph = self.graph;
         let section = graph.section(number);
-        for node in steps(section) {
-            let id = node_id(number, node);
-            let name = quote(section.name(node));
-            let NodeKind::Composite(composite) = section.kind(node) else {
-                let state = self.states.label(&graph.path(number, node, &[]));
-                let color = COLORS.iter().find(|(class, _)| *class == state);
-                self.line(&match (self.language, color) {
-                    (Language::Dot, None) => format!("{id} [label={name}];"),
-                    (Language::Dot, Some((state, color))) => {
-                        format!("{id} [label={name}, color=\"{color}\", tooltip={state}];")
-                    }
-                    (Language::Mermaid, None) => format!("{id}[{name}]"),
-                    (Language::Mermaid, Some((state, _))) => format!("{id}[{name}]:::{state}"),
-                });
-                self.anchors.insert((number, node), id);
-                continue;
-            };
-
-            self.open(&id, &name);
-            let composite = graph.composite(composite);
-            for body in composite.sections() {
-                let branch = composite
-                    .branches()
-                    .iter()
-                    .find(|branch| branch.body == body);
-                if let Some(branch) = branch {
-                    self.open(&format!("{id}_{}", body.0), &quote(&branch.name));
+        for node in drawn_nodes(section) {
+            match section.kind(node) {
+                NodeKind::Composite(composite) => {
+                    self.composite(number, node, graph.composite(composite));
                 }
-
-                self.section(body);
-                let first = steps(graph.section(body)).next();
-                if let Some(anchor) = first.and_then(|first| self.anchors.get(&(body, first))) {
-                    let anchor = anchor.clone();
-                    self.anchors.entry((number, node)).or_insert(anchor);
-                }
-                if branch.is_some() {
-                    self.close();
-                }
+                _ => self.plain_step(number, node),
             }
-            self.close();
         }
 
-        for node in steps(section) {
+        for node in drawn_nodes(section) {
             for (kind, target) in section.edges(node).iter() {
                 if !section.kind(target).is_terminal() {
-                    self.edge(number, node, kind, target);
+                    match self.language {
+                        Language::Dot => self.dot_edge(number, node, kind, target),
+                        Language::Mermaid => self.mermaid_edge(number, node, kind, target),
+                    }
                 }
             }
         }
     }
 
-    fn open(&mut self, id: &str, name: &str) {
+    fn plain_step(&mut self, number: SectionNo, node: NodeNo) {
+        let graph = self.graph;
+        let id = node_id(number, node);
+        let name = quote(graph.section(number).name(node));
+        let state = self.states.label(&graph.path(number, node, &[]));
+        let color = COLORS.iter().find(|(class, _)| *class == state);
+        self.line(&match (self.language, color) {
+            (Language::Dot, None) => format!("{id} [label={name}];"),
+            (Language::Dot, Some((state, color))) => {
+                format!("{id} [label={name}, color=\"{color}\", tooltip={state}];")
+            }
+            (Language::Mermaid, None) => format!("{id}[{name}]"),
+            (Language::Mermaid, Some((state, _))) => format!("{id}[{name}]:::{state}"),
+        });
+        self.anchors.insert((number, node), id);
+    }
+
+    fn composite(&mut self, number: SectionNo, node: NodeNo, composite: &Composite) {
+        let graph = self.graph;
+        let id = node_id(number, node);
+        let name = quote(graph.section(number).name(node));
+        self.open_subgraph(&id, &name);
+        for body in composite.sections() {
+            let branch = composite
+                .branches()
+                .iter()
+                .find(|branch| branch.body == body);
+            if let Some(branch) = branch {
+                self.open_subgraph(&format!("{id}_{}", body.0), &quote(&branch.name));
+            }
+
+            self.section(body);
+            let first = drawn_nodes(graph.section(body)).next();
+            if let Some(anchor) = first.and_then(|first| self.anchors.get(&(body, first))) {
+                let anchor = anchor.clone();
+                self.anchors.entry((number, node)).or_insert(anchor);
+            }
+            if branch.is_some() {
+                self.close_subgraph();
+            }
+        }
+        self.close_subgraph();
+    }
+
+    fn open_subgraph(&mut self, id: &str, name: &str) {
         self.line(&match self.language {
             Language::Dot => format!("subgraph cluster_{id} {{ label={name};"),
             Language::Mermaid => format!("subgraph {id}[{name}]"),
@@ -142,7 +152,7 @@ impl Writer<'_> {
         self.depth += 1;
     }
 
-    fn close(&mut self) {
+    fn close_subgraph(&mut self) {
         self.depth -= 1;
         self.line(if self.language == Language::Dot {
             "}"
@@ -151,25 +161,20 @@ impl Writer<'_> {
         });
     }
 
-    fn edge(&mut self, section: SectionNo, from: NodeNo, kind: EdgeKind, to: NodeNo) {
-        let is_plain = matches!(kind, EdgeKind::Next | EdgeKind::Needs);
-        let label = if kind == EdgeKind::OnFailure {
-            "on failure"
-        } else {
-            ""
-        };
-
+    fn mermaid_edge(&mut self, section: SectionNo, from: NodeNo, kind: EdgeKind, to: NodeNo) {
         let from_id = node_id(section, from);
         let to_id = node_id(section, to);
-        if self.language == Language::Mermaid {
-            let arrow = match kind {
-                _ if is_plain => "-->",
-                EdgeKind::OnFailure => "-. on failure .->",
-                _ => "-.->",
-            };
-            return self.line(&format!("{from_id} {arrow} {to_id}"));
-        }
+        let arrow = match kind {
+            EdgeKind::Next | EdgeKind::Needs => "-->",
+            EdgeKind::OnFailure => "-. on failure .->",
+            EdgeKind::State => "-.->",
+        };
+        self.line(&format!("{from_id} {arrow} {to_id}"));
+    }
 
+    fn dot_edge(&mut self, section: SectionNo, from: NodeNo, kind: EdgeKind, to: NodeNo) {
+        let from_id = node_id(section, from);
+        let to_id = node_id(section, to);
         let anchor = |node| self.anchors.get(&(section, node)).cloned();
         // An empty composite has no node to which Graphviz could attach the edge.
         let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else {
@@ -184,8 +189,10 @@ impl Writer<'_> {
         if head != to_id {
             attributes.push(format!("lhead=cluster_{to_id}"));
         }
-        if !is_plain {
-            attributes.push(format!("style=dashed, label=\"{label}\""));
+        match kind {
+            EdgeKind::Next | EdgeKind::Needs => {}
+            EdgeKind::OnFailure => attributes.push("style=dashed, label=\"on failure\"".to_owned()),
+            EdgeKind::State => attributes.push("style=dashed, label=\"\"".to_owned()),
         }
 
         let attributes = if attributes.is_empty() {
@@ -214,7 +221,7 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
     let mut nodes = Vec::new();
     let mut edges = Vec::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        for node in steps(section) {
+        for node in drawn_nodes(section) {
             let dot_path = graph.path(number, node, &[]);
             let path = format_step_path(&dot_path);
             for (kind, target) in section.edges(node).iter() {

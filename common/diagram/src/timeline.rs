@@ -18,6 +18,11 @@ const INDENT: f64 = 12.0;
 const TICKS: u64 = 5;
 const DURATION_WIDTH: f64 = 70.0;
 
+/// The CSS class of the thin bar for a time in which a step does not run.
+const IDLE_CLASS: &str = "ready";
+/// The CSS class of the marker that stands for all attempts from before the run was retried.
+const EARLIER_ATTEMPTS_CLASS: &str = "before";
+
 struct Bar {
     class: &'static str,
     from: WallTime,
@@ -39,7 +44,7 @@ impl Lane {
             && idle_since < from
         {
             self.bars.push(Bar {
-                class: "ready",
+                class: IDLE_CLASS,
                 from: idle_since,
                 to: from,
                 tooltip: format!("waited {}", format_elapsed(idle_since, from)),
@@ -155,9 +160,13 @@ fn draw_row(
 }
 
 fn draw_bar(out: &mut String, axis: &TimeAxis, bar: &Bar, top: f64) {
-    let inset = if bar.class == "ready" { 8.0 } else { 4.0 };
-    // Keep very short attempts visible. The marker for earlier generations has no duration at all.
-    let width_min = if bar.class == "before" { 8.0 } else { 1.5 };
+    let inset = if bar.class == IDLE_CLASS { 8.0 } else { 4.0 };
+    // Keep very short attempts visible. The marker for earlier attempts has no duration at all.
+    let width_min = if bar.class == EARLIER_ATTEMPTS_CLASS {
+        8.0
+    } else {
+        1.5
+    };
     let x = axis.x_of(bar.from);
     let y = top + inset;
     let width = f64::max(axis.x_of(bar.to) - x, width_min);
@@ -175,7 +184,7 @@ fn format_elapsed(from: WallTime, to: WallTime) -> String {
     format_span_short(Span(u64::try_from(to.0 - from.0).unwrap_or_default()))
 }
 
-/// The bars of a row: a marker for attempts of earlier generations, then each attempt and the wait
+/// The bars of a row: a marker for attempts from before a retry, then each attempt and the wait
 /// before it.
 fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
     let mut lane = Lane {
@@ -207,14 +216,14 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
     {
         let to = row.ended_at.unwrap_or(now);
         let label = display::node_status_label(row.status);
-        lane.add(class(row.status), started_at, to, label);
+        lane.add(node_class(row.status), started_at, to, label);
     }
 
     if matches!(row.status, NodeStatus::Waiting | NodeStatus::Ready)
         && let Some(from) = lane.idle_since
     {
         lane.bars.push(Bar {
-            class: "ready",
+            class: IDLE_CLASS,
             from,
             to: now,
             tooltip: format!("waiting for {}", format_elapsed(from, now)),
@@ -223,7 +232,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
 
     if !earlier_attempts.is_empty() {
         let marker = Bar {
-            class: "before",
+            class: EARLIER_ATTEMPTS_CLASS,
             from: start,
             to: start,
             tooltip: format!("before the retry: {}", earlier_attempts.join(", ")),
@@ -249,12 +258,12 @@ fn attempt_class(status: AttemptStatus) -> &'static str {
     }
 }
 
-fn class(status: NodeStatus) -> &'static str {
+fn node_class(status: NodeStatus) -> &'static str {
     match status {
         NodeStatus::Succeeded => "done",
         NodeStatus::Failed => "failed",
         NodeStatus::Cancelled => "cancelled",
-        NodeStatus::Waiting | NodeStatus::Skipped => "ready",
+        NodeStatus::Waiting | NodeStatus::Skipped => IDLE_CLASS,
         NodeStatus::Ready | NodeStatus::Leased => "running",
     }
 }

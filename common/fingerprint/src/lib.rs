@@ -29,7 +29,8 @@ use ruff_python_ast::Stmt;
 
 /// A larger module has no fingerprint.
 pub const SOURCE_BYTES_MAX: u64 = 512 << 10;
-/// The memo starts anew when it has seen this much source, or this many modules of steps.
+/// The memo is cleared when it has outlines for this many bytes of source, or this many
+/// fingerprints.
 const MEMO_BYTES_MAX: usize = 16 << 20;
 const MEMO_FINGERPRINTS_MAX: usize = 50_000;
 
@@ -63,7 +64,7 @@ pub struct Fingerprint {
     pub rest: Digest,
 }
 
-/// One for each module; None if its bytes count.
+/// One for each module. A module with None must be compared by the hash of its bytes instead.
 pub type Fingerprints = Arc<[Option<Fingerprint>]>;
 
 #[derive(Default)]
@@ -71,6 +72,7 @@ struct Memo {
     /// By the hash of the source; None if that cannot be parsed.
     outlines: HashMap<Digest, Option<Arc<Outline>>>,
     source_bytes: usize,
+    /// By the hash of the modules and the entry points of a step.
     steps: HashMap<Digest, Fingerprints>,
     fingerprint_count: usize,
 }
@@ -89,7 +91,9 @@ pub fn fingerprints(
         .iter()
         .map(|module| outline_of(module.hash, || read(*module)))
         .collect();
-    let parsed = outlines.iter().map(|outline| outline.as_ref()?.as_deref());
+    let parsed = outlines
+        .iter()
+        .map(|outline| outline.as_ref().ok()?.as_deref());
     let program: Vec<_> = modules
         .iter()
         .map(|module| module.path)
@@ -98,7 +102,7 @@ pub fn fingerprints(
     let fingerprints: Fingerprints = selection::fingerprints(&program, entry).into();
 
     // A result with an unavailable source is not cached: another caller may be able to read it.
-    if outlines.iter().all(Option::is_some) {
+    if outlines.iter().all(Result::is_ok) {
         let mut memo = memo();
         memo.fingerprint_count += modules.len();
         memo.steps.insert(key, fingerprints.clone());
@@ -126,24 +130,30 @@ pub fn definition_line(source: &[u8], name: &str) -> Option<usize> {
     Some(source.get(..offset)?.split(|byte| *byte == b'\n').count())
 }
 
-/// None if the source is not available, and `Some(None)` if it cannot be parsed.
+/// The source of a module cannot be read, or no longer has the expected hash.
+struct SourceUnavailable;
+
+/// The outline of the source with this hash; None if the source cannot be parsed.
 fn outline_of(
     hash: Digest,
     read: impl FnOnce() -> Option<Vec<u8>>,
-) -> Option<Option<Arc<Outline>>> {
+) -> Result<Option<Arc<Outline>>, SourceUnavailable> {
     if let Some(known) = memo().outlines.get(&hash) {
-        return Some(known.clone());
+        return Ok(known.clone());
     }
     // The file may have been edited since it was hashed. Its outline would then be cached under the
     // hash of other code.
-    let source = read().filter(|source| Digest::of(source) == hash)?;
+    let source = read()
+        .filter(|source| Digest::of(source) == hash)
+        .ok_or(SourceUnavailable)?;
     let outline = Outline::of(&source).map(Arc::new);
     let mut memo = memo();
     memo.source_bytes += source.len();
     memo.outlines.insert(hash, outline.clone());
-    Some(outline)
+    Ok(outline)
 }
 
+/// Locks the memo, and clears it if it has outgrown its limits.
 fn memo() -> MutexGuard<'static, Memo> {
     let mut memo = MEMO.lock().unwrap_or_else(PoisonError::into_inner);
     if memo.source_bytes > MEMO_BYTES_MAX || memo.fingerprint_count > MEMO_FINGERPRINTS_MAX {

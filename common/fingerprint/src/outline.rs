@@ -69,12 +69,13 @@ pub struct Part {
 pub enum Role {
     /// Code that every importer may run.
     Common,
-    /// Importing the definition has no effect besides binding its name.
+    /// The definition of a task, which on import has no effect besides binding its name.
     Task {
         name: String,
+        /// The hash of the definition without the arguments of its task decorator.
         without_options: Digest,
     },
-    /// The same for a pipeline.
+    /// The definition of the named pipeline, which on import also only binds its name.
     Pipeline(String),
     /// A statement that runs this pipeline at the top level, or that follows such a statement.
     Launch(String),
@@ -100,13 +101,14 @@ impl Outline {
 struct Reader {
     outline: Outline,
     bindings: HashMap<String, Binding>,
-    /// Any name that has not been bound since may stand for anything.
+    /// After `from x import *`, a name that is not in `bindings` need not be a builtin.
     has_star_import: bool,
+    /// The pipeline that an earlier statement runs, as in `train.run()`.
     launched: Option<String>,
 }
 
 enum Binding {
-    /// With the qualified name.
+    /// The qualified name of what was imported, such as `dagmar.task`.
     Import(String),
     Pipeline,
     Other,
@@ -114,34 +116,22 @@ enum Binding {
 
 impl Reader {
     fn add(&mut self, statement: &Stmt) {
-        let own_digest = digest(&ComparableStmt::from(&self.without_options(statement)));
-        let (role, evaluated) = self.classify(statement, own_digest);
+        let without_options = digest(&ComparableStmt::from(&self.without_options(statement)));
+        let (role, evaluated) = self.classify(statement, without_options);
         // In `def train(seed=reseed())`, the default runs on import even if the task is never
         // called. Such an expression becomes a common part of its own.
         for expression in evaluated {
             if self.has_effect(expression) {
-                let references = References::of_expression(expression);
-                self.forget(&references);
-                let digest = digest(&ComparableExpr::from(expression));
-                self.outline.parts.push(Part {
-                    role: Role::Common,
-                    digest,
-                    references,
-                });
+                self.add_common_expression(expression);
             }
         }
 
         let references = References::of_statement(statement);
         // The main block does not run on import, so it binds no names.
         if !matches!(role, Role::MainBlock) {
-            self.forget(&references);
+            self.forget_rebound(&references);
             self.learn_imports(statement);
-            let defined = header(statement).map(|(name, _)| name);
-            for name in &references.bound {
-                let known = self.outline.definitions.entry(name.clone());
-                let own = (defined == Some(name)).then_some(own_digest);
-                known.and_modify(|known| *known = None).or_insert(own);
-            }
+            self.record_definitions(statement, &references, without_options);
         }
 
         match &role {
@@ -160,22 +150,47 @@ impl Reader {
         });
     }
 
-    /// The role of a statement, and the expressions in it that an import evaluates nevertheless.
+    fn add_common_expression(&mut self, expression: &Expr) {
+        let references = References::of_expression(expression);
+        self.forget_rebound(&references);
+        let digest = digest(&ComparableExpr::from(expression));
+        self.outline.parts.push(Part {
+            role: Role::Common,
+            digest,
+            references,
+        });
+    }
+
+    /// Updates [`Outline::definitions`] for each name that the statement binds.
+    fn record_definitions(&mut self, statement: &Stmt, references: &References, hash: Digest) {
+        let defined_name = header(statement).map(|(name, _)| name);
+        let definitions = &mut self.outline.definitions;
+        for name in &references.bound {
+            let is_only_definition =
+                defined_name == Some(name.as_str()) && !definitions.contains_key(name);
+            definitions.insert(name.clone(), is_only_definition.then_some(hash));
+        }
+    }
+
+    /// The role of a statement. For one that may be left out of a fingerprint, this also returns
+    /// the expressions in it that run on import anyway, such as the defaults of parameters.
     fn classify<'s>(&self, statement: &'s Stmt, without_options: Digest) -> (Role, Vec<&'s Expr>) {
         if is_main_block(statement) {
             return (Role::MainBlock, Vec::new());
         }
-        if let Some(definition) = self.definition(statement, without_options) {
+        if let Some(definition) = self.classify_definition(statement, without_options) {
             return definition;
         }
         // A step stops importing the module at the launch, and does not get to this statement.
         if let Some(name) = &self.launched {
             return (Role::Launch(name.clone()), Vec::new());
         }
-        self.launch(statement).unwrap_or((Role::Common, Vec::new()))
+        self.classify_launch(statement)
+            .unwrap_or((Role::Common, Vec::new()))
     }
 
-    fn definition<'s>(
+    /// Recognizes the definition of a task or a pipeline that can be left out of a fingerprint.
+    fn classify_definition<'s>(
         &self,
         statement: &'s Stmt,
         without_options: Digest,
@@ -183,11 +198,11 @@ impl Reader {
         let (name, decorators) = header(statement)?;
         // Dagmar's decorator must be the only one that is not inert. An unknown one could call the
         // function, or register it where other code finds it.
-        let mut others = decorators
+        let mut not_inert = decorators
             .iter()
             .filter(|decorator| !self.is_inert(decorator));
-        let own = self.decorator_name(others.next()?)?;
-        if others.next().is_some() {
+        let own = self.decorator_name(not_inert.next()?)?;
+        if not_inert.next().is_some() {
             return None;
         }
 
@@ -202,7 +217,8 @@ impl Reader {
 
         match statement {
             Stmt::FunctionDef(function) => Some((role, evaluated_by(function))),
-            // A base class can register its subclasses.
+            // A class with a base class is common code, because the base can register its
+            // subclasses.
             Stmt::ClassDef(class)
                 if class
                     .arguments
@@ -246,7 +262,7 @@ impl Reader {
     }
 
     /// Recognizes a statement that starts by running a pipeline: `print(train.run(lr=1).result)`.
-    fn launch<'s>(&self, statement: &'s Stmt) -> Option<(Role, Vec<&'s Expr>)> {
+    fn classify_launch<'s>(&self, statement: &'s Stmt) -> Option<(Role, Vec<&'s Expr>)> {
         let mut first: &Expr = match statement {
             Stmt::Expr(expression) => &expression.value,
             Stmt::Assign(assignment) => &assignment.value,
@@ -265,7 +281,9 @@ impl Reader {
                     {
                         return Some((Role::Launch((*name).to_owned()), arguments(call).collect()));
                     }
+                    // In `print(train.run())`, the first argument runs before the call.
                     Some(_) => call.arguments.args.first()?,
+                    // In `train.run().show()`, the callee itself contains a call.
                     None => &call.func,
                 },
                 _ => return None,
@@ -326,7 +344,7 @@ impl Reader {
 
     /// Marks the names that some code may rebind as unknown. After `task = wrap(task)`, `@task` is
     /// no longer Dagmar's decorator.
-    fn forget(&mut self, references: &References) {
+    fn forget_rebound(&mut self, references: &References) {
         if references.has_star_import {
             self.bindings = HashMap::new();
             self.has_star_import = true;

@@ -54,7 +54,8 @@ pub struct References {
     /// The names in strings such as `"fit"` and `"flow:fit"`.
     pub strings: BTreeSet<String>,
     pub imports: Vec<Import>,
-    /// From a module other than `dagmar`, whose names are known.
+    /// Whether `from x import *` may bind unknown names. `from dagmar import *` does not set this,
+    /// because its names are known.
     pub has_star_import: bool,
     /// The global names that the code may bind.
     pub bound: BTreeSet<String>,
@@ -62,14 +63,15 @@ pub struct References {
 }
 
 pub struct Import {
+    /// The name that the import binds: `c` in `import a.b as c`, and `a` in `import a.b`.
     pub alias: String,
-    /// The last part of the imported name.
+    /// The original name of what is bound: `b` in `import a.b as c`, and `a` in `import a.b`.
     pub name: String,
-    /// As in `from config import config`.
+    /// Whether the name comes from a module of the same name, as in `from config import config`.
     pub is_from_namesake: bool,
 }
 
-/// What code can see besides the definitions that it names.
+/// What code can see besides the definitions that it names. Each level includes those before it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reflection {
     #[default]
@@ -113,12 +115,20 @@ struct Collector<'a> {
     scopes: Vec<Scope<'a>>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScopeKind {
+    /// A function, a lambda or a comprehension.
+    Function,
+    Class,
+}
+
 #[derive(Default)]
 struct Scope<'a> {
     bound: BTreeSet<&'a str>,
     /// Names that stand for something global even if they are bound here: those that are declared
     /// `global`, and those that are imported.
     global: BTreeSet<&'a str>,
+    /// The dotted names that the scope uses. Each has at least one component.
     paths: BTreeSet<Vec<&'a str>>,
 }
 
@@ -127,11 +137,11 @@ impl<'a> Collector<'a> {
         let mut collector = Collector::default();
         visit(&mut collector);
         // Code that assigns to `__name__` can make the main block run on import.
-        collector.reflect_if(collector.found.bound.contains("__name__"));
+        collector.mark_reflective_if(collector.found.bound.contains("__name__"));
         collector.found
     }
 
-    fn in_scope(&mut self, is_class: bool, visit: impl FnOnce(&mut Self)) {
+    fn in_scope(&mut self, kind: ScopeKind, visit: impl FnOnce(&mut Self)) {
         self.scopes.push(Scope::default());
         visit(self);
         let Some(Scope {
@@ -147,8 +157,8 @@ impl<'a> Collector<'a> {
         // makes the name local in all of it. Unbound names move to the enclosing scope.
         for path in paths {
             let is_bound = bound.contains(path[0]);
-            // Until a class has bound a name, it finds the global one.
-            if global.contains(path[0]) || (is_bound && is_class) {
+            // A class body can read the global of a name that it also binds, as in `x = x`.
+            if global.contains(path[0]) || (is_bound && kind == ScopeKind::Class) {
                 self.add_global(&path);
             } else if !is_bound {
                 self.add_path(path);
@@ -157,7 +167,7 @@ impl<'a> Collector<'a> {
     }
 
     fn in_function(&mut self, parameters: Option<&'a Parameters>, visit: impl FnOnce(&mut Self)) {
-        self.in_scope(false, |this| {
+        self.in_scope(ScopeKind::Function, |this| {
             for parameter in parameters.into_iter().flatten() {
                 this.bind(parameter.name().as_str());
             }
@@ -165,18 +175,24 @@ impl<'a> Collector<'a> {
         });
     }
 
-    fn comprehension(&mut self, generators: &'a [Comprehension], results: [Option<&'a Expr>; 2]) {
+    /// Only a dict comprehension has a `key`.
+    fn comprehension(
+        &mut self,
+        generators: &'a [Comprehension],
+        key: Option<&'a Expr>,
+        element: &'a Expr,
+    ) {
         let Some((first, others)) = generators.split_first() else {
             return;
         };
         // Python evaluates the first iterable in the enclosing scope, and the rest in a new one.
         self.visit_expr(&first.iter);
-        self.in_scope(false, |this| {
+        self.in_scope(ScopeKind::Function, |this| {
             this.visit_expr(&first.target);
             for generator in others.iter() {
                 this.visit_comprehension(generator);
             }
-            for expression in first.ifs.iter().chain(results.into_iter().flatten()) {
+            for expression in first.ifs.iter().chain(key).chain([element]) {
                 this.visit_expr(expression);
             }
         });
@@ -202,8 +218,8 @@ impl<'a> Collector<'a> {
         // `sys.modules` reaches every module. Any `x.modules` counts, because of `import sys as x`.
         let has_modules = path.get(1) == Some(&"modules")
             || path.windows(2).any(|pair| pair == ["sys", "modules"]);
-        self.reflect_if(has_modules || REFLECTIVE_GLOBALS.contains(&path[0]));
-        self.check_name(path[0]);
+        self.mark_reflective_if(has_modules || REFLECTIVE_GLOBALS.contains(&path[0]));
+        self.detect_reflection(path[0]);
         self.found
             .paths
             .insert(path.iter().map(|name| (*name).to_owned()).collect());
@@ -220,8 +236,10 @@ impl<'a> Collector<'a> {
         };
 
         self.found.has_star_import |= name == "*" && from != Some("dagmar");
-        self.check_name(&name);
-        self.reflect_if(match from {
+        self.detect_reflection(&name);
+        // `add_global` recognizes reflection by its usual names. These imports would hide it:
+        // `from sys import modules`, `from builtins import eval as e` and `import runpy as r`.
+        self.mark_reflective_if(match from {
             Some("sys") => name == "modules" || name == "*",
             Some(module) => REFLECTIVE_GLOBALS.contains(&module),
             None => name != bound && REFLECTIVE_GLOBALS.contains(&full_name),
@@ -250,14 +268,14 @@ impl<'a> Collector<'a> {
         }
     }
 
-    fn check_name(&mut self, name: &str) {
-        self.reflect_if(REFLECTIVE_NAMES.contains(&name));
+    fn detect_reflection(&mut self, name: &str) {
+        self.mark_reflective_if(REFLECTIVE_NAMES.contains(&name));
         if POSITION_NAMES.contains(&name) {
             self.found.reflection = Reflection::LineNumbers;
         }
     }
 
-    fn reflect_if(&mut self, condition: bool) {
+    fn mark_reflective_if(&mut self, condition: bool) {
         if condition {
             self.found.reflection = self.found.reflection.max(Reflection::AllDefinitions);
         }
@@ -295,7 +313,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
                 if let Some(arguments) = &class.arguments {
                     self.visit_arguments(arguments);
                 }
-                self.in_scope(true, |this| this.visit_body(&class.body));
+                self.in_scope(ScopeKind::Class, |this| this.visit_body(&class.body));
             }
             Stmt::Import(import) => {
                 for alias in import.names.iter() {
@@ -329,7 +347,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
                 self.bind(path[0]);
             }
             for name in path[1..].iter() {
-                self.check_name(name);
+                self.detect_reflection(name);
             }
             return self.add_path(path);
         }
@@ -343,23 +361,22 @@ impl<'a> Visitor<'a> for Collector<'a> {
                 return self.in_function(parameters, |this| this.visit_expr(&lambda.body));
             }
             Expr::ListComp(list) => {
-                return self.comprehension(&list.generators, [None, Some(&list.elt)]);
+                return self.comprehension(&list.generators, None, &list.elt);
             }
             Expr::SetComp(set) => {
-                return self.comprehension(&set.generators, [None, Some(&set.elt)]);
+                return self.comprehension(&set.generators, None, &set.elt);
             }
             Expr::Generator(generator) => {
-                return self.comprehension(&generator.generators, [None, Some(&generator.elt)]);
+                return self.comprehension(&generator.generators, None, &generator.elt);
             }
             Expr::DictComp(dict) => {
-                return self
-                    .comprehension(&dict.generators, [dict.key.as_deref(), Some(&dict.value)]);
+                return self.comprehension(&dict.generators, dict.key.as_deref(), &dict.value);
             }
-            Expr::Attribute(attribute) => self.check_name(attribute.attr.as_str()),
+            Expr::Attribute(attribute) => self.detect_reflection(attribute.attr.as_str()),
             Expr::StringLiteral(string) => self.add_string(string.value.to_str()),
             Expr::Call(call) if call.arguments.is_empty() && self.scopes.is_empty() => {
                 let name = call.func.as_name_expr();
-                self.reflect_if(
+                self.mark_reflective_if(
                     name.is_some_and(|function| SCOPE_BUILTINS.contains(&function.id.as_str())),
                 );
             }

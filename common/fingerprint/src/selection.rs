@@ -13,7 +13,7 @@ use crate::references::{References, Reflection};
 use crate::syntax::digest;
 use crate::{EntryPoints, Fingerprint};
 
-/// The attributes of a module that lead to all others.
+/// The attributes through which code can reach every definition of a module.
 const NAMESPACE_ATTRIBUTES: [&str; 3] = ["__dict__", "__getattr__", "__getattribute__"];
 
 /// The modules of a step by path; without an outline if the source cannot be analysed.
@@ -34,15 +34,17 @@ enum Reason {
     Entry,
     /// Code that counts refers to it.
     Reference,
-    /// Its name is in a string, or in a task that may not count. This selects no pipeline.
+    /// Its name is in a string, or is used by another task, whether or not that task counts. A
+    /// mention is enough to make a task count, but not a pipeline.
     Mention,
 }
 
 struct Selection<'a> {
     imports: Imports<'a>,
-    /// The parts that count once their name does.
+    /// The tasks, pipelines and launches that do not count so far, by the name that selects them.
     deferred: HashMap<&'a str, Vec<&'a Part>>,
     selected: HashSet<(&'a str, Reason)>,
+    /// The work list of names that have yet to be selected.
     pending: Vec<(&'a str, Reason)>,
     reflection: Reflection,
 }
@@ -74,14 +76,7 @@ impl<'a> Selection<'a> {
             match &part.role {
                 Role::Common => this.follow(part),
                 Role::Task { name, .. } => {
-                    let (names, _) = this.imports.resolve(&part.references);
-                    let strings = part.references.strings.iter().map(String::as_str);
-                    let others = names
-                        .into_iter()
-                        .chain(strings)
-                        .filter(|other| other != name);
-                    this.pending
-                        .extend(others.map(|other| (other, Reason::Mention)));
+                    this.add_mentions(name, part);
                     this.deferred.entry(name).or_default().push(part);
                 }
                 Role::Pipeline(name) | Role::Launch(name) => {
@@ -103,6 +98,17 @@ impl<'a> Selection<'a> {
         this
     }
 
+    /// Queues each name and string in a task, except the task's own name, as a mention.
+    fn add_mentions(&mut self, task_name: &str, task: &'a Part) {
+        let (names, _) = self.imports.resolve(&task.references);
+        let strings = task.references.strings.iter().map(String::as_str);
+        for name in names.into_iter().chain(strings) {
+            if name != task_name {
+                self.pending.push((name, Reason::Mention));
+            }
+        }
+    }
+
     fn select(&mut self, name: &'a str, reason: Reason) {
         if !self.selected.insert((name, reason)) {
             return;
@@ -119,12 +125,13 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// Queues the names that a part uses, once that part is known to count.
     fn follow(&mut self, part: &'a Part) {
         let (names, reflection) = self.imports.resolve(&part.references);
         self.reflection = self.reflection.max(reflection);
         self.pending
             .extend(names.into_iter().map(|name| (name, Reason::Reference)));
-        // The strings of a task have been followed already.
+        // `add_mentions` has already queued the strings of every task.
         if !matches!(part.role, Role::Task { .. }) {
             let strings = part.references.strings.iter();
             self.pending
@@ -138,8 +145,8 @@ impl<'a> Selection<'a> {
             .any(|reason| self.selected.contains(&(name, reason)))
     }
 
-    /// Whether a task counts for more than being the function of the step.
-    fn is_named(&self, task: &str) -> bool {
+    /// Whether other code may use a task. Being the step's own function is not such a use.
+    fn is_used_elsewhere(&self, task: &str) -> bool {
         self.reflection != Reflection::Nothing
             || self.is_selected(task, [Reason::Reference, Reason::Mention])
     }
@@ -149,7 +156,7 @@ impl<'a> Selection<'a> {
         self.reflection != Reflection::Nothing
             || match &part.role {
                 Role::Common => true,
-                Role::Task { name, .. } => is_reached(name) || self.is_named(name),
+                Role::Task { name, .. } => is_reached(name) || self.is_used_elsewhere(name),
                 Role::Pipeline(name) | Role::Launch(name) => is_reached(name),
                 Role::MainBlock => false,
             }
@@ -170,11 +177,11 @@ impl<'a> Selection<'a> {
                 Role::Task {
                     name,
                     without_options,
-                } if !self.is_named(name) => (name, *without_options),
+                } if !self.is_used_elsewhere(name) => (name, *without_options),
                 Role::Task { name, .. } | Role::Pipeline(name) => (name, part.digest),
                 _ => {
                     if counts {
-                        rest.push(Entry::Statement(part.digest.0));
+                        rest.push(RestEntry::Statement(part.digest.0));
                     }
                     continue;
                 }
@@ -182,7 +189,7 @@ impl<'a> Selection<'a> {
 
             // An imported name counts even if its definition does not: removing it breaks the import.
             if counts || self.imports.required.contains(name.as_str()) {
-                rest.push(Entry::Definition(name));
+                rest.push(RestEntry::Definition(name));
             }
             if counts {
                 definitions.push((name.clone(), hash));
@@ -196,8 +203,9 @@ impl<'a> Selection<'a> {
     }
 }
 
+/// One item of the list whose hash is [`Fingerprint::rest`].
 #[derive(Hash)]
-enum Entry<'a> {
+enum RestEntry<'a> {
     Statement([u8; 32]),
     Definition(&'a str),
 }
@@ -211,7 +219,7 @@ struct Imports<'a> {
     required: HashSet<&'a str>,
     /// The names of the project's modules and packages.
     modules: HashSet<&'a str>,
-    /// The variables that may hold one of these.
+    /// The names that an import may have bound to one of `modules`.
     module_variables: HashSet<&'a str>,
 }
 
@@ -261,13 +269,14 @@ impl<'a> Imports<'a> {
         let mut names = Vec::new();
         let mut reflection = references.reflection;
         for path in &references.paths {
-            let depth = self.leading_modules(path);
-            names.extend(path.iter().take(depth + 1).map(String::as_str));
+            let module_count = self.leading_modules(path);
+            names.extend(path.iter().take(module_count + 1).map(String::as_str));
 
-            // Whoever gets a module as a value can take anything from it.
-            if depth > 0
+            // Code that uses a module as a value, as in `f(models)` or `models.__dict__`, can reach
+            // every definition in it.
+            if module_count > 0
                 && path
-                    .get(depth)
+                    .get(module_count)
                     .is_none_or(|attribute| NAMESPACE_ATTRIBUTES.contains(&&**attribute))
             {
                 reflection = reflection.max(Reflection::AllDefinitions);

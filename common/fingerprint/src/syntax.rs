@@ -16,7 +16,8 @@ use crate::SOURCE_BYTES_MAX;
 /// The parser limits nested brackets and blocks, but not chains such as `1 + 1 + …`.
 const DEPTH_MAX: usize = 400;
 const STACK_BYTES: usize = 16 << 20;
-/// Dropping such a chain recurses once for each of its links. Untouched stack costs no memory.
+/// Even a tree that exceeds [`DEPTH_MAX`] must be dropped, which recurses once for each level. So
+/// the stack grows with the source. Untouched stack costs no memory.
 const STACK_BYTES_PER_SOURCE_BYTE: usize = 256;
 
 /// Calls `visit` with the statements of a module, on a stack that allows recursion over them.
@@ -78,8 +79,10 @@ impl Visitor<'_> for Depth {
     }
 }
 
-/// `Hash` feeds unequal values as different bytes. Another compiler or parser may feed other bytes
-/// for the same value, which costs one rerun of the steps whose modules have also been edited.
+/// The SHA-256 of the bytes that a value's `Hash` writes, which differ for unequal values.
+///
+/// Those bytes may change with the version of Rust or of the parser. That is safe: fingerprints are
+/// compared only for modules that were edited, and a mismatch just reruns the step once.
 pub fn digest(value: &impl Hash) -> Digest {
     struct Sink(Sha256);
 

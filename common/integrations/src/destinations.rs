@@ -1,8 +1,11 @@
 //! The sinks that runs may use.
 //!
-//! The context of a run is its submitter's data. Only this module turns it into something that can
-//! be contacted, and it does so both at the submission and before the delivery: the operator may
-//! have changed the rules in between, or another coordinator may have accepted the run.
+//! A sink is a service that receives the results of a run, such as a webhook or an MLflow server.
+//! The submitter selects sinks in the run's context, so their addresses are untrusted. Only this
+//! module turns an address into a [`Destination`], after checking it against the operator's rules.
+//!
+//! The check happens both at submission and before delivery: the operator may have changed the
+//! rules in between, or another coordinator may have accepted the run.
 
 use std::env;
 use std::fmt::{self, Display};
@@ -114,7 +117,8 @@ pub struct Destination {
     pub sink: Arc<dyn RunSink>,
     /// A unique key of this destination. It can contain secrets.
     pub identity: String,
-    /// The key of its server, if a run chose the destination: runs can invent any number of URLs.
+    /// A key that all destinations on the same server share; None if the operator defined this one.
+    /// Runs can invent any number of URLs, so a limit per `identity` alone would not bound them.
     pub shared_host: Option<String>,
 }
 
@@ -194,10 +198,10 @@ impl Destinations {
             let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
             return error.with_help(format!("start the coordinator with {flag}"));
         }
-        let flag = sanitize(name);
         let variable = sanitize(&notifier_variable(name));
+        let name = sanitize(name);
         error.with_help(format!(
-            "start the coordinator with --notifier {flag}=URL, or with {variable}=URL in its \
+            "start the coordinator with --notifier {name}=URL, or with {variable}=URL in its \
              environment"
         ))
     }
@@ -244,7 +248,10 @@ impl Destinations {
     }
 
     /// The entries that are granted to this namespace.
-    fn own<'a, T>(&'a self, all: &'a [Granted<T>]) -> impl DoubleEndedIterator<Item = &'a T> {
+    fn granted_here<'a, T>(
+        &'a self,
+        all: &'a [Granted<T>],
+    ) -> impl DoubleEndedIterator<Item = &'a T> {
         all.iter().filter_map(|granted| granted.to(&self.namespace))
     }
 
@@ -254,13 +261,36 @@ impl Destinations {
         reason: RefusalReason,
         defined: &[Granted<NamedDestination>],
     ) -> DestinationRefusal {
-        let defined = self.own(defined).map(|(name, _)| name.clone()).collect();
+        let defined = self
+            .granted_here(defined)
+            .map(|(name, _)| name.clone())
+            .collect();
         DestinationRefusal {
             namespace: self.namespace.clone(),
             kind,
             reason,
             defined,
         }
+    }
+
+    /// Finds a destination that the operator has defined. The last flag with the name wins.
+    fn resolve_name(
+        &self,
+        kind: SinkKind,
+        name: &str,
+        defined: &[Granted<NamedDestination>],
+    ) -> Result<Destination, RefusalReason> {
+        let found = self.granted_here(defined).rfind(|(known, _)| known == name);
+        if let Some((_, destination)) = found {
+            return Ok(destination.clone());
+        }
+        if kind == SinkKind::Notifier
+            && self.namespace.is_default()
+            && let Ok(target) = env::var(notifier_variable(name))
+        {
+            return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
+        }
+        Err(RefusalReason::Unknown(name.to_owned()))
     }
 
     fn resolve(
@@ -271,19 +301,7 @@ impl Destinations {
     ) -> Result<Destination, RefusalReason> {
         let is_trusted = self.allow_any_url && self.namespace.is_default();
         let text = match address {
-            ServiceAddress::Name(name) => {
-                let found = self.own(defined).rfind(|(known, _)| known == name);
-                if let Some((_, destination)) = found {
-                    return Ok(destination.clone());
-                }
-                if kind == SinkKind::Notifier
-                    && self.namespace.is_default()
-                    && let Ok(target) = env::var(notifier_variable(name))
-                {
-                    return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
-                }
-                return Err(RefusalReason::Unknown(name.clone()));
-            }
+            ServiceAddress::Name(name) => return self.resolve_name(kind, name, defined),
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
             ServiceAddress::UrlVariable(_) if !is_trusted => {
                 return Err(RefusalReason::Variable);
@@ -297,7 +315,7 @@ impl Destinations {
         let origin = if is_trusted {
             DestinationOrigin::TrustedRun
         } else if self
-            .own(&self.allow_url)
+            .granted_here(&self.allow_url)
             .any(|allowed| endpoint.is_within(allowed))
         {
             DestinationOrigin::Run
@@ -306,7 +324,7 @@ impl Destinations {
         };
 
         endpoint
-            .open(kind, origin, None)
+            .into_destination(kind, origin, None)
             .map_err(RefusalReason::Invalid)
     }
 }
@@ -331,7 +349,7 @@ impl Endpoint {
         }
     }
 
-    fn open(
+    fn into_destination(
         self,
         kind: SinkKind,
         origin: DestinationOrigin,
@@ -374,6 +392,7 @@ pub fn notifier_variable(name: &str) -> String {
     format!("DAGMAR_NOTIFIER_{}", name.to_ascii_uppercase())
 }
 
+/// Parses a destination that the operator has defined, to which no allow-list applies.
 fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidDestination> {
     let (format, text) = if kind == SinkKind::Notifier {
         MessageFormat::split(text)
@@ -386,9 +405,10 @@ fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidD
     {
         return Err(InvalidDestination::When);
     }
-    endpoint.open(kind, DestinationOrigin::Operator, format)
+    endpoint.into_destination(kind, DestinationOrigin::Operator, format)
 }
 
+/// Extends the parser of a flag to accept a `NAMESPACES:` prefix before the value.
 fn granted<T>(
     parse: impl Fn(&str) -> Result<T, InvalidDestination> + Clone,
 ) -> impl Fn(&str) -> Result<Granted<T>, Error> + Clone {
@@ -424,11 +444,11 @@ fn parse_allowed_url(text: &str) -> Result<Endpoint, InvalidDestination> {
         Some(("postgres" | "postgresql", _)) => {
             let database = Database::parse(text)?;
             if database.server().is_none() {
-                return Err(InvalidDestination::Entry);
+                return Err(InvalidDestination::AllowListEntry);
             }
             Ok(Endpoint::Database(database))
         }
-        _ => Err(InvalidDestination::Entry),
+        _ => Err(InvalidDestination::AllowListEntry),
     }
 }
 
@@ -451,7 +471,7 @@ enum InvalidDestination {
         "expected the HTTP or Postgres URL of a single host; files and plugins must be defined by \
          name"
     )]
-    Entry,
+    AllowListEntry,
 }
 
 /// Why the destination that a run selected may not be contacted.

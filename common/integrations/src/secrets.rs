@@ -61,6 +61,7 @@ pub fn fetch(
         _ => return None,
     };
 
+    // If the provider has failed as a whole, every name gets its error.
     Some(match fetched {
         Ok(values) => values
             .into_iter()
@@ -118,6 +119,8 @@ fn from_plugin(
     Ok(names.iter().map(get).collect())
 }
 
+/// With an empty `location`, each name is an AWS secret of its own. Otherwise `location` names one
+/// secret, a JSON object in which the names are keys. `prefix` goes before each name in both cases.
 fn from_aws(
     region: &str,
     prefix: &str,

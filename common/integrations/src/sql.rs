@@ -85,14 +85,14 @@ impl Table {
         format!("CREATE TABLE IF NOT EXISTS \"{}\" ({columns})", self.name)
     }
 
-    fn key(&self) -> &'static str {
+    fn key_column(&self) -> &'static str {
         self.columns.first().map_or("", |(name, _)| name)
     }
 
     /// An index on the key, without which each replacement would read the whole table.
     fn index_statement(&self) -> String {
         let name = self.name;
-        let key = self.key();
+        let key = self.key_column();
         format!("CREATE INDEX IF NOT EXISTS \"{name}_{key}\" ON \"{name}\" (\"{key}\")")
     }
 
@@ -100,7 +100,7 @@ impl Table {
         format!(
             "DELETE FROM \"{}\" WHERE \"{}\" = {placeholder}",
             self.name,
-            self.key()
+            self.key_column()
         )
     }
 }

@@ -29,7 +29,8 @@ impl WebUrl {
         {
             return Err(InvalidUrl::Scheme);
         }
-        // The client converts between these two types, and panics if the second `Url` is invalid.
+        // The HTTP client converts a request's `Uri` back to a `Url`, and panics if that fails.
+        // Making the same round trip here turns that panic into an error.
         let uri: Uri = Url::parse(text)?.as_str().parse()?;
         Ok(WebUrl(Url::parse(&uri.to_string())?))
     }

@@ -34,7 +34,7 @@ const WAIT_BUCKETS: [f64; 10] = [
 ];
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Callers of [`serve`] are anonymous, and must not use up the file descriptors of the daemon.
+/// Clients of [`serve`] are anonymous, and must not use up the file descriptors of the daemon.
 const CONNECTIONS_MAX: usize = 32;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -65,7 +65,8 @@ impl Recorder {
         })
     }
 
-    /// Sorts the samples of histograms into their buckets. They pile up until this or a scrape.
+    /// Sorts the samples of histograms into their buckets. Call this periodically, or the samples
+    /// accumulate in memory until the next scrape.
     pub fn run_upkeep(&self) {
         self.handle.run_upkeep();
     }
@@ -83,7 +84,8 @@ pub fn routes(
     recorder: Recorder,
     collect: impl Fn(&mut Gauges) + Send + Sync + 'static,
 ) -> Router {
-    // Responding is proof enough: a restart cures none of the failures that the checks find.
+    // Liveness ignores the health checks. A failed probe gets the process restarted, which would
+    // fix none of the problems that the checks find.
     let liveness = get(async || "ok\n");
     Router::new()
         .route("/livez", liveness.clone())

@@ -56,7 +56,10 @@ impl Check {
         }
     }
 
-    /// Each change of the error's message is logged, so numbers that vary belong in its details.
+    /// The result of this check, which has passed if `error` is None.
+    ///
+    /// A failure is logged again whenever its message changes. So a number that varies, such as the
+    /// free disk space, belongs in the details of the error.
     pub fn with_error(self, error: Option<Error>) -> CheckResult {
         CheckResult { check: self, error }
     }
@@ -123,7 +126,8 @@ impl Health {
 
     /// Replaces the results, and logs those that have changed. Call it about once a second.
     pub fn update(&self, now: BootTime, results: Vec<CheckResult>) {
-        // Writing to the log may block, and must not hold up the endpoints.
+        // Log only after `replace` has released the lock: writing to the log may block, and the
+        // endpoints need the lock to answer.
         for CheckResult { check, error } in self.replace(now, results) {
             let check = check.name;
             match error {
@@ -141,7 +145,7 @@ impl Health {
         }
     }
 
-    /// Returns the results to log.
+    /// Stores the results, and returns those that differ from what was last logged.
     fn replace(&self, now: BootTime, results: Vec<CheckResult>) -> Vec<CheckResult> {
         let mut state = self.lock();
         let mut changes = Vec::new();

@@ -3,12 +3,11 @@
 //! The types are generated from `proto/dagmar/v1/context.proto`. The same message is sent, stored
 //! and used in memory, so a new field needs only a line there.
 
+mod project_edits;
 mod scalars;
 mod trigger;
 
 use std::collections::BTreeSet;
-mod project_edits;
-
 use std::fmt;
 
 use bincode::de::Decoder;
@@ -212,8 +211,9 @@ impl RunContext {
         }
     }
 
-    /// The files that only define the pipeline, so that their changes show in its steps. A program
-    /// is left out, because it also holds the code of steps.
+    /// The files that contain nothing but the definition of the pipeline. Any relevant change to
+    /// them is visible in the compiled graph. A pipeline file in Python is not among them, because
+    /// it also holds the code of steps.
     pub fn definition_files(&self) -> impl Iterator<Item = &String> {
         let main = Some(&self.pipeline_file).filter(|file| !file.ends_with(".py"));
         self.nested_files.keys().chain(main)
@@ -270,13 +270,15 @@ impl RunContext {
         self.code_snapshot.or(self.in_place_snapshot)
     }
 
-    /// The snapshot of an attempt of the step at a dot path. None as its start stands for now.
+    /// The snapshot for an attempt of the step at a dot path. Without `started_at`, it is the
+    /// snapshot that an attempt would get now.
     pub fn snapshot_at(&self, path: &str, started_at: Option<WallTime>) -> Option<Digest> {
         if let Some(pinned) = self.step_snapshots.get(path) {
             return Some(*pinned);
         }
         if let Some(started_at) = started_at {
-            // The run may have got new code since then. Find the snapshot that was current.
+            // The run may have got new code since then. The list is ordered oldest first, so the
+            // first snapshot that was replaced after the start is the one that the attempt used.
             for replaced in &self.replaced_snapshots {
                 if replaced.until.is_some_and(|until| until >= started_at) {
                     return replaced.snapshot;

@@ -13,7 +13,8 @@ use super::{ProjectEdit, RunContext};
 use crate::record::{AttemptRecord, AttemptStatus, NodeRecord};
 use crate::time::WallTime;
 
-/// Code and other files each get this much, so that the outputs of steps cannot displace code.
+/// The limit for the encoded edits of a run. It applies separately to code and to other files, so
+/// that the many files that steps write cannot crowd out the edits of code.
 const EDITS_BYTES_MAX: usize = 16 << 10;
 
 impl ProjectEdit {
@@ -50,8 +51,9 @@ impl ProjectEdit {
     fn overlaps(&self, attempt: &AttemptRecord) -> bool {
         let is_running = attempt.status == AttemptStatus::Running;
         let ended_at = attempt.started_at.plus(attempt.duration);
-        let has_begun = is_running || self.since.is_none_or(|since| since < ended_at);
-        has_begun && self.until.is_none_or(|until| attempt.started_at <= until)
+        let ended_before_edit = !is_running && self.since.is_some_and(|since| ended_at <= since);
+        let started_after_edit = self.until.is_some_and(|until| until < attempt.started_at);
+        !ended_before_edit && !started_after_edit
     }
 }
 
@@ -63,6 +65,7 @@ impl RunContext {
             if known.is_code != edit.is_code {
                 continue;
             }
+            // An edit with `until` belongs to the time before the last retry or resume.
             if known.until.is_none() && known.covers(Path::new(&edit.path)) {
                 return false;
             }

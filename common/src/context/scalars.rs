@@ -11,6 +11,11 @@ use crate::time::WallTime;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 const NANOS_PER_MICRO: i32 = 1_000;
 
+// The field numbers of the two messages.
+const SHA256_TAG: u32 = 1;
+const SECONDS_TAG: u32 = 1;
+const NANOS_TAG: u32 = 2;
+
 // prost offers no other way for a hand-written message to reject a value.
 #[allow(deprecated)]
 fn invalid(reason: &'static str) -> DecodeError {
@@ -20,7 +25,7 @@ fn invalid(reason: &'static str) -> DecodeError {
 /// `dagmar.v1.Digest`
 impl Message for Digest {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        encoding::encode_key(1, WireType::LengthDelimited, buf);
+        encoding::encode_key(SHA256_TAG, WireType::LengthDelimited, buf);
         encoding::encode_varint(self.0.len() as u64, buf);
         buf.put_slice(&self.0);
     }
@@ -32,7 +37,7 @@ impl Message for Digest {
         buf: &mut impl Buf,
         context: DecodeContext,
     ) -> Result<(), DecodeError> {
-        if tag != 1 {
+        if tag != SHA256_TAG {
             return encoding::skip_field(wire_type, tag, buf, context);
         }
         let mut bytes = Vec::<u8>::new();
@@ -44,7 +49,9 @@ impl Message for Digest {
     }
 
     fn encoded_len(&self) -> usize {
-        encoding::key_len(1) + encoding::encoded_len_varint(self.0.len() as u64) + self.0.len()
+        encoding::key_len(SHA256_TAG)
+            + encoding::encoded_len_varint(self.0.len() as u64)
+            + self.0.len()
     }
 
     fn clear(&mut self) {
@@ -65,8 +72,8 @@ fn seconds_and_nanos(time: WallTime) -> (i64, i32) {
 impl Message for WallTime {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         let (seconds, nanos) = seconds_and_nanos(*self);
-        encoding::int64::encode(1, &seconds, buf);
-        encoding::int32::encode(2, &nanos, buf);
+        encoding::int64::encode(SECONDS_TAG, &seconds, buf);
+        encoding::int32::encode(NANOS_TAG, &nanos, buf);
     }
 
     fn merge_field(
@@ -79,8 +86,8 @@ impl Message for WallTime {
         // Fields arrive one at a time and in any order, so keep the half that is already decoded.
         let (mut seconds, mut nanos) = seconds_and_nanos(*self);
         match tag {
-            1 => encoding::int64::merge(wire_type, &mut seconds, buf, context)?,
-            2 => encoding::int32::merge(wire_type, &mut nanos, buf, context)?,
+            SECONDS_TAG => encoding::int64::merge(wire_type, &mut seconds, buf, context)?,
+            NANOS_TAG => encoding::int32::merge(wire_type, &mut nanos, buf, context)?,
             _ => return encoding::skip_field(wire_type, tag, buf, context),
         }
         self.0 = seconds
@@ -92,7 +99,8 @@ impl Message for WallTime {
 
     fn encoded_len(&self) -> usize {
         let (seconds, nanos) = seconds_and_nanos(*self);
-        encoding::int64::encoded_len(1, &seconds) + encoding::int32::encoded_len(2, &nanos)
+        encoding::int64::encoded_len(SECONDS_TAG, &seconds)
+            + encoding::int32::encoded_len(NANOS_TAG, &nanos)
     }
 
     fn clear(&mut self) {

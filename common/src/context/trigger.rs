@@ -31,14 +31,13 @@ impl RunContext {
         };
 
         let runs = deployment.upstream_runs.join(", ");
-        let user = self
-            .owner()
-            .map(|user| format!(" by {}", user.name))
-            .unwrap_or_default();
-        match deployment.trigger() {
-            TriggerKind::Manual => events.push(format!("started{user}")),
-            _ if runs.is_empty() => {}
-            _ => events.push(format!("success of {runs}")),
+        if deployment.trigger() == TriggerKind::Manual {
+            events.push(match self.owner() {
+                Some(user) => format!("started by {}", user.name),
+                None => "started".to_owned(),
+            });
+        } else if !runs.is_empty() {
+            events.push(format!("success of {runs}"));
         }
 
         if let Some(parent) = &deployment.parent {

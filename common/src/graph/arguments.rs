@@ -100,14 +100,16 @@ impl StepArgument {
             if bytes > ARGUMENTS_BYTES_MAX {
                 return Err(BindError::TooLarge);
             }
-            view = view.with(&argument.name().into(), 0, value);
+            // A rank only decides between values of one name, and the names in `with` are distinct.
+            let rank = 0;
+            view = view.with(&argument.name().into(), rank, value);
         }
         Ok(view)
     }
 }
 
 impl Task {
-    /// False if the task is the same in every scope, and sees all of it.
+    /// Whether the task has `with` or a placeholder. Otherwise, [`Task::bind`] has nothing to do.
     pub fn needs_binding(&self) -> bool {
         self.arguments.is_some() || self.templates().any(|template| !template.is_plain())
     }
@@ -194,14 +196,16 @@ impl Task {
             // The worker reads the result as a template again, and must not expand a `${…}` in it.
             return Ok(Template::escape(&value));
         }
-        // With `with`, the worker gets only those parameters, and would not find any other name.
-        let mut names = Template(text)
-            .placeholders()
-            .map(|placeholder| placeholder.name());
-        match names.find(|name| self.arguments.is_some() && self.argument(name).is_none()) {
-            Some(name) => Err(TemplateError::NotPassed(name.to_owned())),
-            None => Ok(text.to_owned()),
+        // If the task has `with`, its worker gets only those parameters, and finds no other name.
+        if self.arguments.is_some() {
+            for placeholder in Template(text).placeholders() {
+                let name = placeholder.name();
+                if self.argument(name).is_none() {
+                    return Err(TemplateError::NotPassed(name.to_owned()));
+                }
+            }
         }
+        Ok(text.to_owned())
     }
 
     /// The patterns of the files that an attempt may have found, given its recorded parameters.
@@ -228,7 +232,7 @@ impl Task {
     }
 }
 
-/// Bounds the text that all templates of one task produce.
+/// Deducts the length of a substituted text from the budget that all templates of a task share.
 fn charge(text: String, budget: &mut usize) -> Result<String, TemplateError> {
     *budget = budget
         .checked_sub(text.len())

@@ -13,7 +13,8 @@ use crate::ids::Digest;
 /// units checked, not on how they were divided into calls, so that all replicas agree.
 #[derive(Debug, Default)]
 pub struct GraphAssembler {
-    reader: StreamingDecoder,
+    decoder: StreamingDecoder,
+    /// None until the first call of `advance`, which moves the graph here from `decoder`.
     verification: Option<Verification>,
 }
 
@@ -28,33 +29,34 @@ struct Verification {
 impl GraphAssembler {
     /// Takes the next bytes, of any length.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        self.reader.push(bytes)
+        self.decoder.push(bytes)
     }
 
     /// Makes later pushes fail with [`DecodeError::TooLarge`] before the graph takes more memory.
     pub fn limit_footprint(&mut self, limit: u64) {
-        self.reader.meter.limit = Some(limit);
+        self.decoder.meter.limit = Some(limit);
     }
 
     /// The [footprint](crate::footprint) of the graph so far.
     pub fn footprint(&self) -> u64 {
         match &self.verification {
             Some(verification) => verification.footprint,
-            None => self.reader.meter.footprint,
+            None => self.decoder.meter.footprint,
         }
     }
 
-    /// Rejects a graph that can be read, but not run at this rule level. Call it after each push:
-    /// an older replica fails as soon as it decodes an unknown key, and all must fail at the same
-    /// point.
+    /// Rejects a graph that can be read, but not run at this [rule level](crate::rule_level).
+    ///
+    /// Call it after each `push`: an older replica fails as soon as it decodes an unknown key, and
+    /// all replicas must fail at the same point. It finds nothing once `advance` has been called.
     pub fn check_runnable(&self, level: u32) -> Result<(), DecodeError> {
-        if self.reader.has_too_many_patterns {
+        if self.decoder.has_too_many_patterns {
             return Err(DecodeError::TooManyPatterns);
         }
-        if self.reader.has_keep {
+        if self.decoder.has_keep {
             return Err(DecodeError::RemovedKeep);
         }
-        self.reader.required_level.check(level)
+        self.decoder.required_level.check(level)
     }
 
     /// Checks up to `units` nodes and edges, after all bytes have arrived. Returns the unused
@@ -64,8 +66,8 @@ impl GraphAssembler {
             Some(verification) => verification,
             None => {
                 // The first call ends decoding, and starts verification.
-                let footprint = self.reader.meter.footprint;
-                let (graph, digest) = std::mem::take(&mut self.reader).finish()?;
+                let footprint = self.decoder.meter.footprint;
+                let (graph, digest) = std::mem::take(&mut self.decoder).finish()?;
                 self.verification.insert(Verification {
                     graph,
                     digest,

@@ -78,7 +78,8 @@ pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
     assembler.finish().map(|(graph, _)| graph)
 }
 
-/// A line without a version gets an empty one, which the invariants refuse.
+/// Each package is a line `name==version`. A line without `==` gets an empty version here, and
+/// verification rejects it later.
 fn pin_from_wire(pin: wire::PythonPin) -> PythonPin {
     let packages = pin
         .packages
@@ -182,7 +183,7 @@ pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
     task_from_wire(message)
 }
 
-/// The declared types, for workers.
+/// Encodes the declared types of a pipeline's parameters, with which workers parse outputs.
 pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
     let mut parameters = Vec::new();
     for (name, kind) in kinds.iter() {
@@ -839,34 +840,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
             body: SectionNo(nested.body),
             arguments: arguments_from_wire(nested.arguments)?,
         },
-        Some(Mode::Dynamic(dynamic)) => CompositeMode::Dynamic {
-            parameter: dynamic.parameter,
-            data_folder: dynamic.data_folder,
-            cache_defaults: CacheDefaults {
-                cache: dynamic.cache.map(cache_from_wire),
-                trace: dynamic.trace,
-            },
-            value_defaults: ValueDefaults {
-                conversion: ValueConversion::from_key(dynamic.convert_values),
-                python_values: dynamic.python_values,
-            },
-            pass_env: dynamic.pass_env.map(PassedVariables::from_wire),
-            project_defaults: ProjectDefaults {
-                base_dir: dynamic.base_dir,
-                packages_file: dynamic.packages_file,
-            },
-            executor: dynamic.executor.map(plugin_from_wire).transpose()?,
-            secrets: {
-                let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
-                secrets.unwrap_or_default().source
-            },
-            arguments: arguments_from_wire(dynamic.arguments)?,
-            sections: dynamic
-                .sections
-                .iter()
-                .map(dynamic_section_from_wire)
-                .collect::<Result<_, _>>()?,
-        },
+        Some(Mode::Dynamic(dynamic)) => dynamic_from_wire(dynamic)?,
         Some(Mode::Conditional(conditional)) => CompositeMode::Conditional {
             parameter: conditional.parameter,
             branches: branches_from_wire(conditional.branches),
@@ -884,6 +858,37 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
     Ok(Composite {
         mode,
         fail_fast: message.fail_fast,
+    })
+}
+
+fn dynamic_from_wire(dynamic: wire::Dynamic) -> Result<CompositeMode, DecodeError> {
+    Ok(CompositeMode::Dynamic {
+        parameter: dynamic.parameter,
+        data_folder: dynamic.data_folder,
+        cache_defaults: CacheDefaults {
+            cache: dynamic.cache.map(cache_from_wire),
+            trace: dynamic.trace,
+        },
+        value_defaults: ValueDefaults {
+            conversion: ValueConversion::from_key(dynamic.convert_values),
+            python_values: dynamic.python_values,
+        },
+        pass_env: dynamic.pass_env.map(PassedVariables::from_wire),
+        project_defaults: ProjectDefaults {
+            base_dir: dynamic.base_dir,
+            packages_file: dynamic.packages_file,
+        },
+        executor: dynamic.executor.map(plugin_from_wire).transpose()?,
+        secrets: {
+            let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
+            secrets.unwrap_or_default().source
+        },
+        arguments: arguments_from_wire(dynamic.arguments)?,
+        sections: dynamic
+            .sections
+            .iter()
+            .map(dynamic_section_from_wire)
+            .collect::<Result<_, _>>()?,
     })
 }
 

@@ -45,6 +45,9 @@ pub enum CompositeMode {
         arguments: Vec<StepArgument>,
     },
     /// One frame: a section that an earlier step generated as the value of `parameter`.
+    ///
+    /// That section is compiled at run time. The fields from `data_folder` to `project_defaults`
+    /// are the settings that it inherits from its pipeline.
     Dynamic {
         parameter: String,
         arguments: Vec<StepArgument>,
@@ -57,10 +60,12 @@ pub enum CompositeMode {
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
         project_defaults: ProjectDefaults,
+        /// The sections generated so far, oldest first. There can be several, such as one for each
+        /// item of an enclosing map. The number of a frame is the index of its section here.
         sections: Vec<DynamicSection>,
     },
-    /// One frame: the branch named like the value of `parameter`. The last branch is the default if
-    /// there is one.
+    /// One frame: the branch named like the value of `parameter`. With `has_default`, the last
+    /// branch runs if no other matches.
     Conditional {
         parameter: String,
         branches: Vec<Branch>,
@@ -93,6 +98,9 @@ pub struct DynamicSection {
 const NESTED_FRAME_KEY: &str = "dag";
 /// The key of the frame in which a map's reducer runs.
 const REDUCER_FRAME_KEY: &str = "all";
+/// Stands in for the number of a reducer's frame. The real number depends on how many items the map
+/// has, which only a run knows. Like the real number, this one is higher than that of any item.
+pub const REDUCER_FRAME: u32 = u32::MAX;
 
 impl Composite {
     pub fn new(mode: CompositeMode) -> Self {
@@ -214,32 +222,29 @@ impl Composite {
         }
     }
 
-    /// The frames that can have this key, with their sections: at most one, or every section that
-    /// was generated for this composite. The number of a reducer's frame depends on the list, and
-    /// is `u32::MAX` here.
+    /// The inverse of [`Self::frame_key`]: the number and the section of each frame with this key.
+    ///
+    /// Only a dynamic composite can have more than one, because all of its generated sections share
+    /// a key. The frame of a reducer is given as `REDUCER_FRAME` (`u32::MAX`).
     pub fn frames_with_key(&self, key: &str) -> Vec<(u32, SectionNo)> {
-        let frame = match &self.mode {
+        let with_body = |frame: u32| (frame, self.body(frame));
+        match &self.mode {
             CompositeMode::Map { reducer, .. } if key == REDUCER_FRAME_KEY => {
-                return reducer.iter().map(|reducer| (u32::MAX, *reducer)).collect();
+                Vec::from_iter(reducer.map(|section| (REDUCER_FRAME, section)))
             }
+            CompositeMode::Map { .. } | CompositeMode::Loop { .. } => {
+                Vec::from_iter(key.parse::<u32>().ok().map(with_body))
+            }
+            CompositeMode::Nested { body, .. } if key == NESTED_FRAME_KEY => vec![(0, *body)],
             CompositeMode::Dynamic { sections, .. } if key == NESTED_FRAME_KEY => {
-                return (0..)
-                    .zip(sections)
-                    .map(|(frame, section)| (frame, section.body))
-                    .collect();
+                (0..sections.len() as u32).map(with_body).collect()
             }
-            CompositeMode::Dynamic { .. } => None,
-            CompositeMode::Map { .. } | CompositeMode::Loop { .. } => key.parse().ok(),
-            CompositeMode::Nested { .. } => (key == NESTED_FRAME_KEY).then_some(0),
+            CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => Vec::new(),
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
                 let index = branches.iter().position(|branch| branch.name == key);
-                index.map(|index| index as u32)
+                Vec::from_iter(index.map(|index| with_body(index as u32)))
             }
-        };
-        match frame {
-            Some(frame) => vec![(frame, self.body(frame))],
-            None => Vec::new(),
         }
     }
 

@@ -28,9 +28,9 @@ pub struct Condition {
 /// When a finalizer runs after its run was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FinalizerKind {
-    /// After a time limit, as after any failure.
+    /// It runs if the run has exceeded its time limit, which is a failure, but not after a cancel.
     OnFailure,
-    /// After a cancel too.
+    /// It also runs if the run was cancelled.
     Always,
 }
 
@@ -57,6 +57,7 @@ impl Graph {
             .is_some_and(|condition| condition.ends_section)
     }
 
+    /// The sections must be verified first, because their edges and waits are looked up unchecked.
     pub(super) fn verify_conditions(&self) -> Result<(), VerifyError> {
         let violation = |index: usize, rule| Err(VerifyError::Condition { index, rule });
         for (index, condition) in self.conditions.iter().enumerate() {
@@ -65,7 +66,7 @@ impl Graph {
             }
 
             let section = self.sections.get(condition.section.0 as usize);
-            let Some(section) = section.filter(|rows| condition.node.0 < rows.len()) else {
+            let Some(section) = section.filter(|section| condition.node.0 < section.len()) else {
                 return violation(index, "belongs to no node");
             };
             if section.kind(condition.node).is_terminal() {
@@ -77,8 +78,10 @@ impl Graph {
             {
                 return violation(index, "is empty or too long");
             }
-            let is_approval = matches!(section.kind(condition.node), NodeKind::Wait(wait) if self.wait(wait).is_approval());
-            if is_approval && condition.finalizer.is_some() {
+            if let NodeKind::Wait(wait) = section.kind(condition.node)
+                && self.wait(wait).is_approval()
+                && condition.finalizer.is_some()
+            {
                 return violation(index, "makes an approval a finalizer");
             }
 
@@ -91,7 +94,8 @@ impl Graph {
         self.verify_finalizers()
     }
 
-    /// Finalizers lead to terminals and to each other, and nothing else waits for them.
+    /// Checks that no regular step depends on a finalizer. A finalizer must start its own chain,
+    /// its `next` and `on_failure` must be terminals, and only other finalizers may wait for it.
     fn verify_finalizers(&self) -> Result<(), VerifyError> {
         for (index, condition) in self.conditions.iter().enumerate() {
             let section = self.section(condition.section);

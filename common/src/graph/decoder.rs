@@ -19,11 +19,15 @@ use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
 
-/// Wire types of protobuf: the low bits of each field's tag.
+/// The tag of a protobuf field is its number, followed by this many bits for its wire type.
+const WIRE_TYPE_BITS: u32 = 3;
+const WIRE_TYPE_MASK: u64 = 0b111;
+// The two wire types that a graph uses.
 const VARINT: u64 = 0;
-const LENGTH: u64 = 2;
-/// The placeholder for a task or composite index that has not been read yet.
-const UNKNOWN: u32 = u32::MAX;
+const DELIMITED: u64 = 2;
+/// The placeholder for a node's *reference*: its index in the table of tasks, composites or waits.
+/// References arrive in a column after the kinds, with one entry for each node that needs one.
+const UNRESOLVED: u32 = u32::MAX;
 
 /// Decodes one graph from chunks of any length, and rejects bytes that are not canonical.
 #[derive(Debug, Default)]
@@ -32,12 +36,13 @@ pub(super) struct StreamingDecoder {
     hasher: sha2::Sha256,
     /// The unread end of the last chunk: an incomplete value.
     pending: Vec<u8>,
-    /// The number of the last field that was started.
-    field: u64,
+    /// The number of the last field that was started; 0, which no field has, before the first.
+    last_field: u64,
     section: Option<OpenSection>,
     /// The highest level needed by what was read so far.
     pub required_level: RequiredLevel,
-    /// Whether a task has more patterns than a worker compiles. Recorded graphs of 0.1.0 may.
+    /// Whether a task has more patterns than a worker compiles. This is not a decoding error,
+    /// because Dagmar 0.1.0 has recorded such graphs, and they must stay readable.
     pub has_too_many_patterns: bool,
     /// Whether a task has the removed key `keep`.
     pub has_keep: bool,
@@ -50,7 +55,9 @@ struct OpenSection {
     rows: Section,
     /// Bytes of the section after the current column.
     remaining: u64,
-    field: u64,
+    /// The field number of the current column; 0 before the first.
+    column: u64,
+    /// Bytes of the current column that are still to be read.
     column_remaining: usize,
     /// The first node that may still lack its reference.
     next_unresolved: usize,
@@ -82,7 +89,7 @@ impl StreamingDecoder {
 
     /// Returns the decoded but unverified graph and its hash, after the last chunk.
     pub fn finish(self) -> Result<(Graph, Digest), DecodeError> {
-        if self.field == 0 || !self.pending.is_empty() || self.section.is_some() {
+        if self.last_field == 0 || !self.pending.is_empty() || self.section.is_some() {
             return Err(malformed("unexpected end of input"));
         }
         Ok((self.graph, Digest(self.hasher.finalize().into())))
@@ -114,57 +121,59 @@ impl StreamingDecoder {
         let Some((tag, mut used)) = read_varint(bytes)? else {
             return Ok(0);
         };
-        let field = tag >> 3;
-        let is_first = self.field == 0;
-        if is_first && tag != (graph_field::VERSION << 3 | VARINT) {
+        let field = tag >> WIRE_TYPE_BITS;
+        let is_first = self.last_field == 0;
+        if is_first && tag != (graph_field::VERSION << WIRE_TYPE_BITS | VARINT) {
             return Err(malformed("the version is missing"));
         }
 
         // Protobuf tolerates unknown, reordered and repeated fields. We cannot, because each would
         // give the same graph another hash.
-        let is_duplicate = field == self.field && !graph_field::is_repeated(field);
-        if field > graph_field::LAST || field < self.field || is_duplicate {
+        let is_duplicate = field == self.last_field && !graph_field::is_repeated(field);
+        if field > graph_field::LAST || field < self.last_field || is_duplicate {
             return Err(DecodeError::NotCanonical);
         }
         let wire_type = match field {
             graph_field::VERSION | graph_field::TIME_LIMIT => VARINT,
-            _ => LENGTH,
+            _ => DELIMITED,
         };
-        if tag & 7 != wire_type {
+        if tag & WIRE_TYPE_MASK != wire_type {
             return Err(malformed("a field has the wrong type"));
         }
 
-        let Some((value, length)) = read_varint(&bytes[used..])? else {
+        // This number is the value of a `VARINT` field, or the length of a `DELIMITED` field's
+        // body.
+        let Some((number, number_bytes)) = read_varint(&bytes[used..])? else {
             return Ok(0);
         };
-        used += length;
+        used += number_bytes;
         match field {
-            graph_field::VERSION if value != u64::from(codec::VERSION) => {
-                let found = u32::try_from(value).unwrap_or(u32::MAX);
+            graph_field::VERSION if number != u64::from(codec::VERSION) => {
+                let found = u32::try_from(number).unwrap_or(u32::MAX);
                 return Err(DecodeError::Newer { found });
             }
             graph_field::VERSION => {}
-            graph_field::TIME_LIMIT => self.graph.time_limit = Some(Span(value)),
+            graph_field::TIME_LIMIT => self.graph.time_limit = Some(Span(number)),
             graph_field::SECTIONS => {
                 self.meter.add_section()?;
-                self.section = Some(OpenSection::new(value));
+                self.section = Some(OpenSection::new(number));
             }
             _ => {
-                let length = usize::try_from(value).unwrap_or(usize::MAX);
+                let length = usize::try_from(number).unwrap_or(usize::MAX);
                 // Nothing has been recorded yet, so the tag is simply read again with more input.
                 let Some(body) = bytes[used..].get(..length) else {
                     return Ok(0);
                 };
                 self.meter.add_row(field, body)?;
-                self.read_table_row(field, body)?;
+                self.read_field_body(field, body)?;
                 used += length;
             }
         }
-        self.field = field;
+        self.last_field = field;
         Ok(used)
     }
 
-    fn read_table_row(&mut self, field: u64, body: &[u8]) -> Result<(), DecodeError> {
+    fn read_field_body(&mut self, field: u64, body: &[u8]) -> Result<(), DecodeError> {
         match field {
             graph_field::NAME => self.graph.name = decode_text(body)?,
             graph_field::DESCRIPTION => self.graph.description = decode_text(body)?,
@@ -185,7 +194,8 @@ impl StreamingDecoder {
             }
             graph_field::FAIL_FAST if body.is_empty() => return Err(DecodeError::NotCanonical),
             graph_field::FAIL_FAST => {
-                read_varint_column(body, true, |number| {
+                let is_complete = true;
+                read_varint_column(body, is_complete, |number| {
                     self.graph.fail_fast.push(SectionNo(number));
                     Ok(())
                 })?;
@@ -219,7 +229,7 @@ impl OpenSection {
         OpenSection {
             rows: Section::default(),
             remaining,
-            field: 0,
+            column: 0,
             column_remaining: 0,
             next_unresolved: 0,
         }
@@ -237,10 +247,10 @@ impl OpenSection {
             return Ok(0);
         };
 
-        let field = tag >> 3;
+        let field = tag >> WIRE_TYPE_BITS;
         let used = used + length_bytes;
         // In canonical form, columns are in ascending order and empty ones are omitted.
-        if field <= self.field || field > column::LAST || length == 0 {
+        if field <= self.column || field > column::LAST || length == 0 {
             return Err(DecodeError::NotCanonical);
         }
 
@@ -249,12 +259,12 @@ impl OpenSection {
             .checked_sub(used as u64)
             .and_then(|remaining| remaining.checked_sub(length));
         match remaining {
-            Some(remaining) if tag & 7 == LENGTH => self.remaining = remaining,
+            Some(remaining) if tag & WIRE_TYPE_MASK == DELIMITED => self.remaining = remaining,
             _ => return Err(malformed("a column is longer than its section")),
         }
 
         meter.add_column(field, length)?;
-        self.field = field;
+        self.column = field;
         self.column_remaining = length as usize;
         self.reserve();
         Ok(used)
@@ -266,7 +276,7 @@ impl OpenSection {
         let capacity = self.column_remaining.min(SECTION_NODES_MAX);
         let nodes = self.rows.kinds.len();
         let rows = &mut self.rows;
-        match self.field {
+        match self.column {
             column::NAMES => rows.names.reserve_exact(capacity),
             column::NAME_LENGTHS => rows.name_ends.reserve_exact(capacity),
             column::KINDS => rows.kinds.reserve_exact(capacity),
@@ -286,7 +296,7 @@ impl OpenSection {
         let bytes = &bytes[..bytes.len().min(self.column_remaining)];
         let is_complete = bytes.len() == self.column_remaining;
         let rows = &mut self.rows;
-        let used = match self.field {
+        let used = match self.column {
             column::NAMES => {
                 let text = utf8_prefix(bytes, is_complete)?;
                 rows.names.push_str(text);
@@ -297,7 +307,12 @@ impl OpenSection {
             })?,
             column::KINDS => read_byte_column(bytes, &mut rows.kinds, parse_node_kind)?,
             column::REFERENCES => read_varint_column(bytes, is_complete, |number| {
-                set_reference(rows, &mut self.next_unresolved, number)
+                let Some((node, reference)) = next_reference(rows, self.next_unresolved) else {
+                    return Err(malformed("a reference belongs to no node"));
+                };
+                *reference = number;
+                self.next_unresolved = node + 1;
+                Ok(())
             })?,
             column::HEADS => read_byte_column(bytes, &mut rows.heads, parse_head_flag)?,
             column::EDGE_COUNTS => read_varint_column(bytes, is_complete, |count| {
@@ -315,43 +330,32 @@ impl OpenSection {
     }
 
     fn finish(mut self) -> Result<Section, DecodeError> {
-        match find_unresolved(&self.rows, &mut self.next_unresolved) {
-            Some(_) => Err(malformed("a node is missing its reference")),
-            None => Ok(self.rows),
+        if next_reference(&mut self.rows, self.next_unresolved).is_some() {
+            return Err(malformed("a node is missing its reference"));
         }
+        Ok(self.rows)
     }
 }
 
-/// Advances `from` to the next node that needs a reference, and returns its index.
-fn find_unresolved(rows: &Section, from: &mut usize) -> Option<usize> {
-    while let Some(kind) = rows.kinds.get(*from) {
+/// Finds the first node at or after `start` whose kind has a reference. Returns the index of that
+/// node, and its reference.
+fn next_reference(rows: &mut Section, start: usize) -> Option<(usize, &mut u32)> {
+    for (node, kind) in (start..).zip(&mut rows.kinds[start..]) {
         match kind {
-            NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_) => return Some(*from),
-            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => *from += 1,
+            NodeKind::Task(TaskNo(reference))
+            | NodeKind::Composite(CompositeNo(reference))
+            | NodeKind::Wait(WaitNo(reference)) => return Some((node, reference)),
+            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
         }
     }
     None
 }
 
-fn set_reference(rows: &mut Section, from: &mut usize, number: u32) -> Result<(), DecodeError> {
-    let Some(index) = find_unresolved(rows, from) else {
-        return Err(malformed("a reference belongs to no node"));
-    };
-    *from += 1;
-    match &mut rows.kinds[index] {
-        NodeKind::Task(task) => task.0 = number,
-        NodeKind::Composite(composite) => composite.0 = number,
-        NodeKind::Wait(wait) => wait.0 = number,
-        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
-    }
-    Ok(())
-}
-
 fn parse_node_kind(byte: u8) -> Result<NodeKind, DecodeError> {
     match wire::NodeKind::try_from(i32::from(byte)) {
-        Ok(wire::NodeKind::Task) => Ok(NodeKind::Task(TaskNo(UNKNOWN))),
-        Ok(wire::NodeKind::Composite) => Ok(NodeKind::Composite(CompositeNo(UNKNOWN))),
-        Ok(wire::NodeKind::Wait) => Ok(NodeKind::Wait(WaitNo(UNKNOWN))),
+        Ok(wire::NodeKind::Task) => Ok(NodeKind::Task(TaskNo(UNRESOLVED))),
+        Ok(wire::NodeKind::Composite) => Ok(NodeKind::Composite(CompositeNo(UNRESOLVED))),
+        Ok(wire::NodeKind::Wait) => Ok(NodeKind::Wait(WaitNo(UNRESOLVED))),
         Ok(wire::NodeKind::Stub) => Ok(NodeKind::Stub),
         Ok(wire::NodeKind::Success) => Ok(NodeKind::Success),
         Ok(wire::NodeKind::Fail) => Ok(NodeKind::Fail),
@@ -383,7 +387,7 @@ fn push_end(ends: &mut Vec<u32>, length: u32) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Reads a column of one byte a row.
+/// Reads a column in which each row is one byte.
 fn read_byte_column<T>(
     bytes: &[u8],
     column: &mut Vec<T>,
@@ -395,7 +399,8 @@ fn read_byte_column<T>(
     Ok(bytes.len())
 }
 
-/// Reads the complete numbers of a column with one number a row.
+/// Reads a column in which each row is one number. Unless `is_complete` says that `bytes` reach the
+/// end of the column, the last number may be cut off, and is then left unread.
 fn read_varint_column(
     bytes: &[u8],
     is_complete: bool,

@@ -53,10 +53,13 @@ impl Graph {
     }
 
     /// This graph with the descriptions, the result and the settings of `other`, none of which
-    /// affect its steps. Sections beyond those of `other` keep their descriptions.
+    /// affect its steps.
+    ///
+    /// This graph is expected to have the sections of `other`, followed by sections that steps have
+    /// generated. The generated sections keep their descriptions.
     #[must_use]
     pub fn with_descriptions_of(&self, other: &Graph) -> Graph {
-        let kept = self
+        let of_generated_sections = self
             .step_descriptions
             .iter()
             .filter(|description| description.section.0 as usize >= other.sections.len());
@@ -67,7 +70,7 @@ impl Graph {
             step_descriptions: other
                 .step_descriptions
                 .iter()
-                .chain(kept)
+                .chain(of_generated_sections)
                 .cloned()
                 .collect(),
             ..self.clone()

@@ -14,13 +14,15 @@ pub(super) const BUCKET_NAMES: usize = 4_096;
 /// Leaves headroom for an uneven distribution.
 const BUCKET_CAPACITY: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
 
-/// Hashes of names in buckets: eight bytes a node, where a set of names takes forty and misses the
-/// cache at every lookup. The hash is seeded, so that nobody can construct collisions; the result
-/// does not depend on the seed.
+/// Keeps only the hash of each name, which takes eight bytes for each node. A `HashSet` of names
+/// would take forty, and miss the CPU cache at every lookup.
+///
+/// The hash has a random seed, so that nobody can construct collisions. Once all buckets are
+/// compared, the result does not depend on the seed.
 #[derive(Debug, Default)]
 pub(super) struct DuplicateNameFinder {
     buckets: Vec<Vec<HashedName>>,
-    compared: usize,
+    compared_buckets: usize,
     first_duplicate: Option<NodeNo>,
     hasher: RandomState,
 }
@@ -52,15 +54,17 @@ impl DuplicateNameFinder {
         });
     }
 
-    /// Compares the names in the first `buckets` buckets, after all names were added.
-    pub fn compare(&mut self, section: &Section, buckets: usize) {
-        let until = buckets.min(self.buckets.len());
-        for bucket in &mut self.buckets[self.compared.min(until)..until] {
-            let found = duplicate_in(section, std::mem::take(bucket));
-            // Buckets differ between replicas. Taking the lowest node makes all report the same.
+    /// Continues the search until `bucket_count` buckets have been compared in total. All names must
+    /// have been added before.
+    pub fn compare(&mut self, section: &Section, bucket_count: usize) {
+        while self.compared_buckets < bucket_count.min(self.buckets.len()) {
+            let bucket = std::mem::take(&mut self.buckets[self.compared_buckets]);
+            self.compared_buckets += 1;
+            let found = duplicate_in(section, bucket);
+            // Each replica has its own seed, and so finds duplicates in its own order. Keeping the
+            // lowest node makes all replicas report the same one.
             self.first_duplicate = self.first_duplicate.into_iter().chain(found).min();
         }
-        self.compared = self.compared.max(until);
     }
 
     /// The first node, in order of declaration, whose name is a duplicate, among the buckets
@@ -78,7 +82,8 @@ fn duplicate_in(section: &Section, mut bucket: Vec<HashedName>) -> Option<NodeNo
         .min()
 }
 
-/// Compares the names themselves, because different names can have the same hash.
+/// Compares the names themselves, because different names can have the same hash. The entries are
+/// sorted by node, so the first repetition is also the lowest.
 fn first_repeated_name(section: &Section, same_hash: &[HashedName]) -> Option<NodeNo> {
     for (index, entry) in same_hash.iter().enumerate().skip(1) {
         let name = section.name(entry.node);

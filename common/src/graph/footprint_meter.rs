@@ -39,16 +39,16 @@ impl Meter {
 
     /// Counts a column of a section by its encoded length.
     pub fn add_column(&mut self, field: u64, length: u64) -> Result<(), DecodeError> {
-        let expansion = match field {
+        let memory_per_encoded_byte = match field {
             // At worst, each byte is a varint that becomes a `u32`.
             column::NAME_LENGTHS | column::EDGE_COUNTS | column::TARGETS => 4,
-            // The kind of a node, and its derived columns.
+            // Each byte becomes a `NodeKind`, a rank and a count of incoming edges.
             column::KINDS => 16,
-            // References are stored in the kinds.
+            // A reference becomes part of a `NodeKind`, which is already counted.
             column::REFERENCES => 0,
             _ => 1,
         };
-        self.add(length.saturating_mul(expansion))
+        self.add(length.saturating_mul(memory_per_encoded_byte))
     }
 
     fn add(&mut self, bytes: u64) -> Result<(), DecodeError> {

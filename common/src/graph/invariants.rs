@@ -204,7 +204,8 @@ fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
     }
 }
 
-/// The parameters that the keys of a composite name, apart from `with` and its source of items.
+/// The parameter names in a composite's keys, such as `index_as` and `break_on`. Those in `with`
+/// and `iterate_on` are left out, because `verify_mode` checks them.
 fn own_parameters(composite: &Composite) -> Vec<&str> {
     match &composite.mode {
         CompositeMode::Map { allowance, .. } => {
@@ -255,7 +256,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         returns,
         catalog,
         secrets,
-        // The functions that get the whole task check these.
+        // These are checked below, by the functions that take the whole task.
         max_attempts: _,
         retry_on: _,
         backoff: _,
@@ -313,7 +314,8 @@ fn verify_pass_env(task: &Task) -> Result<(), &'static str> {
     };
     passed.verify()?;
 
-    // Only its own secrets, because a generated section can add to those of other steps.
+    // The secrets of other tasks, which this task only masks, are not checked. A generated section
+    // can add to them at run time, and that must not make this task invalid.
     for secret in task.secrets.exposed() {
         if passed.holder_of(&task.secrets.source, secret).is_some() {
             return Err("`pass_env` lists a secret");
@@ -370,7 +372,7 @@ fn verify_retry_policy(task: &Task) -> Result<(), &'static str> {
     {
         return Err("the initial backoff is zero or exceeds the maximum");
     }
-    if !task.retry_on.is_sorted_by(|code, next| code < next) || task.retry_on.first() == Some(&0) {
+    if !task.retry_on.is_sorted_by(|code, next| code < next) || task.retry_on.contains(&0) {
         return Err("the exit codes to retry on are unsorted or include 0");
     }
     Ok(())
@@ -455,11 +457,14 @@ fn verify_python_function(function: &PythonFunction) -> Result<(), &'static str>
         warm_modules,
         ..
     } = function;
+    // In a lambda or a reducer, `path` can be Python code, whose syntax only Python can check.
     let is_text = !path.trim().is_empty() && !path.contains('\0');
     let is_expression = is_text && (*is_reducer || PythonFunction::is_lambda(path));
     let mut names = import_as.iter().chain(python_values);
 
-    let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
+    let is_valid = interpreter
+        .as_ref()
+        .is_none_or(|program| !program.contains('\0'))
         && names.all(|name| PythonFunction::is_identifier(name))
         && warm_modules.len() <= WARM_MODULES_MAX
         && warm_modules
@@ -538,24 +543,27 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         return Err("invalid container image name");
     }
     if let Some(python) = python {
-        let PythonEnvironment {
-            version,
-            packages,
-            requirements,
-            lockfile,
-            pin,
-        } = python;
-        if pin.as_ref().is_some_and(|pin| !pin.is_valid()) {
-            return Err("the Python environment has a malformed pinned version");
-        }
+        verify_python_environment(python)?;
+    }
+    Ok(())
+}
 
-        let mut texts = packages.iter().chain([requirements, lockfile]);
-        let has_version = version.is_empty() || PythonEnvironment::is_version(version);
-        if !has_version || texts.any(|text| text.contains('\0')) {
-            return Err(
-                "the Python environment has a malformed version or contains a NUL character",
-            );
-        }
+fn verify_python_environment(python: &PythonEnvironment) -> Result<(), &'static str> {
+    let PythonEnvironment {
+        version,
+        packages,
+        requirements,
+        lockfile,
+        pin,
+    } = python;
+    if pin.as_ref().is_some_and(|pin| !pin.is_valid()) {
+        return Err("the Python environment has a malformed pinned version");
+    }
+
+    let mut texts = packages.iter().chain([requirements, lockfile]);
+    let has_valid_version = version.is_empty() || PythonEnvironment::is_version(version);
+    if !has_valid_version || texts.any(|text| text.contains('\0')) {
+        return Err("the Python environment has a malformed version or contains a NUL character");
     }
     Ok(())
 }

@@ -21,7 +21,8 @@ pub struct MapItems {
     pub glob: Option<String>,
     /// Each item is a list of up to this many of the original items.
     pub batch: Option<u32>,
-    /// Optional only if the keys of a matrix are parameters.
+    /// The parameter that holds the whole item. Only a matrix without `batch` may omit it, because
+    /// its steps get a parameter for each key.
     pub iterate_as: Option<String>,
 }
 
@@ -99,20 +100,22 @@ impl MapItems {
 
     /// The parameters in which steps receive an item and its parts.
     pub fn item_names(&self) -> impl Iterator<Item = &str> {
-        self.bound_keys().chain(self.iterate_as.as_deref())
+        self.key_parameters().chain(self.iterate_as.as_deref())
     }
 
-    /// The values of those parameters, as JSON, for the text of one item.
+    /// Each of the [`Self::item_names`] with its value for one item. The item and the values are
+    /// JSON texts.
     pub fn bindings<'a>(&'a self, item: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let whole = self.iterate_as.as_deref().map(|name| (name, item));
         // An item of a matrix is an object whose fields are in the order of the keys.
-        self.bound_keys()
+        self.key_parameters()
             .zip(json_list::field_values(item))
             .chain(whole)
     }
 
-    /// The keys of the matrix are parameters only if an item is one combination.
-    fn bound_keys(&self) -> impl Iterator<Item = &str> {
+    /// The keys of the matrix that steps receive as parameters. With `batch` there are none: an
+    /// item is then a list of combinations, so a key has no single value.
+    fn key_parameters(&self) -> impl Iterator<Item = &str> {
         let dimensions = if self.batch.is_none() {
             self.dimensions()
         } else {

@@ -28,25 +28,28 @@ pub enum DynamicSectionError {
 
 impl Graph {
     /// Merges in all tables of `other` except its parameters, and returns the new number of its
-    /// root. `intern` deduplicates each task.
+    /// root. The parents of its sections are not renumbered.
+    ///
+    /// `intern` adds a task to this graph's table, or finds an equal one there, and returns its
+    /// number.
     pub fn graft(
         &mut self,
         other: Graph,
         mut intern: impl FnMut(&mut Vec<Task>, Task) -> TaskNo,
     ) -> SectionNo {
         // The current lengths of the tables are the offsets for the indices of `other`.
-        let first = SectionNo(self.sections.len() as u32);
-        let composites = self.composites.len() as u32;
-        let waits = self.waits.len() as u32;
+        let section_offset = self.sections.len() as u32;
+        let composite_offset = self.composites.len() as u32;
+        let wait_offset = self.waits.len() as u32;
         self.waits.extend(other.waits);
         // Tasks may be deduplicated, so they need a table of new numbers instead of an offset.
         let own_tasks = &mut self.tasks;
-        let tasks: Vec<TaskNo> = other
+        let task_numbers: Vec<TaskNo> = other
             .tasks
             .into_iter()
             .map(|task| intern(own_tasks, task))
             .collect();
-        let renumber = |section: SectionNo| SectionNo(section.0 + first.0);
+        let renumber = |section: SectionNo| SectionNo(section.0 + section_offset);
         for mut composite in other.composites {
             composite.for_each_section_mut(|section| *section = renumber(*section));
             self.composites.push(composite);
@@ -54,12 +57,12 @@ impl Graph {
 
         for mut section in other.sections {
             section.map_kinds(|kind| match kind {
-                NodeKind::Task(task) => NodeKind::Task(tasks[task.0 as usize]),
+                NodeKind::Task(task) => NodeKind::Task(task_numbers[task.0 as usize]),
                 NodeKind::Composite(number) => {
-                    NodeKind::Composite(CompositeNo(number.0 + composites))
+                    NodeKind::Composite(CompositeNo(number.0 + composite_offset))
                 }
-                NodeKind::Wait(number) => NodeKind::Wait(WaitNo(number.0 + waits)),
-                other => other,
+                NodeKind::Wait(number) => NodeKind::Wait(WaitNo(number.0 + wait_offset)),
+                NodeKind::Stub | NodeKind::Success | NodeKind::Fail => kind,
             });
             self.sections.push(section);
         }
@@ -74,20 +77,22 @@ impl Graph {
             description.section = renumber(description.section);
             self.step_descriptions.push(description);
         }
-        first
+        SectionNo(section_offset)
     }
 
-    /// Appends a dynamic section, which the composite at `node` runs when it sees the value
-    /// `source`. This takes time only for the section, so the caller has to propagate secrets
-    /// between the tasks. After an error, the graph is unchanged.
+    /// Appends a dynamic section, which the composite at `node` runs when its parameter has the
+    /// value with the hash `source_digest`. After an error, the graph is unchanged.
+    ///
+    /// Existing tasks are not visited, so that the cost depends only on the size of `generated`.
+    /// The caller must therefore tell old and new tasks to mask each other's secrets.
     pub fn add_dynamic_section(
         &mut self,
         (parent, node): (SectionNo, NodeNo),
-        source: Digest,
-        mut section: Graph,
+        source_digest: Digest,
+        mut generated: Graph,
     ) -> Result<(), DynamicSectionError> {
-        let deepest = (0..section.sections.len() as u32)
-            .map(|number| section.depth(SectionNo(number)))
+        let deepest = (0..generated.sections.len() as u32)
+            .map(|number| generated.depth(SectionNo(number)))
             .max()
             .unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
@@ -108,18 +113,18 @@ impl Graph {
         }
 
         sections.push(DynamicSection {
-            source_digest: source,
+            source_digest,
             body,
         });
         // `graft` does not renumber parents. The new root, which has none, goes below `node`.
-        for rows in &mut section.sections {
-            rows.parent = match rows.parent {
+        for section in &mut generated.sections {
+            section.parent = match section.parent {
                 Some((outer, outer_node)) => Some((SectionNo(body.0 + outer.0), outer_node)),
                 None => Some((parent, node)),
             };
         }
 
-        self.graft(section, |tasks, task| {
+        self.graft(generated, |tasks, task| {
             tasks.push(task);
             TaskNo(tasks.len() as u32 - 1)
         });
@@ -128,7 +133,8 @@ impl Graph {
 
     /// Whether this is the graph `submitted` extended by dynamic sections.
     pub fn extends_graph(&self, submitted: &Graph) -> bool {
-        // Add to a copy everything that dynamic sections can add. Any other difference remains.
+        // Give a copy of `submitted` everything that dynamic sections may have added to this graph.
+        // If the two graphs still differ then, they differ in something else.
         let mut extended = submitted.clone();
         for (composite, current) in extended.composites.iter_mut().zip(&self.composites) {
             if let CompositeMode::Dynamic { sections, .. } = &mut composite.mode

@@ -49,7 +49,7 @@ pub use codec::{
     DecodeError, decode, decode_kinds, decode_parameters, decode_result, decode_settings,
     decode_task, encode, encode_kinds, encode_task,
 };
-pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
+pub use composite::{Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME};
 pub use condition::{Condition, FinalizerKind};
 pub use description::StepDescription;
 pub use invariants::{NodeViolation, VerifyError};
@@ -64,8 +64,8 @@ pub use pass_env::{PassEnvError, PassedVariables, has_pass_env};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
     GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement, RESOURCE_NAME_RULE,
-    SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
-    parse_thousandths,
+    SecretLocation, TERMINATION_TIME, amount_of, is_label_value, is_resource_name, label_of,
+    parse_bytes, parse_thousandths,
 };
 pub use project_defaults::ProjectDefaults;
 pub use replay::{Replay, ReplayMode};

@@ -8,7 +8,7 @@ use crate::parameter;
 pub enum StepNameError {
     Empty,
     TooLong,
-    /// `.` and `%` separate the names of a path.
+    /// `.` separates the names in a path, and `%` starts an escape there, such as `%5B` for `[`.
     Separator(char),
     Control(char),
     Bidirectional(char),
@@ -25,11 +25,11 @@ const ATTEMPT_VARIABLES: [&str; 7] = [
     "RUNNABLE_STEP_ATTEMPT",
 ];
 
-/// The module search path of Python functions, after the directory of their step.
+/// Lists the directories in which Python functions look for modules after their step's directory.
 pub const PYTHON_PATH_VARIABLE: &str = "DAGMAR_PYTHONPATH";
 
-/// True if `env` may set this variable. Parameters and the description of an attempt have other
-/// sources.
+/// True if `env` may set this variable. It may not set those through which Dagmar passes parameters
+/// or describes an attempt.
 pub fn is_env_name(name: &str) -> bool {
     let is_internal = name.starts_with("DAGMAR_") && name != PYTHON_PATH_VARIABLE;
     let is_reserved =
@@ -60,8 +60,7 @@ pub fn is_pool_name(name: &str) -> bool {
         && name.chars().all(is_allowed)
 }
 
-/// Checks the name of a step. Excluded are the separators of paths, `%`, with which references
-/// write other separators, and characters that cannot be seen.
+/// Checks that a name can be part of a step path, and cannot disturb the text around it.
 pub fn check_step_name(name: &str) -> Result<(), StepNameError> {
     if name.is_empty() {
         return Err(StepNameError::Empty);

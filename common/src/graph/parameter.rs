@@ -99,7 +99,8 @@ impl ParameterKind {
     pub fn accepts(self, value: &Value) -> bool {
         match (self, ParameterKind::of(value)) {
             (ParameterKind::Any, _) | (ParameterKind::Number, ParameterKind::Integer) => true,
-            // Only Python knows the type of an object.
+            // Only Python knows the type of a pickled object, so it passes for anything but a file
+            // or a directory.
             (declared, ParameterKind::Any) if python_objects::is_object(value) => {
                 !declared.is_data()
             }
@@ -180,7 +181,7 @@ impl ParameterKinds {
         typed.map(|(name, kind)| (name.clone(), kind)).collect()
     }
 
-    /// Adds the types of later tasks.
+    /// Adds the types that the tasks of a generated section declare. Known names keep their types.
     pub fn append(&mut self, later: ParameterKinds) {
         for (name, kind) in later.0 {
             self.0.entry(name).or_insert(kind);
@@ -195,17 +196,19 @@ impl ParameterKinds {
             .unwrap_or_else(|| self.infer(name, text))
     }
 
-    /// The same for the text of a variable such as `DAGMAR_PRM_x`.
+    /// Like [`Self::parse`], for the text of a variable such as `DAGMAR_PRM_x`.
     pub fn parse_variable(&self, name: &str, text: &str) -> Value {
         self.kind(name)
             .parse_variable(text)
             .unwrap_or_else(|| self.infer(name, text))
     }
 
-    /// A path stays a text, even if it looks like a number.
+    /// Infers the type of a text that does not match the declared type.
     fn infer(&self, name: &str, text: &str) -> Value {
-        let is_path = self.kind(name).is_data() && !text.starts_with(['"', '[']);
-        if is_path {
+        // For a file or a directory, a task writes a bare path, a JSON string or a JSON list. A
+        // bare path such as `2026` must not become a number.
+        let is_bare_path = self.kind(name).is_data() && !text.starts_with(['"', '[']);
+        if is_bare_path {
             Value::text(text)
         } else {
             Value::infer(text)

@@ -93,7 +93,8 @@ impl PassedVariables {
         }
     }
 
-    /// The passed variable that is this secret, or from which the secret is read.
+    /// The name of a passed variable that would put the value of a secret into the graph: one with
+    /// the name of the secret, or the one from which `source` reads the secret.
     pub fn holder_of(&self, source: &SecretSource, secret: &str) -> Option<String> {
         if self.contains(secret) {
             return Some(secret.to_owned());
@@ -149,6 +150,7 @@ impl PassedVariables {
     }
 }
 
+/// Sorts the variables by name. If a name is repeated, its last value wins.
 impl FromIterator<(String, Option<String>)> for PassedVariables {
     fn from_iter<I: IntoIterator<Item = (String, Option<String>)>>(variables: I) -> Self {
         let mut by_name = BTreeMap::new();
@@ -183,7 +185,7 @@ impl Graph {
 
     /// Passes variables to all steps, including those that are yet to be generated.
     pub fn pass_to_all(&mut self, variables: &PassedVariables) {
-        for list in self.pass_env_keys() {
+        for list in self.pass_env_settings_mut() {
             list.get_or_insert_default().extend(variables);
         }
     }
@@ -208,7 +210,7 @@ impl Graph {
         }
         all.check_size()?;
 
-        for list in self.pass_env_keys().flatten() {
+        for list in self.pass_env_settings_mut().flatten() {
             for (name, value) in &mut list.0 {
                 *value = all.value(name).map(str::to_owned);
             }
@@ -216,7 +218,9 @@ impl Graph {
         Ok(())
     }
 
-    fn pass_env_keys(&mut self) -> impl Iterator<Item = &mut Option<PassedVariables>> {
+    /// The `pass_env` of each task, and of each dynamic composite, whose generated steps inherit
+    /// it.
+    fn pass_env_settings_mut(&mut self) -> impl Iterator<Item = &mut Option<PassedVariables>> {
         let of_tasks = self
             .tasks
             .iter_mut()
@@ -236,12 +240,13 @@ impl Graph {
 pub fn has_pass_env(graph: &[u8]) -> Result<bool, DecodeError> {
     #[derive(Message)]
     struct GraphTasks {
-        // Not `repeated`, so that all tasks are merged into one.
+        // The real field is `repeated`. Protobuf merges all occurrences of an `optional` message
+        // into one, which then has `pass_env` if any task has it, and no list is allocated.
         #[prost(message, optional, tag = "5")]
-        tasks: Option<TaskKey>,
+        tasks: Option<TaskPassEnv>,
     }
     #[derive(Message)]
-    struct TaskKey {
+    struct TaskPassEnv {
         #[prost(message, optional, tag = "43")]
         pass_env: Option<()>,
     }

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use super::composite::REDUCER_FRAME;
 use super::{Composite, Graph, NodeKind, StepDescription, Task};
 use crate::ids::{NodeNo, SectionNo};
 
@@ -44,22 +45,23 @@ impl Graph {
     pub fn path(&self, section: SectionNo, node: NodeNo, indices: &[u32]) -> String {
         let mut ancestors = Vec::new();
         let mut current = section;
-        while let Some((parent, composite)) = self.section(current).parent() {
-            ancestors.push((parent, composite, current));
+        while let Some((parent, parent_node)) = self.section(current).parent() {
+            ancestors.push((parent, parent_node, current));
             current = parent;
         }
 
         let mut path = String::new();
-        for (depth, (parent, composite, body)) in ancestors.iter().rev().enumerate() {
-            path.push_str(self.section(*parent).name(*composite));
+        for (depth, (parent, parent_node, body)) in ancestors.iter().rev().enumerate() {
+            path.push_str(self.section(*parent).name(*parent_node));
             path.push('.');
-            path.push_str(&self.frame_key(*parent, *composite, *body, indices.get(depth)));
+            path.push_str(&self.frame_key(*parent, *parent_node, *body, indices.get(depth)));
             path.push('.');
         }
         path.push_str(self.section(section).name(node));
         path
     }
 
+    /// The key of the frame in which the composite at `node` runs the section `body`.
     fn frame_key(
         &self,
         parent: SectionNo,
@@ -75,6 +77,7 @@ impl Graph {
             Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
             None => {
+                // No index is needed here, because only one frame of the composite runs `body`.
                 let position = composite
                     .sections()
                     .iter()
@@ -129,11 +132,14 @@ impl Graph {
             });
             section = body;
         }
+        // The path ends at a frame, such as `each.3`, which is not a step.
         None
     }
 
-    /// The frame with this key. Generated sections share one key; the newest of those that have
-    /// the step counts.
+    /// The number and the section of the frame with this key. `step` is the next name in the path.
+    ///
+    /// All generated sections of a composite share one key. Among them, this chooses the newest
+    /// that contains `step`, or else the newest of all.
     fn find_frame(
         &self,
         composite: &Composite,
@@ -194,35 +200,37 @@ impl Graph {
             })
     }
 
-    /// Whether the step at `other` can only start when the one at `path` has ended. A `*` stands
-    /// for the same item in both.
-    pub fn precedes(&self, path: &str, other: &str) -> bool {
+    /// Whether the step at `later_path` can only start when the one at `earlier_path` has ended. A
+    /// `*` stands for the same item in both.
+    pub fn precedes(&self, earlier_path: &str, later_path: &str) -> bool {
         let resolve = |path: &str| self.resolve_path(&path.replace(".*.", ".0."));
-        let (Some(components), Some(other)) = (resolve(path), resolve(other)) else {
+        let (Some(earlier_components), Some(later_components)) =
+            (resolve(earlier_path), resolve(later_path))
+        else {
             return false;
         };
         // The order is decided where the paths part. If they never do, one contains the other.
-        let fork = components
+        let fork = earlier_components
             .iter()
-            .zip(&other)
-            .find(|(this, other)| this != other);
-        let Some((this, other)) = fork else {
+            .zip(&later_components)
+            .find(|(earlier, later)| earlier != later);
+        let Some((earlier, later)) = fork else {
             return false;
         };
 
         // Two nodes of one frame are ordered by edges, but a finalizer can wait without any.
-        if this.node != other.node {
-            let waits_as_finalizer = self.ends_section(other.section, other.node)
-                && !self.ends_section(this.section, this.node);
-            return waits_as_finalizer || self.leads_to(this, other.node);
+        if earlier.node != later.node {
+            let waits_as_finalizer = self.ends_section(later.section, later.node)
+                && !self.ends_section(earlier.section, earlier.node);
+            return waits_as_finalizer || self.leads_to(earlier, later.node);
         }
 
         // Two frames of one composite.
-        match self.composite_at(this) {
-            Some(composite) if composite.is_loop() => this.frame < other.frame,
-            // All items precede the reducer, whose frame has the highest number.
+        match self.composite_at(earlier) {
+            Some(composite) if composite.is_loop() => earlier.frame < later.frame,
+            // Items are independent of each other, but all of them precede the reducer.
             Some(composite) if composite.is_map() => {
-                this.frame != u32::MAX && other.frame == u32::MAX
+                earlier.frame != REDUCER_FRAME && later.frame == REDUCER_FRAME
             }
             _ => false,
         }
@@ -230,7 +238,9 @@ impl Graph {
 
     /// The frame of the composite at `path` that contains the step at `inner`, if any.
     pub fn frame_in(&self, path: &str, inner: &str) -> Option<u32> {
-        inner.strip_prefix(path)?.strip_prefix('.')?;
+        if inner == path || !is_inside(inner, path) {
+            return None;
+        }
         let depth = self.resolve_path(path)?.len();
         let components = self.resolve_path(inner)?;
         Some(components[depth - 1].frame)
@@ -263,30 +273,42 @@ impl Graph {
     }
 
     /// A key that sorts a step after those that precede it, and a composite after its steps.
+    ///
+    /// The key has two numbers for each component of the path: the rank of its node, and its frame.
+    /// The last component has no frame, and gets a number above all frames instead.
     pub fn causal_position(&self, path: &str) -> Vec<u64> {
-        // A generated step may resolve only as far as its composite.
-        let mut ends = [path.len()]
-            .into_iter()
-            .chain(path.rmatch_indices('.').map(|(end, _)| end));
-        let resolved = ends.find_map(|end| Some((end, self.resolve_path(&path[..end])?)));
-        let Some((end, components)) = resolved else {
+        const NODE_ITSELF: u64 = u64::MAX;
+        // The graph may lack a generated step, whose path then resolves only to its composite.
+        const UNKNOWN_STEP_INSIDE: u64 = NODE_ITSELF - 1;
+
+        let Some((prefix, components)) = self.resolve_longest_prefix(path) else {
             return Vec::new();
         };
 
-        let numbers = components.iter().flat_map(|component| {
-            [
-                self.section(component.section).rank(component.node),
-                component.frame,
-            ]
-        });
-        let mut position: Vec<u64> = numbers.map(u64::from).collect();
-
-        // In place of its last frame, a composite gets the highest number, and a generated step
-        // inside it the next lower one.
-        let is_generated = end < path.len();
-        position.pop();
-        position.push(if is_generated { u64::MAX - 1 } else { u64::MAX });
+        let mut position = Vec::with_capacity(2 * components.len());
+        for component in &components {
+            let rank = self.section(component.section).rank(component.node);
+            position.extend([u64::from(rank), u64::from(component.frame)]);
+        }
+        if let Some(last_frame) = position.last_mut() {
+            *last_frame = if prefix == path {
+                NODE_ITSELF
+            } else {
+                UNKNOWN_STEP_INSIDE
+            };
+        }
         position
+    }
+
+    /// The longest prefix of a dot path that names a node of the graph, with its components.
+    fn resolve_longest_prefix<'p>(&self, path: &'p str) -> Option<(&'p str, Vec<PathComponent>)> {
+        let mut prefix = path;
+        loop {
+            if let Some(components) = self.resolve_path(prefix) {
+                return Some((prefix, components));
+            }
+            prefix = &prefix[..prefix.rfind('.')?];
+        }
     }
 
     /// Whether there is a map at `path`.

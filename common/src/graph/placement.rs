@@ -12,17 +12,22 @@ use crate::time::Span;
 pub const MEMORY: &str = "memory";
 /// The name of the resource whose units are single devices.
 pub const GPUS: &str = "gpus";
-/// The name of the resource for a worker's remaining lifetime. A worker with a deadline advertises
-/// the time that is left; the cluster state holds the log time of its end instead. A task with a
-/// time limit requires it, in microseconds. The space keeps users from writing this name.
+/// The name of the resource in which a worker with a deadline advertises how many microseconds it
+/// has left. Users cannot write this name, because it contains a space.
 pub const LIFETIME: &str = "time left";
+/// The name of the resource in which the cluster state keeps the log time at which a worker ends.
+/// The coordinator converts the advertised [`LIFETIME`] in place, so the stored name is the same.
+pub const TERMINATION_TIME: &str = LIFETIME;
+/// The key under which [`Placement::requires`] holds the time limit of a task, in microseconds.
+const REQUIRED_LIFETIME_KEY: &str = "time left";
 /// A wildcard for every resource or label that a worker does not list. The worker of a local run
-/// has both, because there is no other machine to choose.
+/// has it among its resources and among its labels, because there is no other machine to choose.
 pub const PLACEMENT_WILDCARD: &str = "*";
 
 /// The value of a secret's label that tasks require.
 const PROVIDED: &str = "yes";
-/// Starts the value of a label whose secret is not just for `default`: `for:*` or `for:etl+ml`.
+/// Starts the value of a secret's label that lists the namespaces that may use the secret, as in
+/// `for:etl+ml` or `for:*`. Without this prefix, only the namespace `default` may use it.
 const GRANT_PREFIX: &str = "for:";
 
 /// Where a worker provides a secret.
@@ -54,8 +59,10 @@ impl SecretLocation {
         Some((key, value))
     }
 
-    /// The value of any label of a worker as a namespace sees it. None for a secret that is not
-    /// granted to the namespace.
+    /// The value of a worker's label as the tasks of a namespace see it.
+    ///
+    /// An ordinary label is unchanged. The label of a secret has the value that tasks require if
+    /// the secret is granted to the namespace, and is None otherwise.
     pub fn label_in<'a>(namespace: &Namespace, key: &str, value: &'a str) -> Option<&'a str> {
         if Self::from_label(key).is_none() {
             return Some(value);
@@ -114,7 +121,8 @@ pub struct Placement {
     /// [`MEMORY`] in bytes, [`GPUS`], and resources that operators name. Sorted by name; no amount
     /// is 0.
     pub amounts: Vec<(String, u64)>,
-    /// Labels that the worker must have, sorted by key.
+    /// Labels that the worker must have, sorted by key. [`Self::with_lifetime`] adds an entry that
+    /// is not a label, so use [`Self::required_labels`] to match workers.
     pub requires: Vec<(String, String)>,
     /// Tasks with a higher priority are served first.
     pub priority: i32,
@@ -160,28 +168,34 @@ impl Placement {
 
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
-        // The lifetime is stored among the labels, but is a minimum, not a value to match.
-        self.requires
-            .iter()
-            .filter(|(key, _)| key != LIFETIME)
-            .all(|(key, value)| {
-                label_of(labels, key)
-                    .is_some_and(|found| found == value || found == PLACEMENT_WILDCARD)
-            })
+        self.required_labels().all(|(key, value)| {
+            label_of(labels, key).is_some_and(|found| found == value || found == PLACEMENT_WILDCARD)
+        })
     }
 
-    /// The remaining lifetime required of the worker; None if unknown.
+    /// The key and the value of each label that the worker must have.
+    pub fn required_labels(&self) -> impl Iterator<Item = &(String, String)> {
+        self.requires
+            .iter()
+            .filter(|(key, _)| key != REQUIRED_LIFETIME_KEY)
+    }
+
+    /// How much time the worker must have left; None for a task without a time limit.
     pub fn required_lifetime(&self) -> Option<Span> {
-        let (_, micros) = self.requires.iter().find(|(key, _)| key == LIFETIME)?;
+        let (_, micros) = self
+            .requires
+            .iter()
+            .find(|(key, _)| key == REQUIRED_LIFETIME_KEY)?;
         micros.parse().ok().map(Span)
     }
 
     /// The same requirements with this required worker lifetime.
     pub fn with_lifetime(mut self, lifetime: Option<Span>) -> Placement {
-        self.requires.retain(|(key, _)| key != LIFETIME);
+        self.requires
+            .retain(|(key, _)| key != REQUIRED_LIFETIME_KEY);
         if let Some(lifetime) = lifetime {
             self.requires
-                .push((LIFETIME.to_owned(), lifetime.0.to_string()));
+                .push((REQUIRED_LIFETIME_KEY.to_owned(), lifetime.0.to_string()));
         }
         self.requires.sort();
         self
@@ -243,10 +257,12 @@ pub fn is_label_value(value: &str) -> bool {
 
 /// Reads a number with at most three decimals and a unit as bytes.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| c.is_ascii_alphabetic())?;
-    let unit = text[end..].to_ascii_uppercase();
-    let (_, size) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    Some(parse_thousandths(text[..end].trim_end())?.checked_mul(*size)? / 1_000)
+    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic())?);
+    let (_, unit_bytes) = UNITS
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let thousandths = parse_thousandths(number.trim_end())?;
+    Some(thousandths.checked_mul(*unit_bytes)? / 1_000)
 }
 
 /// Reads a number with at most three decimals as a count of thousandths.

@@ -12,8 +12,8 @@ use crate::project_path;
 pub struct ProjectDefaults {
     /// The directory in the project at which the paths of the pipeline start; empty for the root.
     pub base_dir: String,
-    /// The `uv.lock` or the script with the packages of the tasks that select no Python, relative to
-    /// `base_dir`.
+    /// The file that lists the packages for tasks that do not choose their own Python environment:
+    /// a `uv.lock`, or a script with inline dependencies (PEP 723). It is relative to `base_dir`.
     pub packages_file: Option<String>,
 }
 
@@ -52,7 +52,9 @@ impl Graph {
         }
     }
 
-    /// Does the same for files with secrets. A generated section inherits them already rebased.
+    /// Rebases the paths of the files and folders from which secrets are read. This is separate
+    /// from [`Self::rebase_tasks`], because a generated section inherits these paths already
+    /// rebased.
     pub fn rebase_secret_files(&mut self, base_dir: &str) {
         for task in &mut self.tasks {
             rebase_source(&mut task.secrets.source, base_dir);
@@ -69,6 +71,7 @@ impl Graph {
 }
 
 fn rebase_source(source: &mut SecretSource, base_dir: &str) {
+    // An empty folder stands for the worker's credentials directory, which is not in the project.
     if let SecretSource::Dotenv { file: path } | SecretSource::Files { folder: path } = source
         && !path.is_empty()
     {

@@ -20,12 +20,13 @@ pub(super) struct Ranking {
     last_rank: Rank,
     /// For each node, its incoming edges whose source has a rank.
     ranked_predecessors: Vec<u32>,
-    /// The next candidate among nodes without incoming edges, in order of declaration.
-    root: usize,
-    /// Nodes whose predecessors all have a rank.
+    /// Where the search for the next *root*, a node without incoming edges, continues. All roots
+    /// before this node have a rank.
+    root_cursor: usize,
+    /// Unranked nodes, other than roots, whose predecessors all have a rank.
     ready: BinaryHeap<Reverse<NodeNo>>,
     /// Edges of the node ranked last that are still to be followed.
-    edges: Range<usize>,
+    pending_edges: Range<usize>,
 }
 
 impl Ranking {
@@ -37,47 +38,57 @@ impl Ranking {
         }
     }
 
-    /// Processes up to `budget` nodes and edges; true once every node has its rank.
+    /// Processes up to `budget` nodes and edges, and deducts them from it. Returns true once no
+    /// node is left that can be ranked. `incoming` holds the number of edges into each node.
     pub fn advance(&mut self, section: &Section, incoming: &[u32], budget: &mut u64) -> bool {
         while *budget > 0 {
             // Finish the edges of the last ranked node first: they may make an earlier node ready.
-            let batch = next_batch(&self.edges, *budget);
-            self.edges.start = batch.end;
-            *budget -= batch.len() as u64;
-            for target in &section.targets[batch] {
-                let ranked = &mut self.ranked_predecessors[target.0 as usize];
-                *ranked += 1;
-                if *ranked == incoming[target.0 as usize] {
-                    self.ready.push(Reverse(*target));
-                }
-            }
-
+            self.follow_pending_edges(section, incoming, budget);
             if *budget == 0 {
                 return false;
             }
+
             *budget -= 1;
             // Search for the next root, one node at a time, so that the search is paid for too.
-            if incoming.get(self.root).is_some_and(|count| *count > 0) {
-                self.root += 1;
+            if incoming
+                .get(self.root_cursor)
+                .is_some_and(|count| *count > 0)
+            {
+                self.root_cursor += 1;
                 continue;
             }
-            let Some(node) = self.next(incoming.len()) else {
+            let Some(node) = self.take_next_node(incoming.len()) else {
                 return true;
             };
 
             self.last_rank += 1;
             self.ranks[node.0 as usize] = self.last_rank;
-            self.edges = section.edge_range(node);
+            self.pending_edges = section.edge_range(node);
         }
         false
     }
 
-    /// Takes the next root or the first ready node, whichever was declared earlier.
-    fn next(&mut self, nodes: usize) -> Option<NodeNo> {
-        let root = NodeNo(self.root as u32);
+    /// Follows as many pending edges as the budget allows, and queues the nodes that become ready.
+    fn follow_pending_edges(&mut self, section: &Section, incoming: &[u32], budget: &mut u64) {
+        let batch = next_batch(&self.pending_edges, *budget);
+        self.pending_edges.start = batch.end;
+        *budget -= batch.len() as u64;
+        for target in &section.targets[batch] {
+            let ranked = &mut self.ranked_predecessors[target.0 as usize];
+            *ranked += 1;
+            if *ranked == incoming[target.0 as usize] {
+                self.ready.push(Reverse(*target));
+            }
+        }
+    }
+
+    /// Takes the next root or the first ready node, whichever was declared earlier. The cursor must
+    /// be at a root, or past the last node.
+    fn take_next_node(&mut self, nodes: usize) -> Option<NodeNo> {
+        let root = NodeNo(self.root_cursor as u32);
         let ready = self.ready.peek().map(|Reverse(node)| *node);
-        if self.root < nodes && ready.is_none_or(|ready| root < ready) {
-            self.root += 1;
+        if self.root_cursor < nodes && ready.is_none_or(|ready| root < ready) {
+            self.root_cursor += 1;
             return Some(root);
         }
         self.ready.pop().map(|Reverse(node)| node)

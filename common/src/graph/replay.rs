@@ -33,7 +33,8 @@ impl Task {
         let replay = self
             .replay_mode(reproduction)
             .map(|mode| Replay { results, mode });
-        // With the recorded code, a cache hit would prove nothing.
+        // A reproduction without changes tests whether the same code gives the same result again. A
+        // cache hit would skip that test.
         let cache = if reproduction.with_changes {
             self.cache.clone()
         } else {
@@ -47,7 +48,8 @@ impl Task {
         }
     }
 
-    /// The task of one step: a step that was marked as succeeded has nothing to repeat.
+    /// Like [`Self::in_reproduction`], for the step at a dot path. A step that a user has marked as
+    /// succeeded is always replayed, because its task did not produce the recorded result.
     pub fn at_step(&self, path: &str, reproduction: &Reproduction) -> Task {
         let mut task = self.in_reproduction(reproduction);
         if reproduction
@@ -66,19 +68,26 @@ impl Task {
 
     /// None if the task always runs in this reproduction.
     pub fn replay_mode(&self, reproduction: &Reproduction) -> Option<ReplayMode> {
-        let has_side_effects = self.guarantees.at_most_once;
+        // A task that stands in for a wait, such as an approval, already has its mode in the graph.
         if let Some(replay) = self.replay {
-            Some(replay.mode)
-        } else if !reproduction.with_changes {
-            // A poll is never repeated, because what it observed may have changed since.
-            let is_poll = self.poll.is_some();
-            let must_not_repeat = has_side_effects && !reproduction.run_non_idempotent;
-            (is_poll || must_not_repeat).then_some(ReplayMode::Required)
-        } else if self.cache.is_some() && !has_side_effects {
-            Some(ReplayMode::IfUnaffected)
-        } else {
-            Some(ReplayMode::Optional)
+            return Some(replay.mode);
         }
+
+        let has_side_effects = self.guarantees.at_most_once;
+        if reproduction.with_changes {
+            // Changed code runs only in tasks that have `cache`, and only if it affects them.
+            let may_run = self.cache.is_some() && !has_side_effects;
+            return Some(if may_run {
+                ReplayMode::IfUnaffected
+            } else {
+                ReplayMode::Optional
+            });
+        }
+
+        // A poll is never repeated, because what it observed may have changed since.
+        let is_poll = self.poll.is_some();
+        let must_not_repeat = has_side_effects && !reproduction.run_non_idempotent;
+        (is_poll || must_not_repeat).then_some(ReplayMode::Required)
     }
 }
 

@@ -6,10 +6,12 @@
 use super::{DecodeError, Task};
 use crate::rule_level::TEST_LEVEL;
 
-/// The mutex name that simulates a key of [`TEST_LEVEL`].
+/// Tests of upgrades need a key that older coordinators do not support. A mutex with this name
+/// plays that part: it requires [`TEST_LEVEL`]. No real key requires a level at present.
 pub const TEST_LEVEL_MUTEX: &str = "dagmar-test-level";
 
-/// The pipeline key that needs the highest level, with that level.
+/// A pipeline key with the level that it needs. Values are ordered by level, so `max` finds the
+/// most demanding key of a graph. The default needs no level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequiredLevel {
     level: u32,

@@ -57,13 +57,14 @@ impl DeclaredSecrets {
 
     /// Lets each of these tasks mask all secrets that it does not declare.
     pub fn propagate(&self, tasks: &mut [Task]) {
-        let Some((first, _)) = self.0.first() else {
+        let Some((first_source, _)) = self.0.first() else {
             return;
         };
         for Task { secrets, .. } in tasks {
-            // A task without secrets has no source of its own, so it can take the first one.
+            // The source of a task without secrets is unused. Setting it to a declared source lets
+            // `masked` hold the names of that source, which saves an entry in `other_sources`.
             if secrets.exposed().next().is_none() {
-                secrets.source = first.clone();
+                secrets.source = first_source.clone();
             }
             // Start afresh, because this runs again when a generated section adds secrets.
             secrets.masked = Vec::new();

@@ -35,7 +35,8 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     })
 }
 
-/// A source without names; None for the default source.
+/// The source that a dynamic composite passes on to its generated steps, as a message without
+/// names. None for the default source.
 pub(super) fn source_to_wire(from: &SecretSource) -> Option<wire::Secrets> {
     if *from == SecretSource::default() {
         return None;

@@ -57,7 +57,7 @@ pub struct Section {
     pub(super) kinds: Vec<NodeKind>,
     /// True for the head of a chain. Heads without incoming edges start with their frame.
     pub(super) heads: Vec<bool>,
-    /// The end of each node's outgoing edges in `targets`; the next node's start there.
+    /// The end of each node's outgoing edges in `targets`, where the edges of the next node begin.
     pub(super) edge_ends: Vec<u32>,
     pub(super) targets: Vec<NodeNo>,
     pub(super) edge_kinds: Vec<EdgeKind>,
@@ -121,7 +121,8 @@ impl Section {
         }
     }
 
-    /// True if the node starts a chain: by its `needs`, or with its frame.
+    /// True if the node starts a chain. Such a node waits for its `needs`, or starts with its frame
+    /// if it has none.
     pub fn is_head(&self, node: NodeNo) -> bool {
         self.heads[node.0 as usize]
     }

@@ -186,7 +186,8 @@ impl PipelineSettings {
         self.partition.as_ref().map(Calendar::new).transpose()
     }
 
-    /// Checks what decoding cannot: the cron expression and the time zones.
+    /// Checks what decoding does not: the cron expression, the time zones, and the names of
+    /// upstream pipelines.
     pub fn validate(&self) -> Result<(), Error> {
         self.schedule()?;
         self.calendar()?;
@@ -263,34 +264,35 @@ impl PipelineSettings {
                 .map(rule_from_wire)
                 .collect::<Result<_, _>>()?,
         };
-        let Triggers {
-            schedule,
-            success,
-            objects,
-        } = &settings.triggers;
-        let catch_up = schedule.as_ref().and_then(|trigger| trigger.catch_up);
-        let spans = [
-            settings.deadline,
-            catch_up,
-            objects.as_ref().map(|trigger| trigger.poll_interval),
-        ];
-        if settings.max_runs == Some(0) || spans.iter().flatten().any(|span| *span > TIME_LIMIT_MAX)
-        {
+        if !settings.is_in_range() {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
+        if !settings.is_canonical() {
+            return Err(DecodeError::NotCanonical);
+        }
+        Ok(settings)
+    }
 
-        // Equal settings must have equal bytes: lists are sorted, and empty settings are omitted.
-        let is_canonical = !settings.is_empty()
-            && success.is_sorted_by(|a, b| a < b)
-            && settings
+    fn is_in_range(&self) -> bool {
+        let Triggers {
+            schedule, objects, ..
+        } = &self.triggers;
+        let spans = [
+            self.deadline,
+            schedule.as_ref().and_then(|trigger| trigger.catch_up),
+            objects.as_ref().map(|trigger| trigger.poll_interval),
+        ];
+        self.max_runs != Some(0) && spans.iter().flatten().all(|span| *span <= TIME_LIMIT_MAX)
+    }
+
+    /// Equal settings must have equal bytes: lists are sorted, and empty settings are omitted.
+    fn is_canonical(&self) -> bool {
+        !self.is_empty()
+            && self.triggers.success.is_sorted_by(|a, b| a < b)
+            && self
                 .notify
                 .iter()
-                .all(|rule| rule.events.is_sorted_by(|a, b| a < b));
-        if is_canonical {
-            Ok(settings)
-        } else {
-            Err(DecodeError::NotCanonical)
-        }
+                .all(|rule| rule.events.is_sorted_by(|a, b| a < b))
     }
 }
 

@@ -22,8 +22,9 @@ use crate::plugin::Plugin;
 use crate::time::Span;
 use crate::value::Value;
 
-/// A submission with a tracker adds both to `env`, with an id that differs from run to run.
+/// The MLflow run to which a step logs. Either the user or a tracker sets it in `env`.
 const MLFLOW_RUN_VARIABLE: &str = "MLFLOW_RUN_ID";
+/// A tracker repeats its run id in this variable, which tells its id from one that the user has set.
 const TRACKER_RUN_VARIABLE: &str = "MLFLOW_DAGMAR_RUN";
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
@@ -60,7 +61,7 @@ pub struct Task {
     pub varies: Vec<String>,
     /// A removed key. Graphs of 0.1.0 that have it can be read, but not run.
     pub keep: Vec<String>,
-    /// Only in a reproduction.
+    /// Set in a reproduction, if the task may return its recorded result instead of running.
     pub replay: Option<super::Replay>,
     /// `until`: the task runs repeatedly until it succeeds.
     pub poll: Option<PollPolicy>,
@@ -217,9 +218,11 @@ impl Task {
     /// Hashes the fields that a resident process takes from its first trial and cannot change.
     /// Trials share a process only if these fields are equal.
     ///
-    /// This does not follow from the effects in [`Self::fields`]: `resources` is a policy, but the
-    /// process holds them, whereas `returns` is computation, but comes with each call. As there, no
-    /// pattern has `..`.
+    /// These fields cannot be derived from the effects in [`Self::fields`]. For example,
+    /// `resources` does not affect a result, but a process keeps its resources for life. `returns`
+    /// does affect the result, but is sent with each call.
+    ///
+    /// No pattern has `..`, so that a new field does not compile until it is considered here.
     pub fn hash_resident_process(&self, hasher: &mut impl Hasher) {
         let Task {
             function,
@@ -587,7 +590,7 @@ impl Secrets {
         self.names.iter().chain(&self.on_demand)
     }
 
-    /// These names, and their source; None if there are none.
+    /// The [exposed](Self::exposed) names and their source; None if there are no such names.
     pub fn declared(&self) -> Option<(Vec<&String>, &SecretSource)> {
         let exposed: Vec<&String> = self.exposed().collect();
         (!exposed.is_empty()).then_some((exposed, &self.source))
@@ -604,7 +607,7 @@ impl Secrets {
             .chain(others.flat_map(|(source, names)| names.iter().map(move |name| (source, name))))
     }
 
-    /// The worker's environment variables that hold the secrets; empty for other sources.
+    /// The worker's environment variables that hold the required secrets; empty for other sources.
     pub fn variables(&self) -> Vec<String> {
         match &self.source {
             SecretSource::Environment { prefix, suffix } => self
@@ -718,7 +721,8 @@ pub struct TaskEnvironment {
     /// Environment variables, sorted by name. They replace inherited ones and plain parameters.
     /// Each value is a [`crate::template::Template`].
     pub env: Vec<(String, String)>,
-    /// The only variables of the submitter that the task gets. None: a local task gets all.
+    /// The only variables of the submitter that the task gets. Without `pass_env`, a task in a
+    /// local run inherits all of them.
     pub pass_env: Option<PassedVariables>,
     /// The working directory, relative to that of the worker; None: the same.
     pub working_dir: Option<String>,
@@ -752,7 +756,8 @@ pub struct PythonEnvironment {
     pub packages: Vec<String>,
     /// A requirements file or a PEP 723 script, relative to the base directory; empty if there is none.
     pub requirements: String,
-    /// Likewise, a file that pins the versions of all packages.
+    /// A file that pins the versions of all packages, relative to the base directory; empty if
+    /// there is none.
     pub lockfile: String,
     /// The versions to which this resolved in the run that is being reproduced.
     pub pin: Option<PythonPin>,
@@ -776,7 +781,8 @@ impl PythonPin {
                 .all(|(name, version)| Self::is_package(name, version))
     }
 
-    /// Whether `name==version` means nothing else to an installer, such as an option or a URL.
+    /// Whether `name==version` is safe to pass to an installer, which must not mistake it for an
+    /// option or a URL.
     pub fn is_package(name: &str, version: &str) -> bool {
         let is_word = |text: &str, symbols: &[u8]| {
             text.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -879,7 +885,8 @@ pub struct PythonFunction {
     /// `reuse`: a resident process serves all attempts of this function in a run.
     pub is_resident: bool,
     pub conversion: ValueConversion,
-    /// Under [`ValueConversion::Text`]: the sorted parameters whose values Python code returns.
+    /// The sorted names of the parameters whose values come from Python code.
+    /// [`ValueConversion::Text`] leaves these unconverted.
     pub python_values: Vec<String>,
 }
 
@@ -887,7 +894,8 @@ pub struct PythonFunction {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ValueDefaults {
     pub conversion: ValueConversion,
-    /// As in a [`PythonFunction`], for the scope around the section.
+    /// The [`PythonFunction::python_values`] among the parameters that the section sees from
+    /// outside.
     pub python_values: Vec<String>,
 }
 
@@ -897,9 +905,9 @@ pub enum ValueConversion {
     /// Arguments that were written as text, and not returned by Python code.
     #[default]
     Text,
-    /// All, and results are converted to JSON, as in Magnus and runnable.
+    /// All arguments. Results are also converted to JSON, as in Magnus and runnable.
     All,
-    /// None: `with` holds the exact arguments.
+    /// No arguments, because `with` holds their exact values.
     None,
 }
 

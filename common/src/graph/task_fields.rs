@@ -1,4 +1,4 @@
-//! Whether a task has changed, and what that means.
+//! The settings of a task as a flat list of fields, by which two versions of it are compared.
 //!
 //! The cache, `retry`, `reproduce`, `diff`, `deploy` and the run log all read [`Task::fields`], and
 //! differ only in the effects that they select (decision 0102).
@@ -13,27 +13,27 @@ use crate::value::Value;
 /// What a field of a task can affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldEffect {
-    /// The result. The cache key holds the field as it is.
+    /// The field determines the result, as `command` does. Its value is part of the cache key.
     Computation,
-    /// The result, through something that the field names, such as an image or a secret. The worker
-    /// must put that into the cache key, which does not hold the name.
+    /// The field names something that determines the result, such as an image or a secret. The name
+    /// is not part of the cache key: the worker must resolve it, and add what it stands for.
     Input,
-    /// The result, but the field follows from earlier steps, and changes only if they do.
+    /// The field affects the result, but is derived from earlier steps and changes only if they do.
     Inherited,
-    /// Where and when the task runs, and whether it succeeds, but not what it computes.
+    /// The field affects where and when the task runs and whether it succeeds, but not its result.
     Policy,
-    /// Only how the task is recorded, compared or reused.
+    /// The field affects only how the task is recorded, compared or reused.
     Observation,
 }
 
 /// One thing that a task sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskField<'t> {
-    /// As in a pipeline file, if that has such a key.
+    /// The key in a pipeline file, such as `env`. Internal fields have keys that no file can set.
     pub key: &'static str,
     /// The name inside the key: `MODE` in `env.MODE`.
     pub entry: Option<&'t str>,
-    /// Exact: two tasks agree in a field only if its values are equal.
+    /// The complete value, never shortened for display, because comparisons rely on it.
     pub value: Value,
     pub effect: FieldEffect,
     /// Run logs and the settings of a step leave it out, because it is internal or may be private.
@@ -41,7 +41,7 @@ pub struct TaskField<'t> {
 }
 
 impl FieldEffect {
-    /// Whether a change makes the step another one, whose earlier result is outdated.
+    /// Whether a change of such a field makes an earlier result of the step outdated.
     pub fn redefines_step(self) -> bool {
         matches!(self, FieldEffect::Computation | FieldEffect::Input)
     }
@@ -90,6 +90,7 @@ impl Task {
     }
 }
 
+/// Collects the result of [`Task::fields`].
 #[derive(Default)]
 pub(super) struct FieldList<'t>(pub Vec<TaskField<'t>>);
 

@@ -2,9 +2,11 @@
 //!
 //! The replicated state machine verifies submitted graphs, and a large one must not stall it. So
 //! the checks are passes that stop when their budget is spent, and resume at the next call. The
-//! passes from `Section` to `Chains` repeat for each section. A *chain* is the nodes that one
-//! *head* reaches by `next` and `on_failure`; the *derived columns* are in-degrees, ranks and
-//! parents.
+//! budget is in *units*: a pass pays one for each node, edge or row of a table that it visits.
+//!
+//! The *derived columns* are not encoded with a graph: the in-degree and the rank of each node, and
+//! the parent of each section. A *head* is a node that starts by its `needs` or with its section,
+//! and its *chain* is all the nodes that it reaches by `next` and `on_failure`.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -20,32 +22,49 @@ use crate::parameter;
 use crate::scope::Rank;
 use crate::time::Span;
 
-/// The progress of the checks of one graph. One unit is a node, an edge or a row of a table, once
-/// for each pass over them.
+/// The chain id of terminals, and of nodes that no head reaches. It is 0 because a vector of zeros
+/// costs no memory until it is touched, whatever its size.
+const NO_CHAIN: u32 = 0;
+
+/// The progress of the checks of one graph.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
     pass: Pass,
+    /// The index of the section being checked.
     section: usize,
+    /// Where the current pass resumes, if it visits nodes with their edges.
     walk: Walk,
     scratch: SectionScratch,
     tree: SectionTree,
+    /// Where the current pass resumes, if it visits composites, names or tasks.
     cursor: usize,
     /// The derived columns of the sections checked so far.
     pub derived: Vec<Derived>,
 }
 
-/// The passes in order. Each assumes that the earlier ones succeeded.
+/// The passes in order. Each assumes that the earlier ones succeeded. The passes from `Section` to
+/// `Chains` repeat for each section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Pass {
+    /// The sections that composites run exist.
     #[default]
     Bodies,
+    /// The columns of the section fit together, and it is nested properly.
     Section,
+    /// Every index in the section is in range. Also counts the incoming edges of each node.
     Targets,
+    /// Checks nothing, but sorts the nodes topologically.
     Ranks,
+    /// Each node is valid and on no cycle. Also collects the names, the order of the nodes and the
+    /// parents of nested sections for later passes.
     Rows,
+    /// No two nodes of the section have the same name.
     Names,
+    /// Each edge suits its target, and no node belongs to two chains.
     Chains,
+    /// Each task is valid, and each composite belongs to exactly one node.
     Tasks,
+    /// The rest of the graph is valid. This pass cannot pause, and costs one unit.
     Tables,
     Done,
 }
@@ -65,22 +84,22 @@ struct SectionScratch {
     names: DuplicateNameFinder,
     /// Node numbers in order of rank.
     order: Vec<u32>,
-    /// For each node, the number of its chain's head plus one; 0 for terminals and nodes that no
-    /// head reaches. An array of zeros costs no memory until it is touched, whatever its size.
+    /// For each node, the id of its chain, or [`NO_CHAIN`].
     chains: Vec<u32>,
-    successes: u32,
-    fails: u32,
+    success_terminals: u32,
+    fail_terminals: u32,
 }
 
 /// How sections are nested.
 #[derive(Debug, Default)]
 struct SectionTree {
+    /// For each composite, the number of nodes that refer to it.
     uses: Vec<u32>,
-    /// The depth and parent of each section whose node was seen.
+    /// For each section, its parent. None for the root, and until the parent node has been checked.
     parents: Vec<Option<ParentLink>>,
 }
 
-/// The composite node that runs a section. The root has a placeholder with depth 0.
+/// The composite node that runs a section.
 #[derive(Clone, Copy, Debug)]
 struct ParentLink {
     /// The number of enclosing sections.
@@ -100,13 +119,17 @@ impl Graph {
 
 impl Verifier {
     /// Spends up to `budget` units; true once everything is checked.
+    ///
+    /// Likewise, each `check_*` method subtracts what it spends from `budget`, which must not be 0,
+    /// and returns whether its pass is done.
     pub fn advance(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
         while *budget > 0 {
             let is_pass_done = match self.pass {
                 Pass::Bodies => self.check_bodies(graph, budget)?,
                 Pass::Section => {
                     *budget -= 1;
-                    self.begin_section(graph)?
+                    self.begin_section(graph)?;
+                    true
                 }
                 Pass::Targets => self.check_targets(graph, budget)?,
                 Pass::Ranks => {
@@ -129,16 +152,16 @@ impl Verifier {
                 Pass::Done => return Ok(true),
             };
             if is_pass_done {
-                self.walk = Walk::default();
-                self.cursor = 0;
-                self.pass = self.next_pass(graph);
+                self.begin_next_pass(graph);
             }
         }
         Ok(self.pass == Pass::Done)
     }
 
-    fn next_pass(&mut self, graph: &Graph) -> Pass {
-        match self.pass {
+    fn begin_next_pass(&mut self, graph: &Graph) {
+        self.walk = Walk::default();
+        self.cursor = 0;
+        self.pass = match self.pass {
             Pass::Bodies => Pass::Section,
             Pass::Section => Pass::Targets,
             Pass::Targets => Pass::Ranks,
@@ -146,18 +169,7 @@ impl Verifier {
             Pass::Rows => Pass::Names,
             Pass::Names => Pass::Chains,
             Pass::Chains => {
-                // The section is valid. Keep its derived columns, and go on to the next one.
-                let scratch = std::mem::take(&mut self.scratch);
-                let parent = match self.tree.parents[self.section] {
-                    Some(link) if self.section > 0 => Some((link.section, link.node)),
-                    _ => None,
-                };
-                self.derived.push(Derived {
-                    incoming: scratch.incoming,
-                    ranks: scratch.ranking.ranks,
-                    parent,
-                });
-                self.section += 1;
+                self.finish_section();
                 if self.section < graph.sections.len() {
                     Pass::Section
                 } else {
@@ -166,23 +178,18 @@ impl Verifier {
             }
             Pass::Tasks => Pass::Tables,
             Pass::Tables | Pass::Done => Pass::Done,
-        }
+        };
     }
 
-    /// Checks that the sections of every composite exist.
     fn check_bodies(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
         let sections = graph.sections.len();
         if sections == 0 {
             return Err(VerifyError::NoRoot);
         }
-        if self.cursor == 0 {
+        let is_first_call = self.cursor == 0;
+        if is_first_call {
             self.tree.uses = vec![0; graph.composites.len()];
             self.tree.parents = vec![None; sections];
-            self.tree.parents[0] = Some(ParentLink {
-                depth: 0,
-                section: SectionNo(0),
-                node: NodeNo(0),
-            });
         }
 
         let batch = next_batch(&(self.cursor..graph.composites.len()), *budget);
@@ -201,12 +208,14 @@ impl Verifier {
         Ok(batch.end == graph.composites.len())
     }
 
-    fn begin_section(&mut self, graph: &Graph) -> Result<bool, VerifyError> {
+    fn begin_section(&mut self, graph: &Graph) -> Result<(), VerifyError> {
         let rows = &graph.sections[self.section];
         let number = SectionNo(self.section as u32);
         rows.verify_columns(number)?;
-        // Parents are checked before their children, so without a link by now nothing runs this.
+        let is_root = self.section == 0;
         match self.tree.parents[self.section] {
+            None if is_root => {}
+            // Parents are checked before their children, so no composite runs this section.
             None => return Err(VerifyError::InvalidParent(number)),
             Some(link) if link.depth > PIPELINE_DEPTH_MAX => {
                 return Err(VerifyError::TooDeep(number));
@@ -220,18 +229,29 @@ impl Verifier {
             ranking: Ranking::new(nodes),
             names: DuplicateNameFinder::new(nodes),
             order: vec![0; nodes],
-            chains: vec![0; nodes],
+            chains: vec![NO_CHAIN; nodes],
             ..SectionScratch::default()
         };
-        Ok(true)
+        Ok(())
     }
 
-    /// Checks all references: a number out of range would be a panic later.
+    /// Keeps the derived columns of a section that has passed all checks, and moves on to the next.
+    fn finish_section(&mut self) {
+        let scratch = std::mem::take(&mut self.scratch);
+        let parent = self.tree.parents[self.section];
+        self.derived.push(Derived {
+            incoming: scratch.incoming,
+            ranks: scratch.ranking.ranks,
+            parent: parent.map(|link| (link.section, link.node)),
+        });
+        self.section += 1;
+    }
+
     fn check_targets(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            match self.walk.next(rows, None, budget) {
+            match self.walk.next(rows, NodeOrder::Declaration, budget) {
                 WalkStep::Node(node) => {
                     // All names share one string, and slicing it within a character would panic.
                     if !rows
@@ -270,10 +290,10 @@ impl Verifier {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            match self.walk.next(rows, None, budget) {
+            match self.walk.next(rows, NodeOrder::Declaration, budget) {
                 WalkStep::Node(node) => {
                     self.scratch
-                        .check_row(rows, node)
+                        .add_node(rows, node)
                         .map_err(|violation| violation.at(section, node))?;
                     self.scratch.names.add(rows, node);
                     self.tree.attach(graph, section, node)?;
@@ -281,7 +301,9 @@ impl Verifier {
                 WalkStep::Edges(node, edges) => verify_edges(rows, node, edges)
                     .map_err(|violation| violation.at(section, node))?,
                 WalkStep::OutOfBudget => return Ok(false),
-                WalkStep::End if self.scratch.successes > 1 || self.scratch.fails > 1 => {
+                WalkStep::End
+                    if self.scratch.success_terminals > 1 || self.scratch.fail_terminals > 1 =>
+                {
                     return Err(VerifyError::Terminals(section));
                 }
                 WalkStep::End => return Ok(true),
@@ -296,9 +318,9 @@ impl Verifier {
         let batch = next_batch(&(self.cursor..rows.kinds.len()), *budget);
         *budget -= batch.len() as u64;
         self.cursor = batch.end;
-        self.scratch
-            .names
-            .compare(rows, batch.end.div_ceil(BUCKET_NAMES));
+        // The batch only meters the work: one more bucket is due for every `BUCKET_NAMES` units.
+        let due_buckets = batch.end.div_ceil(BUCKET_NAMES);
+        self.scratch.names.compare(rows, due_buckets);
         if batch.end < rows.kinds.len() {
             return Ok(false);
         }
@@ -310,15 +332,18 @@ impl Verifier {
         }
     }
 
-    /// Follows the chains in order of rank, which an acyclic section has.
+    /// Visits the nodes in order of rank, so that the chain of a node is known before it is passed
+    /// on to its successors.
     fn check_chains(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         let scratch = &mut self.scratch;
         loop {
-            match self.walk.next(rows, Some(&scratch.order), budget) {
+            let by_rank = NodeOrder::Listed(&scratch.order);
+            match self.walk.next(rows, by_rank, budget) {
                 WalkStep::Node(node) => {
                     if rows.is_head(node) {
+                        // A chain is identified by its head. Adding 1 avoids `NO_CHAIN`.
                         scratch.chains[node.0 as usize] = node.0 + 1;
                     }
                 }
@@ -362,7 +387,8 @@ impl NodeViolation {
 }
 
 impl SectionScratch {
-    fn check_row(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeViolation> {
+    /// Checks one node, enters it into `order`, and counts it if it is a terminal.
+    fn add_node(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeViolation> {
         check_step_name(rows.name(node)).map_err(|_| NodeViolation::Name)?;
         // Ranks count from 1; a node that kept 0 lies on a cycle.
         let Some(index) = self.ranking.ranks[node.0 as usize].checked_sub(1) else {
@@ -375,14 +401,15 @@ impl SectionScratch {
             return Err(NodeViolation::Terminal);
         }
 
-        self.successes += u32::from(kind == NodeKind::Success);
-        self.fails += u32::from(kind == NodeKind::Fail);
+        self.success_terminals += u32::from(kind == NodeKind::Success);
+        self.fail_terminals += u32::from(kind == NodeKind::Fail);
         Ok(())
     }
 }
 
 impl SectionTree {
-    /// Every section but the root has exactly one parent node, and every composite is used once.
+    /// If the node is a composite, counts that use and makes the node the parent of its bodies.
+    /// Fails if a body already has a parent.
     fn attach(
         &mut self,
         graph: &Graph,
@@ -393,9 +420,9 @@ impl SectionTree {
             return Ok(());
         };
         self.uses[composite.0 as usize] += 1;
-        let depth = self.parents[parent_section.0 as usize].map_or(0, |outer| outer.depth + 1);
+        let parent_depth = self.parents[parent_section.0 as usize].map_or(0, |link| link.depth);
         let link = ParentLink {
-            depth,
+            depth: parent_depth + 1,
             section: parent_section,
             node,
         };
@@ -427,7 +454,8 @@ fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(),
     Ok(())
 }
 
-/// Marks everything that `node` reaches by `next` and `on_failure` as part of its chain.
+/// Checks that these edges of `node` suit their targets, and adds the targets of `next` and
+/// `on_failure` to the chain of `node`. An error names the offending target.
 fn propagate_chain(
     rows: &Section,
     chains: &mut [u32],
@@ -448,10 +476,10 @@ fn propagate_chain(
             // The remaining arms are for `next` and `on_failure`.
             _ if is_head => return Err((target, NodeViolation::ReachedHead)),
             // Chains may share a terminal, and a node that no head reaches belongs to no chain.
-            _ if is_terminal || chain == 0 => {}
+            _ if is_terminal || chain == NO_CHAIN => {}
             _ => {
                 let target_chain = &mut chains[target.0 as usize];
-                if *target_chain != 0 && *target_chain != chain {
+                if *target_chain != NO_CHAIN && *target_chain != chain {
                     return Err((target, NodeViolation::TwoChains));
                 }
                 *target_chain = chain;
@@ -484,6 +512,15 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
     }
     graph.verify_conditions()?;
     graph.verify_step_descriptions()?;
+    verify_parameters(graph)?;
+
+    if graph.time_limit == Some(Span(0)) {
+        return Err(VerifyError::TimeLimit);
+    }
+    Ok(())
+}
+
+fn verify_parameters(graph: &Graph) -> Result<(), VerifyError> {
     let mut names = HashSet::new();
     for (index, parameter) in graph.parameters.iter().enumerate() {
         if !parameter::is_name(&parameter.name) {
@@ -499,20 +536,23 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
             });
         }
     }
-
-    if graph.time_limit == Some(Span(0)) {
-        Err(VerifyError::TimeLimit)
-    } else {
-        Ok(())
-    }
+    Ok(())
 }
 
 /// An iterator over all nodes of a section, each followed by its edges.
 #[derive(Debug, Default)]
 struct Walk {
-    next: u32,
+    visited_nodes: u32,
+    /// The node that was visited last.
     node: NodeNo,
+    /// The edges of `node` that are still to be visited.
     edges: Range<usize>,
+}
+
+#[derive(Clone, Copy)]
+enum NodeOrder<'a> {
+    Declaration,
+    Listed(&'a [u32]),
 }
 
 enum WalkStep {
@@ -523,9 +563,8 @@ enum WalkStep {
 }
 
 impl Walk {
-    /// Returns the next node or edges and subtracts their cost from `budget`. Visits nodes in the
-    /// given `order`, else in order of declaration.
-    fn next(&mut self, rows: &Section, order: Option<&[u32]>, budget: &mut u64) -> WalkStep {
+    /// Returns the next node or edges and subtracts their cost from `budget`.
+    fn next(&mut self, rows: &Section, order: NodeOrder<'_>, budget: &mut u64) -> WalkStep {
         if *budget == 0 {
             return WalkStep::OutOfBudget;
         }
@@ -536,13 +575,16 @@ impl Walk {
             return WalkStep::Edges(self.node, batch);
         }
 
-        if self.next == rows.len() {
+        if self.visited_nodes == rows.len() {
             return WalkStep::End;
         }
         *budget -= 1;
-        self.node = NodeNo(order.map_or(self.next, |order| order[self.next as usize]));
+        self.node = match order {
+            NodeOrder::Declaration => NodeNo(self.visited_nodes),
+            NodeOrder::Listed(nodes) => NodeNo(nodes[self.visited_nodes as usize]),
+        };
         self.edges = rows.edge_range(self.node);
-        self.next += 1;
+        self.visited_nodes += 1;
         WalkStep::Node(self.node)
     }
 }

@@ -137,7 +137,7 @@ impl Wait {
         }
     }
 
-    /// The text with placeholders, after its key.
+    /// The name and the text of the step's key that may have placeholders: `message` or `at`.
     pub fn template(&self) -> Option<(&'static str, Template<'_>)> {
         match self {
             Wait::Approval { message, .. } => Some(("message", Template(message))),
@@ -307,6 +307,7 @@ impl Graph {
 pub fn decode_waits(graph: &[u8]) -> Result<Vec<Wait>, DecodeError> {
     #[derive(prost::Message)]
     struct GraphWaits {
+        // The tag must be that of `waits` in the full message of a graph.
         #[prost(message, repeated, tag = "11")]
         waits: Vec<wire::WaitStep>,
     }

@@ -40,7 +40,8 @@ pub enum FromWorker {
     Outcomes(Vec<Outcome>),
     /// Leases that the worker returns without an outcome; resent until acknowledged.
     Returned(Vec<ReturnedLease>),
-    /// The worker holds no lease of this function. Repeated until it gets one, or a `Release`.
+    /// Asks whether the resident processes of a function are still needed, because the worker holds
+    /// no lease for it. Repeated until the worker gets such a lease, or a `Release`.
     Idle(ResidentFunction),
 }
 
@@ -49,7 +50,7 @@ pub enum FromWorker {
 pub enum ToWorker {
     HelloResponse(HelloResponse),
     HeartbeatAck {
-        /// The number of the acknowledged heartbeat.
+        /// The sequence number of the acknowledged heartbeat.
         number: u64,
     },
     Start(Vec<StartTrial>),
@@ -201,21 +202,22 @@ pub enum LeaseVerdict {
     Report,
 }
 
-/// Sent every 5 s, never written to the log.
+/// The worker's view of the stream, which the leader closes if its own view differs. Sent every
+/// 5 s, and never written to the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sequence numbers of the last messages received and sent on this stream.
     pub received: u64,
     pub sent: u64,
-    /// The XOR of the hashes of all fences that have started and were not reported yet, as of these
-    /// numbers.
+    /// The XOR of [`Fence::hash`] over the trials that the messages up to `sent` have reported as
+    /// started, but not as ended.
     pub started_checksum: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StartedTrial {
     pub fence: Fence,
-    pub started_at: crate::time::WallTime,
+    pub started_at: WallTime,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -247,11 +249,7 @@ impl ReturnedLease {
     /// An upper bound of the size in the log.
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 16;
-        FIXED
-            + self
-                .staging_failure
-                .as_ref()
-                .map_or(0, |reason| reason.len())
+        FIXED + self.staging_failure.as_deref().map_or(0, str::len)
     }
 }
 
@@ -288,19 +286,19 @@ pub struct StartTrial {
     pub fence: Fence,
     pub name: TrialName,
     pub task: Arc<Task>,
-    /// The parameters of the trial; the initial ones are at the bottom of the chain. Inside a map,
-    /// the scope of the map is one object for all items, so that a worker needs it only once.
-    /// A step that has `with` gets only those parameters, and the artifacts.
+    /// The parameters and artifacts that the trial sees, as nested scopes of which the outermost has
+    /// the run's initial parameters. All items of a map share the scope around them, so a worker
+    /// needs it only once. A step that has `with` gets no parameters but those that `with` lists.
     pub scope: Scope,
     /// The declared types of parameters, which decide how outputs are read.
     pub kinds: Arc<ParameterKinds>,
-    /// The root of the run's code snapshot. None: the trial runs in place.
+    /// The root of the run's code snapshot. None if the trial runs *in place*, in the working tree.
     pub code_snapshot: Option<Digest>,
     /// For steps that handle a failure or run at the end.
     pub preceding_steps: Option<Arc<PrecedingResults>>,
     /// The stable name of the run's project. Empty unless the task is traced.
     pub project: Arc<str>,
-    /// The project at the submission of a run in place.
+    /// For a run in place, the snapshot that recorded the working tree at submission.
     pub in_place_snapshot: Option<Digest>,
     pub reuse: Reuse,
     /// Whether the cluster has a namespace besides `default`.
@@ -352,7 +350,7 @@ pub enum Reuse {
     /// Also the step's own result from before a retry. An earlier step has run again, which may or
     /// may not have changed the inputs.
     OwnResult,
-    /// None: the user has asked for this step to run, or its last attempt has failed.
+    /// No result: the user has asked for this step to run, or its last attempt has failed.
     Nothing,
 }
 
@@ -406,7 +404,8 @@ pub struct TrialName {
     pub run: RunNo,
     pub namespace: Namespace,
     pub run_id: RunId,
-    /// Distinguishes the trace of the run from those of other runs with the same id.
+    /// When the run was submitted, or its pipeline exported. This distinguishes its OpenTelemetry
+    /// trace from those of other runs with the same id.
     pub origin: WallTime,
     pub tag: Arc<str>,
     /// The time for which a schedule has started the run.

@@ -50,6 +50,12 @@ impl Outcome {
     /// Hashes the outcome, to distinguish it from another one under the same fence. The hash is not
     /// cryptographic: a worker trusted with the trial is trusted with its outcome, too.
     pub fn digest(&self) -> u64 {
+        // Each optional part starts with a tag, so that one cannot be mistaken for another.
+        const FILE_OUTPUT_TAG: u64 = 1;
+        const VARIABLE_OUTPUT_TAG: u64 = 2;
+        const LOG_TAG: u64 = 3;
+        const USAGE_TAG: u64 = 4;
+
         let Outcome {
             fence,
             status,
@@ -60,24 +66,15 @@ impl Outcome {
             last_lines,
             usage,
         } = self;
-        let (kind, detail) = match *status {
-            TrialStatus::Succeeded => (0, 0),
-            TrialStatus::Cancelled => (1, 0),
-            TrialStatus::Failed(ExitReason::Code(code)) => (2, u64::from(code)),
-            TrialStatus::Failed(ExitReason::Signal(signal)) => (3, u64::from(signal)),
-            TrialStatus::Failed(ExitReason::TimeLimit) => (4, 0),
-            TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u64),
-            TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
-            TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
-            TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
-            TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
-        };
 
         let mut hasher = WordHasher(fence.hash());
-        hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
-        // Each optional part starts with a tag: 1 or 2 for an output, 3 for the log, 4 for usage.
+        hasher.write_status(*status);
+        hasher.write_words(&[started_at.0 as u64, duration.0]);
         for OutputValue { key, value, source } in outputs {
-            hasher.write_word(1 + *source as u64);
+            hasher.write_word(match source {
+                OutputSource::File => FILE_OUTPUT_TAG,
+                OutputSource::Variable => VARIABLE_OUTPUT_TAG,
+            });
             hasher.write_text(key);
             hasher.write_text(value.raw_json());
         }
@@ -92,7 +89,7 @@ impl Outcome {
         }) = log
         {
             hasher.write_words(&[
-                3,
+                LOG_TAG,
                 fence.0,
                 u64::from(*segment),
                 *offset,
@@ -102,7 +99,7 @@ impl Outcome {
         }
 
         if let Some(usage) = usage {
-            hasher.write_words(&[4, usage.cpu_time.0, usage.peak_memory]);
+            hasher.write_words(&[USAGE_TAG, usage.cpu_time.0, usage.peak_memory]);
             hasher.write_words(&[usage.requested_cpu_millis.into(), usage.requested_memory]);
         }
         hasher.write_text(last_lines);
@@ -123,6 +120,22 @@ impl WordHasher {
         for word in words.iter() {
             self.write_word(*word);
         }
+    }
+
+    fn write_status(&mut self, status: TrialStatus) {
+        let (kind, detail) = match status {
+            TrialStatus::Succeeded => (0, 0),
+            TrialStatus::Cancelled => (1, 0),
+            TrialStatus::Failed(ExitReason::Code(code)) => (2, u64::from(code)),
+            TrialStatus::Failed(ExitReason::Signal(signal)) => (3, u64::from(signal)),
+            TrialStatus::Failed(ExitReason::TimeLimit) => (4, 0),
+            TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u64),
+            TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
+            TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
+            TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
+            TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
+        };
+        self.write_words(&[kind, detail]);
     }
 
     fn write_text(&mut self, text: &str) {
@@ -180,10 +193,12 @@ pub enum OutputSource {
     Variable,
 }
 
-/// A range in a worker's log segments.
+/// Where the stdout and stderr of a trial are. A worker appends the output of all its trials to
+/// shared files, the *segments*, in chunks that each carry the fence of their trial.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogRange {
-    /// The holder of the lease, whose segments alone are read. Set by the coordinator in records.
+    /// The worker that has the segment. The coordinator sets this to the holder of the lease, so a
+    /// worker cannot point at the output of another.
     pub worker: ShortWorkerId,
     /// The trial whose chunks these are; chunks of concurrent trials lie between them.
     pub fence: Fence,

@@ -1,5 +1,7 @@
-//! The artifacts in the records of steps. A record has only the hash of a tree, so a reader that
-//! needs its files is given an [`ArtifactLister`].
+//! The artifacts in the records of steps.
+//!
+//! An artifact is a file or a *tree*, which is a stored directory. A record has only the hash of a
+//! tree. The *listing* of its files is in the catalog, where an [`ArtifactLister`] reads it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -61,8 +63,8 @@ pub trait ArtifactLister {
     ) -> Result<(), Error>;
 }
 
-/// Whether a listing is absent or unusable, as after an import without files. Readers then show the
-/// tree itself. Any other error may be transient.
+/// Whether the error says that a listing is absent or unusable, as after an import without files.
+/// Readers then show the tree as one entry. They pass on other errors, which may be transient.
 pub fn is_unavailable(error: &Error) -> bool {
     matches!(
         error.code,

@@ -11,10 +11,10 @@ use crate::time::WallTime;
 /// The commit from which a snapshot was taken. This is the message `dagmar.v1.CodeIdentity`.
 #[derive(Clone, PartialEq, Eq, prost::Message, Encode, Decode)]
 pub struct CodeIdentity {
-    /// It applies to the attempts with its snapshot that ended after this time.
+    /// This identity describes the attempts that ran with `snapshot` and ended after this time.
     #[prost(message, required, tag = "1")]
     pub since: WallTime,
-    /// The commit; empty if there is none.
+    /// The hash of the commit or the digest of the image; empty if there is none.
     #[prost(string, tag = "2")]
     pub identifier: String,
     /// The kind of identifier: `git` or `docker`.

@@ -28,6 +28,12 @@ const FILE_PREFIX: &str = "file ";
 /// How many differing files of a step's directories are named. The others are counted.
 const NAMED_FILES_MAX: usize = 20;
 
+/// The path of a step, and its record in each run that has the step.
+pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
+
+/// The results of a step as texts, by names such as `output rate`, `file model.pt` or `state`.
+type Attributes = BTreeMap<String, String>;
+
 /// An attribute with its text in both runs; None where a run does not have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
@@ -66,7 +72,7 @@ impl DefinitionChange {
         }
     }
 
-    /// Whether this is the order in which the outputs of steps hide each other.
+    /// Whether the order of steps has changed. It decides which of two outputs with one name wins.
     pub fn is_order(&self) -> bool {
         self.key.as_deref() == Some(ORDER_KEY)
     }
@@ -97,34 +103,40 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
     let [left, right] = graphs.map(pipeline_description::describe);
     let mut changes = Vec::new();
     for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
-        let [Some(old), Some(new)] = [left.get(step), right.get(step)] else {
-            let values = [&left, &right].map(|steps| steps.get(step).and_then(step_summary));
-            changes.push(DefinitionChange {
+        match [left.get(step), right.get(step)] {
+            [Some(old), Some(new)] => changes.extend(changed_keys(step, old, new)),
+            added_or_removed => changes.push(DefinitionChange {
                 step: step.clone(),
                 key: None,
                 effect: FieldEffect::Computation,
+                values: added_or_removed.map(|side| side.and_then(step_summary)),
+            }),
+        }
+    }
+    changes
+}
+
+/// The changes of a step that both pipelines have.
+fn changed_keys(step: &str, old: &StepAttributes, new: &StepAttributes) -> Vec<DefinitionChange> {
+    let mut changes = Vec::new();
+    for key in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+        let before = old.get(key);
+        let after = new.get(key);
+        if before == after {
+            continue;
+        }
+
+        let values = [before, after].map(|side| side.map(|attribute| attribute.text.clone()));
+        if key == ORDER_KEY && !is_reordered(&values) {
+            continue;
+        }
+        if let Some(latest) = after.or(before) {
+            changes.push(DefinitionChange {
+                step: step.to_owned(),
+                key: Some(key.clone()),
+                effect: latest.effect,
                 values,
             });
-            continue;
-        };
-
-        for key in BTreeSet::from_iter(old.keys().chain(new.keys())) {
-            let attributes = [old.get(key), new.get(key)];
-            let effect = match attributes {
-                [before, after] if before == after => continue,
-                [_, Some(attribute)] | [Some(attribute), None] => attribute.effect,
-                [None, None] => continue,
-            };
-
-            let values = attributes.map(|side| side.map(|attribute| attribute.text.clone()));
-            if key != ORDER_KEY || is_reordered(&values) {
-                changes.push(DefinitionChange {
-                    step: step.clone(),
-                    key: Some(key.clone()),
-                    effect,
-                    values,
-                });
-            }
         }
     }
     changes
@@ -153,6 +165,7 @@ fn is_reordered(values: &[Option<String>; 2]) -> bool {
 pub fn wildcard_path(path: &str) -> String {
     let mut parts = Vec::new();
     for (index, part) in path.split('.').enumerate() {
+        // Names of steps alternate with keys of frames, as in `each.3.fit`.
         let is_frame_key = index % 2 == 1;
         let is_number = part.bytes().all(|byte| byte.is_ascii_digit());
         parts.push(if is_frame_key && is_number { "*" } else { part });
@@ -193,16 +206,19 @@ pub fn compare_outputs(
     Ok(steps)
 }
 
-/// A directory is one output if it is the same, or if its listing is unavailable. Otherwise the
-/// differing files in it are one output each.
+/// Compares the results of one step. `varying_patterns` searches the graph and compiles patterns,
+/// so it is called only if the results differ.
 fn compare_step(
     pair: [Option<&NodeRecord>; 2],
-    varies: &dyn Fn() -> Vec<PathPattern>,
+    varying_patterns: &dyn Fn() -> Vec<PathPattern>,
     lister: &dyn ArtifactLister,
 ) -> Result<Outputs, Error> {
     let [left, right] = pair.map(result_attributes);
-    // Resolve the step and compile its patterns only if there is a difference to excuse.
-    let varies = if left == right { Vec::new() } else { varies() };
+    let varies = if left == right {
+        Vec::new()
+    } else {
+        varying_patterns()
+    };
     let names = left
         .keys()
         .chain(right.keys().filter(|name| !left.contains_key(*name)));
@@ -218,9 +234,18 @@ fn compare_step(
         };
         outputs.push((name.clone(), output));
     }
+    expand_directories(outputs, pair, &varies, lister)
+}
 
-    // So far directories were compared by hash. If one differs, name the files that do.
-    let Some(first) = outputs.iter().position(is_differing_artifact) else {
+/// In `outputs`, a directory is a single entry that was compared by hash. If the step has stored a
+/// directory, this replaces all differing artifacts by the individual files that differ.
+fn expand_directories(
+    mut outputs: Outputs,
+    pair: [Option<&NodeRecord>; 2],
+    varies: &[PathPattern],
+    lister: &dyn ArtifactLister,
+) -> Result<Outputs, Error> {
+    let Some(first_artifact) = outputs.iter().position(is_differing_artifact) else {
         return Ok(outputs);
     };
 
@@ -228,10 +253,11 @@ fn compare_step(
     if !sides.iter().any(|side| artifacts::has_tree(side)) {
         return Ok(outputs);
     }
-    match compare_files([&sides[0], &sides[1]], &varies, lister) {
+    match compare_files([&sides[0], &sides[1]], varies, lister) {
         Ok(files) => {
             outputs.retain(|output| !is_differing_artifact(output));
-            outputs.splice(first..first, files);
+            // Nothing before this index was removed, so the files take the place of the artifacts.
+            outputs.splice(first_artifact..first_artifact, files);
         }
         // The run may have been imported without its files. Keep the comparison by hash.
         Err(error) if artifacts::is_unavailable(&error) => {}
@@ -253,11 +279,12 @@ fn compare_files(
     lister: &dyn ArtifactLister,
 ) -> Result<Outputs, Error> {
     let mut outputs = Outputs::new();
+    // For each run, how many of the differing files beyond `NAMED_FILES_MAX` it has.
     let mut unnamed = [0, 0];
-    let mut varying = 0;
+    let mut varying_count = 0;
     lister.differences(sides, &mut |PathDifference { path, values }| {
         if varies.iter().any(|pattern| pattern.matches(path)) {
-            varying += 1;
+            varying_count += 1;
         } else if outputs.len() < NAMED_FILES_MAX {
             let name = format!("{FILE_PREFIX}{}", display_path(path));
             outputs.push((name, OutputComparison::Different(values)));
@@ -275,19 +302,19 @@ fn compare_files(
         ));
     }
 
-    if varying > 0 {
+    if varying_count > 0 {
         outputs.push((
-            display::format_count(varying, "file"),
+            display::format_count(varying_count, "file"),
             OutputComparison::Varies,
         ));
     }
     Ok(outputs)
 }
 
-/// Whether `value NAME`, `metric NAME` or `file PATH` is one of these outputs.
-fn matches_any(outputs: &[PathPattern], name: &str) -> bool {
-    let suffix = name.split_once(' ').map_or("", |(_, suffix)| suffix);
-    outputs.iter().any(|output| output.matches(suffix))
+/// Whether a pattern matches the `NAME` in `output NAME`, `metric NAME` or `file NAME`.
+fn matches_any(patterns: &[PathPattern], attribute: &str) -> bool {
+    let name = attribute.split_once(' ').map_or("", |(_kind, name)| name);
+    patterns.iter().any(|pattern| pattern.matches(name))
 }
 
 /// The outputs of a step that its pipeline declares to vary.
@@ -300,11 +327,6 @@ pub fn varying_outputs(graph: &Graph, path: &str) -> Vec<PathPattern> {
         .filter_map(|text| PathPattern::new(text).ok())
         .collect()
 }
-
-/// A step by its path, in both runs.
-pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
-
-type Attributes = BTreeMap<String, String>;
 
 /// A value as JSON, in which data is described by its content.
 pub fn describe_value(value: &Value) -> String {
@@ -320,11 +342,11 @@ pub fn describe_value(value: &Value) -> String {
     described.raw_json().to_owned()
 }
 
-fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
+fn parameter_and_file_attributes(values: &[(Arc<str>, Value)]) -> Attributes {
     let mut attributes = Attributes::new();
     for (name, value) in values {
         if OutputKind::Parameter.matches(name) {
-            attributes.insert(format!("{prefix}{name}"), describe_value(value));
+            attributes.insert(format!("output {name}"), describe_value(value));
         }
     }
 
@@ -333,7 +355,7 @@ fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
         if let Artifact::Tree(tree) = &artifact {
             text += &format!(" ({})", display::format_tree(&tree.tree));
         }
-        // Several patterns can match files of one directory.
+        // Each pattern of `put` makes an artifact, so one directory can occur several times.
         let name = format!("{FILE_PREFIX}{}", display::artifact_name(&artifact));
         attributes
             .entry(name)
@@ -360,7 +382,7 @@ fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
     let Some(node) = node else {
         return Attributes::new();
     };
-    let mut attributes = value_attributes(&node.outputs, "output ");
+    let mut attributes = parameter_and_file_attributes(&node.outputs);
     for (output, value) in &node.outputs {
         // A returned metric is already listed as an output, and must not appear twice.
         if let Some(name) = OutputKind::Metric.name_in(output)

@@ -7,7 +7,7 @@ use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunState, RunStatus};
 use crate::artifact::Artifact;
 use crate::data::{self, DataRef, TreeRef, display_path};
-use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
+use crate::graph::{GPUS, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
 use crate::python_objects;
 use crate::step_path::format_step_path;
@@ -24,7 +24,7 @@ pub fn run_status(status: RunStatus) -> &'static str {
     }
 }
 
-/// The same for a run that may be interrupted. Magnus has no paused state.
+/// Like [`run_status`], but tells an interrupted run from one that is still in progress.
 pub fn run_state(state: RunState) -> &'static str {
     match state {
         RunState::Queued | RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
@@ -141,10 +141,7 @@ pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     for (name, amount) in &placement.amounts {
         requirements.push(format_amount(name, *amount));
     }
-    for (key, value) in &placement.requires {
-        if key == LIFETIME {
-            continue;
-        }
+    for (key, value) in placement.required_labels() {
         requirements.push(match SecretLocation::from_label(key) {
             Some((_, secret)) => format!("the secret `{secret}`"),
             None => format!("{key}={value}"),
@@ -156,7 +153,7 @@ pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     }
 }
 
-/// Formats a count with a noun whose plural ends in s: `1 step`, `2 steps`.
+/// Formats a count with a regular noun: `1 step`, `2 steps`, `2 branches`.
 pub fn format_count(count: u64, noun: &str) -> String {
     let suffix = if noun.ends_with("ch") { "es" } else { "s" };
     if count == 1 {
@@ -168,8 +165,10 @@ pub fn format_count(count: u64, noun: &str) -> String {
 
 /// How a step has failed: `exit 1`, `rejected by ann`.
 pub fn failure_reason(node: &NodeRecord) -> String {
+    if !node.reason.is_empty() {
+        return node.reason.to_string();
+    }
     match node.attempts.last() {
-        _ if !node.reason.is_empty() => node.reason.to_string(),
         Some(AttemptRecord {
             reason: Some(reason),
             ..
@@ -341,13 +340,17 @@ pub fn format_bytes(bytes: u64) -> String {
 
 /// `20,000 files, 200.0 MB`
 pub fn format_tree(tree: &TreeRef) -> String {
-    let mut count = tree.files.to_string();
-    // Insert the separators from the right, so that the remaining positions do not shift.
-    for at in (1..count.len()).rev().skip(2).step_by(3) {
-        count.insert(at, ',');
-    }
+    let count = with_thousands_separators(&tree.files.to_string());
     let noun = if tree.files == 1 { "file" } else { "files" };
     format!("{count} {noun}, {}", format_bytes(tree.size))
+}
+
+fn with_thousands_separators(digits: &str) -> String {
+    if digits.len() <= 3 {
+        return digits.to_owned();
+    }
+    let (leading, last_three) = digits.split_at(digits.len() - 3);
+    format!("{},{last_three}", with_thousands_separators(leading))
 }
 
 /// `model.bin`, or `images/` for a tree.

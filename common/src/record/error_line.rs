@@ -16,7 +16,8 @@ const SIGKILL: u8 = 9;
 impl AttemptRecord {
     /// The line of `last_lines` that best describes the error; empty if none does.
     ///
-    /// `apply` puts this line into alerts, so a change of the rules needs a new rule level.
+    /// The replicated state machine puts this line into alerts, so all replicas must choose the same
+    /// one. A change of the heuristics therefore needs a new [`crate::rule_level`].
     pub fn error_line(&self) -> &str {
         let was_killed = matches!(
             self.reason,
@@ -39,21 +40,7 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING));
 
-    // The exception is the first line after a traceback's frames that looks like one. It need not
-    // be the last line: a long message, hints and buffered standard output can follow it.
-    let mut exception = None;
-    let mut is_in_traceback = false;
-    for line in lines.clone() {
-        if line.starts_with(PYTHON_FRAME) {
-            exception = None;
-            is_in_traceback = true;
-        } else if is_in_traceback && is_exception(line) {
-            exception = Some(line);
-            is_in_traceback = false;
-        }
-    }
-
-    if let Some(exception) = exception {
+    if let Some(exception) = python_exception(lines.clone()) {
         return exception.trim();
     }
 
@@ -66,6 +53,23 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
     }
     let labelled = lines.rfind(|line| has_error_label(line));
     labelled.unwrap_or(last).trim()
+}
+
+/// The exception of the last traceback: the first line after its frames that looks like one. It need
+/// not be the last line, because a long message, hints and buffered standard output can follow it.
+fn python_exception<'a>(lines: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut exception = None;
+    let mut is_in_traceback = false;
+    for line in lines {
+        if line.starts_with(PYTHON_FRAME) {
+            exception = None;
+            is_in_traceback = true;
+        } else if is_in_traceback && is_exception(line) {
+            exception = Some(line);
+            is_in_traceback = false;
+        }
+    }
+    exception
 }
 
 /// Whether a line has a log level such as `ERROR`, or a label such as `fatal:` or `TypeError:`.

@@ -26,20 +26,11 @@ pub enum Eta {
     Late { longest: Span, runs: usize },
 }
 
-/// None if the run has ended, or if too few runs of its pipeline have succeeded.
+/// None if the run has ended or is a retry, or if too few runs of its pipeline have succeeded.
 pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Eta> {
-    let mut durations = Vec::new();
-    for other in earlier {
-        // The duration of a retry says nothing about a whole run.
-        let is_comparable = other.status == RunStatus::Succeeded
-            && other.generation == 0
-            && other.run_id != run.run_id;
-        if is_comparable && let Some(ended_at) = other.ended_at {
-            durations.push(ended_at.since(other.submitted_at));
-        }
-    }
+    let mut durations = comparable_durations(run, earlier);
     let runs = durations.len();
-    if run.status != RunStatus::Running || run.generation > 0 || runs < RUNS_MIN {
+    if run.status != RunStatus::Running || is_retry(run) || runs < RUNS_MIN {
         return None;
     }
 
@@ -48,17 +39,34 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
     let elapsed = now.since(run.submitted_at);
     // This run has already outlasted the shorter ones, so they no longer predict its end.
     durations.retain(|duration| *duration > elapsed);
-    let trimmed = durations.len() / TRIM_DIVISOR;
-    Some(
-        match (durations.get(trimmed), durations.iter().nth_back(trimmed)) {
-            (Some(shortest), Some(longest)) => Eta::Between {
-                earliest: run.submitted_at.plus(*shortest),
-                latest: run.submitted_at.plus(*longest),
-                runs,
-            },
-            _ => Eta::Late { longest, runs },
-        },
-    )
+    if durations.is_empty() {
+        return Some(Eta::Late { longest, runs });
+    }
+
+    let outliers = durations.len() / TRIM_DIVISOR;
+    let typical = &durations[outliers..durations.len() - outliers];
+    Some(Eta::Between {
+        earliest: run.submitted_at.plus(*typical.first()?),
+        latest: run.submitted_at.plus(*typical.last()?),
+        runs,
+    })
+}
+
+fn comparable_durations(run: &RunSummary, earlier: &[RunSummary]) -> Vec<Span> {
+    let mut durations = Vec::new();
+    for other in earlier {
+        let is_comparable =
+            other.status == RunStatus::Succeeded && !is_retry(other) && other.run_id != run.run_id;
+        if is_comparable && let Some(ended_at) = other.ended_at {
+            durations.push(ended_at.since(other.submitted_at));
+        }
+    }
+    durations
+}
+
+/// A retry runs only some of the steps, so its duration cannot be compared with that of other runs.
+fn is_retry(run: &RunSummary) -> bool {
+    run.generation > 0
 }
 
 #[cfg(test)]

@@ -5,8 +5,10 @@
 //! content, so a failed composite is held back until it is clear that no failure inside explains
 //! it.
 
+use std::sync::Arc;
+
 use super::json::StepIndex;
-use super::{FrameRecord, NodeRecord, NodeStatus, RunLogEntry};
+use super::{FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry};
 use crate::graph::{EdgeKind, Graph, NodeKind, Section, is_inside};
 use crate::ids::NodeNo;
 
@@ -17,10 +19,16 @@ pub const UNFOLDED_FAILURES_MAX: usize = 100;
 #[derive(Clone, Debug)]
 pub struct FailedStep {
     pub node: NodeRecord,
-    /// The frames around it, outermost first, each with the status of its composite.
-    pub frames: Vec<(FrameRecord, NodeStatus)>,
+    /// The frames around it, outermost first.
+    pub frames: Vec<EnclosingFrame>,
     /// More than 1 if it also stands for the same step in the equal frames that follow.
     pub count: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct EnclosingFrame {
+    pub frame: FrameRecord,
+    pub composite_status: NodeStatus,
 }
 
 impl FailedStep {
@@ -28,7 +36,7 @@ impl FailedStep {
     pub fn is_tolerated(&self) -> bool {
         self.frames
             .iter()
-            .any(|(_, composite)| *composite == NodeStatus::Succeeded)
+            .any(|outer| outer.composite_status == NodeStatus::Succeeded)
     }
 
     /// Whether the failure does not fail the run, as far as is known yet.
@@ -36,8 +44,9 @@ impl FailedStep {
         if self.is_tolerated() {
             return true;
         }
-        for (frame, status) in &self.frames {
-            if handles_failure(graph, index, frame.composite(), *status) {
+        for outer in &self.frames {
+            let composite = outer.frame.composite();
+            if handles_failure(graph, index, composite, outer.composite_status) {
                 return true;
             }
         }
@@ -72,13 +81,23 @@ fn recovers(section: &Section, node: NodeNo) -> bool {
 }
 
 /// Finds the failed steps in the entries of a run log.
+///
+/// No entry marks the end of a frame or a composite. So `frames` and `composites` may still hold
+/// some that have ended, and are pruned by the current path before each use.
 #[derive(Debug, Default)]
 pub struct FailureFinder {
-    frames: Vec<(FrameRecord, NodeStatus)>,
+    /// The frames around the current entry, outermost first.
+    frames: Vec<EnclosingFrame>,
     /// The composites around the current entry, outermost first.
-    composites: Vec<(std::sync::Arc<str>, NodeStatus)>,
+    composites: Vec<EnclosingComposite>,
     /// The innermost failed composite, until a failure inside explains it.
     unexplained: Option<FailedStep>,
+}
+
+#[derive(Debug)]
+struct EnclosingComposite {
+    path: Arc<str>,
+    status: NodeStatus,
 }
 
 impl FailureFinder {
@@ -86,30 +105,8 @@ impl FailureFinder {
     pub fn push(&mut self, entry: &RunLogEntry, found: &mut dyn FnMut(FailedStep)) {
         match entry {
             RunLogEntry::Node(node) => self.push_node(node, 1, found),
-            RunLogEntry::Frame(frame) => self.enter(frame.clone()),
-            RunLogEntry::Repeated(repeated) => {
-                if repeated
-                    .nodes
-                    .iter()
-                    .all(|node| node.status != NodeStatus::Failed)
-                {
-                    return;
-                }
-
-                // The last frame that is reported also stands for all those beyond the limit.
-                let rest = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
-                for (number, (frame, nodes)) in (1..=UNFOLDED_FAILURES_MAX).zip(repeated.unfold()) {
-                    self.enter(frame);
-                    let count = if number == UNFOLDED_FAILURES_MAX {
-                        1 + rest
-                    } else {
-                        1
-                    };
-                    for node in nodes.iter() {
-                        self.push_node(node, count, found);
-                    }
-                }
-            }
+            RunLogEntry::Frame(frame) => self.push_frame(frame.clone()),
+            RunLogEntry::Repeated(repeated) => self.push_repeated(repeated, found),
         }
     }
 
@@ -118,55 +115,82 @@ impl FailureFinder {
         self.unexplained.take()
     }
 
-    fn enter(&mut self, frame: FrameRecord) {
-        // No entry marks the end of a frame, so drop whatever does not contain the new one.
-        self.frames
-            .retain(|(outer, _)| is_inside(&frame.path, &outer.path));
-        self.composites
-            .retain(|(outer, _)| is_inside(&frame.path, outer));
-        let status = self
-            .composites
-            .last()
-            .map(|(_, status)| *status)
-            .unwrap_or_default();
-        self.frames.push((frame, status));
+    fn push_repeated(&mut self, repeated: &RepeatedFrames, found: &mut dyn FnMut(FailedStep)) {
+        let has_failed = |node: &NodeRecord| node.status == NodeStatus::Failed;
+        if !repeated.nodes.iter().any(has_failed) {
+            return;
+        }
+
+        let beyond_limit = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
+        for (index, (frame, nodes)) in repeated.unfold().take(UNFOLDED_FAILURES_MAX).enumerate() {
+            // The frame at the limit also stands for all those beyond it.
+            let is_at_limit = index + 1 == UNFOLDED_FAILURES_MAX;
+            let count = if is_at_limit { 1 + beyond_limit } else { 1 };
+            self.push_frame(frame);
+            for node in &nodes {
+                self.push_node(node, count, found);
+            }
+        }
     }
 
+    fn push_frame(&mut self, frame: FrameRecord) {
+        self.keep_frames_around(&frame.path);
+        self.keep_composites_around(&frame.path);
+        let composite_status = self.composites.last().map(|composite| composite.status);
+        self.frames.push(EnclosingFrame {
+            frame,
+            composite_status: composite_status.unwrap_or_default(),
+        });
+    }
+
+    /// `count` is the number of equal steps for which the node stands.
     fn push_node(&mut self, node: &NodeRecord, count: u64, found: &mut dyn FnMut(FailedStep)) {
-        if node.frame_count > 0 {
-            self.composites
-                .retain(|(outer, _)| is_inside(&node.path, outer));
-            self.composites.push((node.path.clone(), node.status));
+        let has_frames = node.frame_count > 0;
+        if has_frames {
+            self.keep_composites_around(&node.path);
+            self.composites.push(EnclosingComposite {
+                path: node.path.clone(),
+                status: node.status,
+            });
         }
 
         if node.status != NodeStatus::Failed {
             return;
         }
-        // A failure inside the held composite explains it. One outside means that none will.
+        // If this failure is inside the composite that was held back, it is reported instead.
+        // Otherwise that composite has ended without a failure inside, and is itself the cause.
         if let Some(composite) = self.unexplained.take()
             && !is_inside(&node.path, &composite.node.path)
         {
             found(composite);
         }
 
-        self.frames
-            .retain(|(outer, _)| is_inside(&node.path, &outer.path));
+        self.keep_frames_around(&node.path);
         let failure = FailedStep {
             node: node.clone(),
             frames: self.frames.clone(),
             count,
         };
-        if node.frame_count > 0 {
+        if has_frames {
             self.unexplained = Some(failure);
         } else {
             found(failure);
         }
     }
+
+    fn keep_frames_around(&mut self, path: &str) {
+        self.frames
+            .retain(|outer| is_inside(path, &outer.frame.path));
+    }
+
+    fn keep_composites_around(&mut self, path: &str) {
+        self.composites.retain(|outer| is_inside(path, &outer.path));
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{RepeatedFrames, fixture};
+    use super::super::fixture;
     use super::*;
 
     fn find(entries: &[RunLogEntry]) -> Vec<FailedStep> {
@@ -194,7 +218,7 @@ mod tests {
         let found = find(&entries);
         let paths: Vec<&str> = found.iter().map(|failure| &*failure.node.path).collect();
         assert_eq!(paths, ["m.1.w", "loop", "other"]);
-        assert_eq!(&*found[0].frames[0].0.label, "2");
+        assert_eq!(&*found[0].frames[0].frame.label, "2");
         assert!(!found[0].is_tolerated() && found[1].frames.is_empty());
     }
 

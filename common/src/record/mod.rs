@@ -65,6 +65,7 @@ pub struct RunRecord {
     pub final_parameters: Vec<(Arc<str>, Value)>,
     pub context: RunContext,
     pub counts: NodeCounts,
+    /// The entry of the Raft log that submitted the run.
     pub first_index: LogIndex,
     pub last_index: LogIndex,
 }

@@ -158,8 +158,8 @@ impl NodeRecord {
             && (self.approval.is_some() || !self.reason.is_empty())
     }
 
-    /// The snapshot of an attempt, by default of the last: the one in whose copy it ran, or that of
-    /// the working tree. None if the project was not recorded.
+    /// The snapshot of the project's code with which an attempt ran, by default the last attempt.
+    /// None if the project was not recorded.
     pub fn code_snapshot(&self, context: &RunContext, attempt: Option<u32>) -> Option<Digest> {
         let record = match attempt {
             Some(number) => self.attempt(number),
@@ -167,14 +167,16 @@ impl NodeRecord {
         };
         let started_at = match record {
             Some(record) => Some(record.started_at),
-            // Results from `--use-cached` have no attempts, and match the first snapshot.
+            // Results from `--use-cached` have no attempts. Time 0 selects the run's first snapshot.
             None if self.status == NodeStatus::Succeeded => Some(WallTime(0)),
+            // Without a time, the current snapshot is selected.
             None => None,
         };
         context.snapshot_at(&self.path, started_at)
     }
 
-    /// The one of a run's `identities` that describes the code of an attempt.
+    /// The one of a run's `identities` that describes the code of an attempt: the latest for its
+    /// snapshot that was recorded before the attempt ended. `identities` are oldest first.
     pub fn code_identity<'a>(
         &self,
         context: &RunContext,
@@ -198,8 +200,8 @@ impl NodeRecord {
         self.attempts.last().map_or(0, |attempt| attempt.number)
     }
 
-    /// The attempt that led to the status. A skipped node has none: a retry skipped it, and its
-    /// attempts are those of an earlier generation.
+    /// The attempt that led to the status. A skipped node has none: if it has attempts at all, they
+    /// are from before the retry that skipped it.
     pub fn deciding_attempt(&self) -> Option<&AttemptRecord> {
         if self.status == NodeStatus::Skipped {
             return None;
@@ -238,12 +240,16 @@ pub struct AttemptRecord {
     pub last_lines: Arc<str>,
     /// None until the attempt has ended, and if nothing was measured.
     pub usage: Option<ResourceUsage>,
-    /// The parameters that the attempt saw beyond the run's initial ones, sorted by name. Above
-    /// [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], parameters in an earlier record of the same frame
-    /// are left out. The item of a map is the label of its frame. A step that has `with` has those
-    /// values instead. The values of `${name}` placeholders are always included.
+    /// The parameters and artifacts that the attempt was given, sorted by name.
+    ///
+    /// For a step that has `with`, the parameters are those that `with` lists. For other steps, they
+    /// are all except the run's initial ones and the item of a map, which is the label of the frame.
+    /// If these exceed [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], the ones in an earlier record
+    /// of the same frame are left out. The values of `${name}` placeholders are always included.
     pub parameters: Vec<(Arc<str>, Value)>,
+    /// The entry of the Raft log that granted the lease.
     pub grant_index: LogIndex,
+    /// The entry of the Raft log that recorded the outcome; 0 while the attempt is running.
     pub record_index: LogIndex,
 }
 

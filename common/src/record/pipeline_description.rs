@@ -18,7 +18,7 @@ use crate::value::Value;
 
 /// The key that lists the steps of a section in rank order.
 pub const ORDER_KEY: &str = "order of steps";
-/// The key that every step has.
+/// The key for the kind of a step that is not a task, such as `map` or `approval`.
 pub const KIND_KEY: &str = "step";
 /// The keys of pipelines, composites and waits that have [`FieldEffect::Policy`].
 const POLICY_KEYS: [&str; 2] = ["timeout", "fail_fast"];
@@ -30,48 +30,58 @@ pub type StepAttributes = BTreeMap<String, StepAttribute>;
 pub struct StepAttribute {
     pub text: String,
     pub effect: FieldEffect,
-    /// For a field of a task, whose text may be the same for different values.
+    /// The value of a field of a task. Only `==` reads it, to tell apart values that have the same
+    /// text, such as `["a, b"]` and `["a", "b"]`.
     exact: Option<Value>,
 }
 
-/// The parts of all steps by path, with `*` for the items of maps and the iterations of loops. The
-/// empty path stands for the pipeline itself.
+/// The attributes of all steps by path, with `*` for the items of maps and the iterations of loops.
+/// Each section has an entry too, under a path such as `each.*`, or the empty path for the root.
 pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
     let mut steps = BTreeMap::from([(String::new(), StepAttributes::new())]);
+    // The sections still to describe, each with the prefix of its steps, such as `each.*.`.
     let mut stack = vec![(SectionNo(0), String::new())];
     while let Some((number, prefix)) = stack.pop() {
         let Some(section) = graph.sections.get(number.0 as usize) else {
             continue;
         };
-        let mut nodes: Vec<NodeNo> = section
-            .nodes()
-            .filter(|node| !section.kind(*node).is_terminal())
-            .collect();
 
-        let mut needs = describe_incoming_edges(section);
-        for node in &nodes {
-            let path = format!("{prefix}{}", section.name(*node));
-            if let NodeKind::Composite(index) = section.kind(*node) {
+        let mut incoming_edges = describe_incoming_edges(section);
+        for node in steps_of(section) {
+            let path = format!("{prefix}{}", section.name(node));
+            if let NodeKind::Composite(index) = section.kind(node) {
                 stack.extend(bodies_with_prefixes(graph.composite(index), &path));
             }
-            let predecessors = needs.remove(node).unwrap_or_default();
-            steps.insert(path, describe_step(graph, number, *node, predecessors));
+            let predecessors = incoming_edges.remove(&node).unwrap_or_default();
+            steps.insert(path, describe_step(graph, number, node, predecessors));
         }
 
-        // Reordering steps can change results: of two outputs with one name, the higher rank wins.
-        nodes.sort_by_key(|node| section.rank(*node));
-        let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
-        let parent = steps
-            .entry(prefix.trim_end_matches('.').to_owned())
-            .or_default();
-        insert_text(parent, ORDER_KEY, names.join(", "));
+        let section_path = prefix.trim_end_matches('.').to_owned();
+        let section_attributes = steps.entry(section_path).or_default();
+        insert_text(section_attributes, ORDER_KEY, describe_order(section));
         if number == SectionNo(0)
             && let Some(limit) = graph.time_limit
         {
-            insert_text(parent, "timeout", limit.to_exact_text());
+            insert_text(section_attributes, "timeout", limit.to_exact_text());
         }
     }
     steps
+}
+
+fn steps_of(section: &Section) -> Vec<NodeNo> {
+    section
+        .nodes()
+        .filter(|node| !section.kind(*node).is_terminal())
+        .collect()
+}
+
+/// Lists the steps by rank. Reordering them can change results, because of two outputs with the same
+/// name, that of the later step wins.
+fn describe_order(section: &Section) -> String {
+    let mut nodes = steps_of(section);
+    nodes.sort_by_key(|node| section.rank(*node));
+    let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
+    names.join(", ")
 }
 
 fn insert_text(attributes: &mut StepAttributes, key: &str, text: String) {
@@ -271,7 +281,7 @@ fn describe_field(field: &TaskField<'_>) -> String {
         return display::format_bytes(bytes);
     }
     match (field.key, &value) {
-        // Quotes show where a word ends.
+        // Keep the quotes of JSON, which show where an argument or a value ends.
         ("command" | "shell", Json::Array(_)) | ("env", _) => value.to_string(),
         (_, Json::Array(items)) => describe_items(items),
         _ => describe_json(&value),

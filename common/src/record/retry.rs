@@ -33,6 +33,7 @@ pub enum RetrySelection {
     /// Failed steps, unless the failure was handled.
     #[default]
     Failed,
+    /// Failed steps, even if the failure was handled.
     AllFailed,
     /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
     Named(BTreeSet<String>),
@@ -51,10 +52,12 @@ pub struct MarkSucceeded {
 impl RetrySelection {
     /// The named steps, or else the failed ones.
     pub fn new(named: BTreeSet<String>, all_failed: bool) -> Self {
-        match (named.is_empty(), all_failed) {
-            (false, _) => RetrySelection::Named(named),
-            (true, true) => RetrySelection::AllFailed,
-            (true, false) => RetrySelection::Failed,
+        if !named.is_empty() {
+            RetrySelection::Named(named)
+        } else if all_failed {
+            RetrySelection::AllFailed
+        } else {
+            RetrySelection::Failed
         }
     }
 

@@ -57,24 +57,22 @@ impl FrameRecord {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FrameCounts {
     counted: NodeCounts,
-    /// The status of the current composite, and the number of its frames that are not counted yet.
-    composite: NodeStatus,
+    /// The status of the composite that was opened last.
+    composite_status: NodeStatus,
+    /// The frames of that composite that have not been added.
     remaining: u32,
 }
 
 impl FrameCounts {
-    /// Continues with the frames of this composite.
+    /// Settles the remaining frames of the previous composite, and continues with this one.
     pub fn open(&mut self, composite: &NodeRecord) {
-        let counted = self.counts();
-        let remaining = composite.frame_count;
-        *self = FrameCounts {
-            counted,
-            composite: composite.status,
-            remaining,
-        };
+        self.counted = self.counts();
+        self.composite_status = composite.status;
+        self.remaining = composite.frame_count;
     }
 
-    /// Returns how many frames were counted. A reducer's frame, which follows the items, is not.
+    /// Adds frames of the open composite, and returns how many of them were counted. Frames beyond
+    /// its `frame_count` are ignored: the reducer of a map has one after the items, but is no item.
     pub fn add(&mut self, status: NodeStatus, frames: u32) -> u32 {
         let frames = frames.min(self.remaining);
         self.remaining -= frames;
@@ -84,7 +82,7 @@ impl FrameCounts {
 
     pub fn counts(&self) -> NodeCounts {
         let mut counts = self.counted;
-        match self.composite {
+        match self.composite_status {
             // A loop that has ended early needed no more iterations.
             NodeStatus::Succeeded => {}
             status if status.has_ended() => counts.skipped += u64::from(self.remaining),
@@ -117,6 +115,11 @@ impl RepeatedFrames {
                 .checked_add(self.count.saturating_sub(1))
                 .is_some()
             && (self.labels.is_empty() || self.labels.len() == self.count as usize)
+    }
+
+    /// The index of the frame that would follow these.
+    fn next_index(&self) -> Option<u32> {
+        self.first_index.checked_add(self.count)
     }
 
     /// Returns each frame with its nodes under their full paths.
@@ -167,8 +170,16 @@ pub fn unfold<E>(
 /// memory.
 #[derive(Debug, Default)]
 pub struct FrameFolder {
-    frame: Option<(FrameRecord, Vec<NodeRecord>)>,
+    /// The latest frame. It cannot be folded yet, because more of its nodes may follow.
+    open_frame: Option<OpenFrame>,
+    /// The equal frames before `open_frame`, which are held back because it may continue them.
     repeated: Option<RepeatedFrames>,
+}
+
+#[derive(Debug)]
+struct OpenFrame {
+    frame: FrameRecord,
+    nodes: Vec<NodeRecord>,
 }
 
 impl FrameFolder {
@@ -177,23 +188,12 @@ impl FrameFolder {
         match entry {
             RunLogEntry::Frame(frame) => {
                 self.close_frame(out);
-                self.frame = Some((frame, Vec::new()));
+                self.open_frame = Some(OpenFrame {
+                    frame,
+                    nodes: Vec::new(),
+                });
             }
-            RunLogEntry::Node(node) => match &mut self.frame {
-                Some((frame, nodes)) if is_in_frame(&node, frame) && node.frame_count == 0 => {
-                    nodes.push(node)
-                }
-                Some((frame, _)) if is_in_frame(&node, frame) => {
-                    // The node is a composite, and frames with nested frames are never folded.
-                    self.spill(out);
-                    out.push(RunLogEntry::Node(node));
-                }
-                _ => {
-                    // The node is outside the open frame, which ends the series of equal frames.
-                    self.finish(out);
-                    out.push(RunLogEntry::Node(node));
-                }
-            },
+            RunLogEntry::Node(node) => self.push_node(node, out),
             RunLogEntry::Repeated(repeated) => {
                 self.close_frame(out);
                 self.append(repeated, out);
@@ -201,45 +201,62 @@ impl FrameFolder {
         }
     }
 
+    /// Appends to `out` everything that is held back.
     pub fn finish(&mut self, out: &mut Vec<RunLogEntry>) {
         self.close_frame(out);
         self.flush_repeated(out);
     }
 
-    /// Gives up folding the open frame, because it holds a composite.
-    fn spill(&mut self, out: &mut Vec<RunLogEntry>) {
-        self.flush_repeated(out);
-        if let Some((frame, nodes)) = self.frame.take() {
-            out.push(RunLogEntry::Frame(frame));
-            out.extend(nodes.into_iter().map(RunLogEntry::Node));
+    fn push_node(&mut self, node: NodeRecord, out: &mut Vec<RunLogEntry>) {
+        match &mut self.open_frame {
+            Some(open) if is_in_frame(&node, &open.frame) => {
+                if node.frame_count == 0 {
+                    open.nodes.push(node);
+                    return;
+                }
+                // The node is a composite, and frames with nested frames are never folded.
+                if let Some(unfoldable) = self.open_frame.take() {
+                    self.emit_unfolded(unfoldable, out);
+                }
+            }
+            // A node outside the open frame ends the series of equal frames.
+            _ => self.finish(out),
         }
+        out.push(RunLogEntry::Node(node));
+    }
+
+    /// Emits a frame as it is, after the folded frames that precede it.
+    fn emit_unfolded(&mut self, open: OpenFrame, out: &mut Vec<RunLogEntry>) {
+        self.flush_repeated(out);
+        out.push(RunLogEntry::Frame(open.frame));
+        out.extend(open.nodes.into_iter().map(RunLogEntry::Node));
     }
 
     fn close_frame(&mut self, out: &mut Vec<RunLogEntry>) {
-        let Some((frame, mut nodes)) = self.frame.take() else {
+        let Some(mut open) = self.open_frame.take() else {
             return;
         };
+        // A shortcut for most frames of a large map. `fold` and `append` below would give the same
+        // result, but copy every node.
         if let Some(repeated) = &mut self.repeated
-            && continues_fold(repeated, &frame, &mut nodes)
+            && continues_fold(repeated, &open.frame, &mut open.nodes)
         {
             repeated.count += 1;
-            repeated.labels.push(frame.label);
+            repeated.labels.push(open.frame.label);
             return;
         }
 
-        match fold(&frame, &nodes) {
+        match fold(&open.frame, &open.nodes) {
             Some(repeated) => self.append(repeated, out),
-            None => {
-                self.frame = Some((frame, nodes));
-                self.spill(out);
-            }
+            None => self.emit_unfolded(open, out),
         }
     }
 
+    /// Merges `next` into the frames that are held back, or else emits those and holds back `next`.
     fn append(&mut self, next: RepeatedFrames, out: &mut Vec<RunLogEntry>) {
         if let Some(repeated) = &mut self.repeated {
             let follows = repeated.composite == next.composite
-                && repeated.first_index.checked_add(repeated.count) == Some(next.first_index)
+                && repeated.next_index() == Some(next.first_index)
                 && repeated.count.saturating_add(next.count) <= FOLDED_FRAMES_MAX
                 && repeated.labels.is_empty() == next.labels.is_empty();
             if follows && repeated.status == next.status && repeated.nodes == next.nodes {
@@ -254,48 +271,47 @@ impl FrameFolder {
 
     fn flush_repeated(&mut self, out: &mut Vec<RunLogEntry>) {
         if let Some(repeated) = self.repeated.take() {
-            out.extend(unfold_single(repeated));
+            out.extend(unfold_if_single(repeated));
         }
     }
 }
 
-/// Whether a frame continues a folded entry. Most frames of a large map do, so the check copies
-/// nothing.
+/// Whether a frame continues a folded entry. `nodes` are mutable only so that they can be compared
+/// without a copy, and are left unchanged.
 fn continues_fold(
     repeated: &RepeatedFrames,
     frame: &FrameRecord,
     nodes: &mut [NodeRecord],
 ) -> bool {
-    let key = frame
-        .path
-        .strip_prefix(&*repeated.composite)
-        .and_then(|rest| rest.strip_prefix('.'));
-    // `parse` also accepts `01` and `+1`, branch names that would not survive unfolding. Index 0
-    // cannot continue a fold anyway.
-    let number = key
-        .filter(|key| !key.starts_with(['0', '+']))
-        .and_then(|key| key.parse().ok());
-    number.is_some_and(|number| repeated.first_index.checked_add(repeated.count) == Some(number))
-        && (1..FOLDED_FRAMES_MAX as usize).contains(&repeated.labels.len())
+    let Some((composite, index)) = composite_and_index(frame) else {
+        return false;
+    };
+    // This frame has a label, and a folded entry has one for each of its frames or for none.
+    let has_labels = !repeated.labels.is_empty();
+    let has_room = repeated.labels.len() < FOLDED_FRAMES_MAX as usize;
+    composite == &*repeated.composite
+        && repeated.next_index() == Some(index)
+        && has_labels
+        && has_room
         && repeated.status == frame.status
         && repeated.nodes.len() == nodes.len()
         && nodes
             .iter_mut()
             .zip(&repeated.nodes)
-            .all(|(node, folded)| matches_folded_node(node, frame, folded))
+            .all(|(node, folded)| is_foldable(node) && matches_folded_node(node, frame, folded))
 }
 
 /// Whether a node of `frame` equals a folded node, whose path is relative. Leaves `node` unchanged.
 fn matches_folded_node(node: &mut NodeRecord, frame: &FrameRecord, folded: &NodeRecord) -> bool {
     // Swapping the path out lets `==` compare all other fields without a copy of the node.
     let path = std::mem::replace(&mut node.path, folded.path.clone());
-    let is_same = node == folded && path[frame.path.len() + 1..] == *folded.path;
+    let is_same = node == folded && relative_path(&path, frame) == &*folded.path;
     node.path = path;
-    is_same && node.exported.is_empty()
+    is_same
 }
 
 /// Turns a folded entry of one frame back into that frame.
-fn unfold_single(repeated: RepeatedFrames) -> Vec<RunLogEntry> {
+fn unfold_if_single(repeated: RepeatedFrames) -> Vec<RunLogEntry> {
     if repeated.count != 1 {
         return vec![RunLogEntry::Repeated(repeated)];
     }
@@ -314,26 +330,39 @@ fn is_in_frame(node: &NodeRecord, frame: &FrameRecord) -> bool {
         .is_some()
 }
 
-/// Converts a frame to a folded entry of one; None if its key is not a number, or if a node has
-/// exported outputs, which the stored form of folded entries does not hold.
-fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
-    if nodes.iter().any(|node| !node.exported.is_empty()) {
+/// `fit` for the node `each.3.fit`, which must be in `frame`.
+fn relative_path<'a>(node_path: &'a str, frame: &FrameRecord) -> &'a str {
+    &node_path[frame.path.len() + ".".len()..]
+}
+
+/// Splits `each.3` into `each` and 3. None if the key of the frame is not a number.
+fn composite_and_index(frame: &FrameRecord) -> Option<(&str, u32)> {
+    let (composite, key) = frame.path.rsplit_once('.')?;
+    // A branch can be named `01` or `+1`. These parse as numbers, but would be unfolded as `1`.
+    if key != "0" && key.starts_with(['0', '+']) {
         return None;
     }
-    let (composite, key) = frame.path.rsplit_once('.')?;
+    Some((composite, key.parse().ok()?))
+}
 
-    // A branch can be named like a number, and its name must survive.
-    let first: u32 = key
-        .parse()
-        .ok()
-        .filter(|number: &u32| number.to_string() == key)?;
+/// The stored form of folded entries does not hold exported outputs.
+fn is_foldable(node: &NodeRecord) -> bool {
+    node.exported.is_empty()
+}
+
+/// Converts a frame to a folded entry of one; None if the frame cannot be folded.
+fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
+    if !nodes.iter().all(is_foldable) {
+        return None;
+    }
+    let (composite, first_index) = composite_and_index(frame)?;
     let nodes = nodes.iter().map(|node| NodeRecord {
-        path: Arc::from(&node.path[frame.path.len() + 1..]),
+        path: Arc::from(relative_path(&node.path, frame)),
         ..node.clone()
     });
     Some(RepeatedFrames {
         composite: composite.into(),
-        first_index: first,
+        first_index,
         count: 1,
         labels: vec![frame.label.clone()],
         status: frame.status,

@@ -16,7 +16,7 @@ use crate::value::Value;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submission {
-    /// The same in all retries, so that a repeated request gets the first response.
+    /// Stays the same when the request is resent, so that a duplicate gets the first response.
     pub request: RequestId,
     pub run: RunId,
     /// True if the run id was generated; then a taken one gets a suffix instead of an error.
@@ -49,7 +49,7 @@ impl Submission {
         context
             .code_identities
             .retain(|identity| !identity.is_change);
-        // A run that has been retried already has the time of its first submission.
+        // After a retry, `submitted_at` is that of the retry, and the context has the first time.
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);
         }

@@ -54,7 +54,8 @@ impl RunSummary {
             reason: record.reason.clone(),
             submitted_at: record.submitted_at,
             first_submitted_at: match record.generation {
-                // A rerun inherits the time in its context from the original run.
+                // The run was not retried. If its context has a time, that was inherited from
+                // another run, of which this one is a rerun.
                 0 => None,
                 _ => record.context.first_submit_time,
             },

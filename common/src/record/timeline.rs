@@ -96,32 +96,12 @@ pub fn timeline<E>(
         })?;
     }
 
-    builder.compute_ready_times();
-    builder.mark_critical_path();
-    let mut rows: Vec<_> = builder
-        .rows
-        .into_iter()
-        .zip(builder.is_candidate)
-        .filter_map(|(row, is_kept)| is_kept.then_some(row))
-        .collect();
-    // The order is known only now, so the builder has kept all matching rows for paging here.
-    if query.failed_first {
-        rows.sort_by_cached_key(|row| (row.status != NodeStatus::Failed, !row.is_critical));
-        rows = rows
-            .into_iter()
-            .skip(query.offset)
-            .take(query.limit)
-            .collect();
-    }
-
-    Ok(Timeline {
-        rows,
-        total: builder.total as u64,
-    })
+    Ok(builder.finish())
 }
 
-/// The start of a retry: older attempts belong to an earlier generation. The first generation has
-/// no such limit, since the clocks of workers differ.
+/// The time before which an attempt belongs to an earlier generation of the run. A run that was
+/// never retried has no earlier generation. It gets the lowest possible time, so that an attempt
+/// counts even if the clock of its worker is behind.
 fn generation_start(record: &RunRecord) -> WallTime {
     if record.generation == 0 {
         WallTime(i64::MIN)
@@ -144,14 +124,19 @@ struct TimelineBuilder<'a> {
     is_loop: bool,
     /// The number of matching rows so far, including those on other pages.
     total: usize,
-    /// The rows that may be on the page. For a loop all of them.
-    rows: Vec<TimelineRow>,
-    /// The node of each row; None for frames.
-    nodes: Vec<Option<NodeNo>>,
-    /// Whether each row is on the page or, if the rows are yet to be sorted, may be.
-    is_candidate: Vec<bool>,
-    /// Whether the entries that follow belong to the last row.
-    is_inside: bool,
+    rows: Vec<KeptRow>,
+    /// Whether the latest row in the log is in `rows`. If not, the steps inside it are ignored.
+    is_latest_row_kept: bool,
+}
+
+/// A row that may be on the requested page, or any iteration of a loop. An iteration is needed even
+/// if it is on another page, because its end is when the next one is ready.
+struct KeptRow {
+    row: TimelineRow,
+    /// The node in the innermost level. For a frame, this is the node of its composite.
+    node: Option<NodeNo>,
+    /// This is final unless the query has `failed_first`, for which the rows are yet to be sorted.
+    may_be_on_page: bool,
 }
 
 /// An enclosing frame, and the end times of its nodes.
@@ -162,109 +147,66 @@ struct Level<'a> {
     section: &'a Section,
     /// The nodes by their names, for entries that do not come in the order of the nodes.
     nodes: OnceCell<HashMap<&'a str, NodeNo>>,
-    ends: Vec<Option<WallTime>>,
-    /// The node that the entries are in.
+    /// For each node, the latest end of the node itself and of the steps inside it.
+    end_times: Vec<Option<WallTime>>,
+    /// The node of this frame that the log has listed last. The log is depth first, so the entries
+    /// of more deeply nested steps belong to this node.
     current: Option<NodeNo>,
     /// The composite that leads to the next level, or to the rows.
     composite_node: Option<NodeNo>,
     /// The path of the next level, if that is an iteration of a loop.
     iteration: Option<&'a str>,
     /// The end of the iterations before that one.
-    iteration_ready: Option<WallTime>,
+    earlier_iterations_end: Option<WallTime>,
+    /// For each node, the input of [`critical_nodes`].
     node_ends: Vec<NodeEnd>,
-    /// The key of the frame of `composite_node` that ends last, apart from that of a reducer.
-    last_frame: String,
+    /// Among the frames of `composite_node` that run in parallel, the one that ends last.
+    last_frame_key: String,
     last_frame_lateness: Option<Lateness>,
 }
 
 impl<'a> TimelineBuilder<'a> {
     fn new(graph: &'a Graph, query: &'a TimelineQuery, record: &RunRecord) -> TimelineBuilder<'a> {
-        let path = query.part();
-        let submitted_at = record.submitted_at;
-        let generation_start = generation_start(record);
-        let mut levels = vec![Level::new(graph, SectionNo(0), "")];
-        let mut composite = None;
-        let mut offset = 0;
-        // Descend by one `STEP.KEY` pair of the path at a time. `composite` stays set if the path
-        // ends at a composite, whose frames are then the rows.
-        while offset < path.len()
-            && let Some(level) = levels.last_mut()
-        {
-            let (name, rest) = path[offset..]
-                .split_once('.')
-                .unwrap_or((&path[offset..], ""));
-            let Some(node) = level.node(name) else { break };
-            let NodeKind::Composite(number) = level.section.kind(node) else {
-                break;
-            };
-
-            level.composite_node = Some(node);
-            composite = Some(number);
-            let key = rest.split('.').next().filter(|key| !key.is_empty());
-            let Some(key) = key else { break };
-
-            // The newest section counts, if steps generate them.
-            let Some((_, body)) = graph.composite(number).frames_with_key(key).pop() else {
-                break;
-            };
-            offset += name.len() + 1 + key.len();
-            level.iteration = graph.composite(number).is_loop().then_some(&path[..offset]);
-            levels.push(Level::new(graph, body, &path[..offset]));
-            offset += 1;
-            composite = None;
-        }
-
+        let part = query.part();
+        let (levels, composite) = levels_around(graph, part);
         let is_loop = composite.is_some_and(|number| graph.composite(number).is_loop());
         TimelineBuilder {
             query,
-            part: path,
-            submitted_at,
-            generation_start,
+            part,
+            submitted_at: record.submitted_at,
+            generation_start: generation_start(record),
             levels,
             composite,
             is_loop,
             total: 0,
             rows: Vec::new(),
-            nodes: Vec::new(),
-            is_candidate: Vec::new(),
-            is_inside: false,
+            is_latest_row_kept: false,
         }
     }
 
+    /// Takes the next entry of the run log. The caller has unfolded `Repeated` entries.
     fn push(&mut self, entry: RunLogEntry) {
-        let (path, started_at, end) = match &entry {
-            RunLogEntry::Node(node) => (
-                node.path.clone(),
-                start_time(node, self.generation_start),
-                end_time(node),
-            ),
-            RunLogEntry::Frame(frame) => (frame.path.clone(), None, None),
+        let end = match &entry {
+            RunLogEntry::Node(node) => end_time(node),
+            RunLogEntry::Frame(_) => None,
             RunLogEntry::Repeated(_) => return,
         };
 
-        let started_at = started_at.filter(|started_at| *started_at >= self.generation_start);
         for level in &mut self.levels {
-            level.record_end(&path, end);
+            level.record_end(entry.path(), end);
             if let RunLogEntry::Node(node) = &entry {
                 level.record_lateness(node);
             }
         }
 
-        if self.is_row(&path) {
+        if self.is_row(entry.path()) {
             self.add_row(entry);
-        } else if self.is_inside
-            && let (Some(row), RunLogEntry::Node(node)) = (self.rows.last_mut(), &entry)
-            && strip_ancestor(&path, &row.path).is_some()
+        } else if self.is_latest_row_kept
+            && let RunLogEntry::Node(node) = &entry
+            && let Some(KeptRow { row, .. }) = self.rows.last_mut()
+            && strip_ancestor(&node.path, &row.path).is_some()
         {
-            // A step nested in the last row adds to that row. It extends the row's times only if it
-            // ran in this generation or, like an approval, ended in it without an attempt.
-            let is_decided = node.attempts.is_empty() && end >= Some(self.generation_start);
-            if started_at.is_some() || is_decided {
-                row.started_at = row.started_at.into_iter().chain(started_at).min();
-                row.ended_at = row.ended_at.max(end);
-            }
-            row.counts.add(node.status, 1);
-            row.cached_count += u32::from(CacheStatus::is_hit_in(&node.outputs));
+            row.add_nested_step(node, self.generation_start);
         }
     }
 
@@ -280,21 +222,18 @@ impl<'a> TimelineBuilder<'a> {
             && (!self.query.only_self || path == self.query.path);
         let index = self.total.checked_sub(self.query.offset);
         let is_on_page = index.is_some_and(|index| index < self.query.limit);
-        let is_candidate = is_selected && (is_on_page || self.query.failed_first);
+        let may_be_on_page = is_selected && (is_on_page || self.query.failed_first);
         self.total += usize::from(is_selected);
-        // An iteration on another page is kept too, because its end is when the next one is ready.
-        self.is_inside = is_candidate || self.is_loop;
-        if !self.is_inside {
+        self.is_latest_row_kept = may_be_on_page || self.is_loop;
+        if !self.is_latest_row_kept {
             return;
         }
 
-        self.is_candidate.push(is_candidate);
         let place = self
             .levels
             .last()
             .and_then(|level| Some((level, level.current?)));
-        self.nodes.push(place.map(|(_, node)| node));
-        self.rows.push(match entry {
+        let row = match entry {
             RunLogEntry::Node(node) => {
                 let kind = place.map(|(level, node)| level.graph.step_kind(level.number, node));
                 TimelineRow {
@@ -310,14 +249,50 @@ impl<'a> TimelineBuilder<'a> {
                 ..TimelineRow::default()
             },
             RunLogEntry::Repeated(_) => return,
+        };
+        self.rows.push(KeptRow {
+            row,
+            node: place.map(|(_, node)| node),
+            may_be_on_page,
         });
     }
 
     /// Whether a path is that of a row: directly inside the part, or the part if it is a step.
     fn is_row(&self, path: &str) -> bool {
-        match self.composite {
-            None if path == self.part => self.levels.last().is_some_and(|level| level.path != path),
-            _ => strip_ancestor(path, self.part).is_some_and(|rest| !rest.contains('.')),
+        if path != self.part {
+            return strip_ancestor(path, self.part).is_some_and(|rest| !rest.contains('.'));
+        }
+        let is_frame = self.levels.last().is_some_and(|level| level.path == path);
+        !is_frame && self.composite.is_none()
+    }
+
+    fn finish(mut self) -> Timeline {
+        self.compute_ready_times();
+        self.mark_critical_path();
+
+        let mut rows: Vec<TimelineRow> = self
+            .rows
+            .into_iter()
+            .filter(|kept| kept.may_be_on_page)
+            .map(|kept| kept.row)
+            .collect();
+        for row in &mut rows {
+            row.assume_missing_starts(self.submitted_at);
+            row.clear_unreached_times();
+        }
+
+        // This order is known only now, so `add_row` has kept the matching rows of all pages.
+        if self.query.failed_first {
+            rows.sort_by_cached_key(|row| (row.status != NodeStatus::Failed, !row.is_critical));
+            rows = rows
+                .into_iter()
+                .skip(self.query.offset)
+                .take(self.query.limit)
+                .collect();
+        }
+        Timeline {
+            rows,
+            total: self.total as u64,
         }
     }
 
@@ -326,22 +301,24 @@ impl<'a> TimelineBuilder<'a> {
         for (depth, level) in self.levels.iter().enumerate() {
             let critical = critical_nodes(level.graph, level.number, &level.node_ends);
             let is_critical = |node: NodeNo| critical[node.0 as usize];
-            match (level.composite_node, self.levels.get(depth + 1)) {
-                (Some(composite), _) if !is_critical(composite) => return,
-                (_, Some(inner)) if !level.is_critical_frame(inner.path) => return,
-                (_, Some(_)) => {}
-                // The innermost level, where the rows are the frames of a composite.
-                (Some(_), None) => {
-                    for row in &mut self.rows {
-                        row.is_critical = level.is_critical_frame(&row.path);
-                    }
+            if level.composite_node.is_some_and(|node| !is_critical(node)) {
+                return;
+            }
+            if let Some(inner) = self.levels.get(depth + 1) {
+                if !level.is_critical_frame(inner.path) {
+                    return;
                 }
-                // The innermost level, where the rows are its own steps.
-                (None, None) => {
-                    for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
-                        row.is_critical = node.is_some_and(is_critical);
-                    }
-                }
+                continue;
+            }
+
+            // This is the innermost level.
+            let are_rows_frames = level.composite_node.is_some();
+            for KeptRow { row, node, .. } in &mut self.rows {
+                row.is_critical = if are_rows_frames {
+                    level.is_critical_frame(&row.path)
+                } else {
+                    node.is_some_and(is_critical)
+                };
             }
         }
     }
@@ -352,67 +329,119 @@ impl<'a> TimelineBuilder<'a> {
         let mut start = self.submitted_at;
         for level in &self.levels {
             let ready = level.ready_times(start);
-            let decided_at = |node: NodeNo| level.decided_at(node, ready[node.0 as usize]);
-            match level.composite_node {
-                Some(node) => {
-                    let node_ready = ready[node.0 as usize];
-                    start = level
-                        .iteration_ready
-                        .map_or(node_ready, |ready| ready.max(node_ready));
+            if let Some(node) = level.composite_node {
+                start = ready[node.0 as usize];
+                if let Some(end) = level.earlier_iterations_end {
+                    start = start.max(end);
                 }
-                None => {
-                    for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
-                        row.ready_at = node.map(|node| ready[node.0 as usize]);
-                        if let Some(end) = node.and_then(decided_at) {
-                            row.started_at = row.ready_at;
-                            row.ended_at = Some(end);
-                        }
-                    }
-                }
+            } else {
+                // Only the innermost level can lack a composite. The rows are then its steps.
+                level.set_step_times(&mut self.rows, &ready);
             }
         }
 
         if self.composite.is_some() {
-            // The iterations of a loop follow each other; all other frames could start at once.
-            for row in &mut self.rows {
-                row.ready_at = Some(start);
-                if self.is_loop
-                    && let Some(ended_at) = row.ended_at
-                {
-                    start = ended_at;
-                }
-            }
+            self.set_frame_ready_times(start);
         }
+    }
 
-        for row in &mut self.rows {
-            // Until a worker reports when an attempt started, assume that it started when it was
-            // ready.
-            let assumed_start = row.ready_at.unwrap_or(self.submitted_at);
-            for attempt in &mut row.attempts {
-                if attempt.started_at.0 <= 0 {
-                    attempt.started_at = assumed_start;
-                }
-            }
-            if row.started_at.is_some_and(|started_at| started_at.0 <= 0) {
-                row.started_at = Some(assumed_start);
-            }
-
-            // A part with only waits has no attempt that gives its start.
-            if row.counts.total() > 0 && row.ended_at.is_some() {
-                row.started_at = row.started_at.or(row.ready_at);
-            }
-            let never_ran = row.status.has_ended() && row.started_at.is_none();
-
-            // A step that waits for an event has a reason; others wait for their predecessors.
-            let is_blocked = row.status == NodeStatus::Waiting && row.reason.is_empty();
-            if is_blocked || never_ran {
-                row.ready_at = None;
-            }
-            if !row.status.has_ended() {
-                row.ended_at = None;
+    /// The iterations of a loop follow each other; all other frames could start at once.
+    fn set_frame_ready_times(&mut self, composite_ready_at: WallTime) {
+        let mut ready_at = composite_ready_at;
+        for KeptRow { row, .. } in &mut self.rows {
+            row.ready_at = Some(ready_at);
+            if self.is_loop
+                && let Some(ended_at) = row.ended_at
+            {
+                ready_at = ended_at;
             }
         }
     }
+}
+
+impl TimelineRow {
+    /// Counts a step inside this row. The step extends the row's times only if it ran in this
+    /// generation or, like an approval, ended in it without an attempt.
+    fn add_nested_step(&mut self, step: &NodeRecord, generation_start: WallTime) {
+        let start = start_time(step, generation_start).filter(|start| *start >= generation_start);
+        let end = end_time(step);
+        let has_ended_without_attempt =
+            step.attempts.is_empty() && end.is_some_and(|end| end >= generation_start);
+        if start.is_some() || has_ended_without_attempt {
+            self.started_at = self.started_at.into_iter().chain(start).min();
+            self.ended_at = self.ended_at.max(end);
+        }
+        self.counts.add(step.status, 1);
+        self.cached_count += u32::from(CacheStatus::is_hit_in(&step.outputs));
+    }
+
+    /// Where the log has no start time, assumes that the work started when it was ready.
+    fn assume_missing_starts(&mut self, submitted_at: WallTime) {
+        let assumed_start = self.ready_at.unwrap_or(submitted_at);
+        for attempt in &mut self.attempts {
+            if !is_reported(attempt.started_at) {
+                attempt.started_at = assumed_start;
+            }
+        }
+        if self.started_at.is_some_and(|start| !is_reported(start)) {
+            self.started_at = Some(assumed_start);
+        }
+
+        // If all steps inside this row only wait, as approvals do, no attempt gives it a start.
+        if self.counts.total() > 0 && self.ended_at.is_some() {
+            self.started_at = self.started_at.or(self.ready_at);
+        }
+    }
+
+    /// Ready times and ends are computed for every row. This removes those that its status rules
+    /// out.
+    fn clear_unreached_times(&mut self) {
+        let never_ran = self.status.has_ended() && self.started_at.is_none();
+        // A step that waits for an event has a reason; others wait for their predecessors.
+        let is_blocked = self.status == NodeStatus::Waiting && self.reason.is_empty();
+        if is_blocked || never_ran {
+            self.ready_at = None;
+        }
+        if !self.status.has_ended() {
+            self.ended_at = None;
+        }
+    }
+}
+
+/// Returns the frames along a dot path, starting with the root, and the composite at which the path
+/// ends, if any. For `outer.1.inner`, these are the root and `outer.1`, and the map `inner`.
+fn levels_around<'a>(graph: &'a Graph, path: &'a str) -> (Vec<Level<'a>>, Option<CompositeNo>) {
+    let mut levels = vec![Level::new(graph, SectionNo(0), "")];
+    let mut composite = None;
+    let mut offset = 0;
+    // Descend by one `STEP.KEY` pair at a time. `path[offset..]` is what remains.
+    while offset < path.len()
+        && let Some(level) = levels.last_mut()
+    {
+        let (name, rest) = path[offset..]
+            .split_once('.')
+            .unwrap_or((&path[offset..], ""));
+        let Some(node) = level.node(name) else { break };
+        let NodeKind::Composite(number) = level.section.kind(node) else {
+            break;
+        };
+
+        level.composite_node = Some(node);
+        composite = Some(number);
+        let key = rest.split('.').next().filter(|key| !key.is_empty());
+        let Some(key) = key else { break };
+
+        // A dynamic composite has one section for each time that it was generated. Use the newest.
+        let Some((_, body)) = graph.composite(number).frames_with_key(key).pop() else {
+            break;
+        };
+        offset += name.len() + 1 + key.len();
+        level.iteration = graph.composite(number).is_loop().then_some(&path[..offset]);
+        levels.push(Level::new(graph, body, &path[..offset]));
+        offset += 1;
+        composite = None;
+    }
+    (levels, composite)
 }
 
 impl<'a> Level<'a> {
@@ -424,13 +453,13 @@ impl<'a> Level<'a> {
             number,
             section,
             nodes: OnceCell::new(),
-            ends: vec![None; section.len() as usize],
+            end_times: vec![None; section.len() as usize],
             current: None,
             composite_node: None,
             iteration: None,
-            iteration_ready: None,
+            earlier_iterations_end: None,
             node_ends: vec![NodeEnd::default(); section.len() as usize],
-            last_frame: String::new(),
+            last_frame_key: String::new(),
             last_frame_lateness: None,
         }
     }
@@ -450,15 +479,24 @@ impl<'a> Level<'a> {
         by_name.get(name).copied()
     }
 
-    /// The end of a step that has waited without a process.
-    fn decided_at(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
-        match self.section.kind(node) {
-            NodeKind::Wait(_) => self.ends[node.0 as usize].map(|end| end.max(ready)),
-            _ => None,
+    /// Applies the result of [`Self::ready_times`] to rows that are steps of this level.
+    fn set_step_times(&self, rows: &mut [KeptRow], ready: &[WallTime]) {
+        for KeptRow { row, node, .. } in rows {
+            let Some(node) = *node else { continue };
+            let ready_at = ready[node.0 as usize];
+            row.ready_at = Some(ready_at);
+
+            // A wait has no attempts, so it lasts from when it became ready until it was decided.
+            if matches!(self.section.kind(node), NodeKind::Wait(_))
+                && let Some(end) = self.end_times[node.0 as usize]
+            {
+                row.started_at = Some(ready_at);
+                row.ended_at = Some(end.max(ready_at));
+            }
         }
     }
 
-    /// Records the end of a node, or of a step inside it.
+    /// Moves `current` to the node at or around `path`, and extends that node's time to `end`.
     fn record_end(&mut self, path: &str, end: Option<WallTime>) {
         let Some(relative_path) = strip_ancestor(path, self.path) else {
             return;
@@ -467,12 +505,13 @@ impl<'a> Level<'a> {
             self.current = self.node(relative_path);
         }
 
-        if let Some(last) = self.current {
-            let recorded = &mut self.ends[last.0 as usize];
+        if let Some(node) = self.current {
+            let recorded = &mut self.end_times[node.0 as usize];
             *recorded = (*recorded).max(end);
-            // Iterations come in their order, and each frame before its steps.
+            // Iterations come in their order, and each frame before its steps. So at the entry of
+            // the frame, `recorded` covers exactly the iterations before it.
             if self.iteration == Some(path) {
-                self.iteration_ready = *recorded;
+                self.earlier_iterations_end = *recorded;
             }
         }
     }
@@ -485,6 +524,7 @@ impl<'a> Level<'a> {
         let lateness = Lateness::of(step);
         let end = &mut self.node_ends[node.0 as usize];
         end.lateness = end.lateness.max(lateness);
+        // `path` is `NODE` for the node itself, and starts with `NODE.KEY` for a step inside it.
         match path.split('.').nth(1) {
             None => end.is_skipped = step.status == NodeStatus::Skipped,
             Some(key) => {
@@ -493,7 +533,7 @@ impl<'a> Level<'a> {
                     && !self.is_sequential(key)
                 {
                     self.last_frame_lateness = lateness;
-                    key.clone_into(&mut self.last_frame);
+                    key.clone_into(&mut self.last_frame_key);
                 }
             }
         }
@@ -506,17 +546,19 @@ impl<'a> Level<'a> {
             return false;
         };
         let composite = self.graph.composite(composite);
-        composite.is_loop() || (composite.is_map() && key.parse::<u32>().is_err())
+        // The frames of a map's items have their indices as keys.
+        let is_reducer = composite.is_map() && key.parse::<u32>().is_err();
+        composite.is_loop() || is_reducer
     }
 
     fn is_critical_frame(&self, path: &str) -> bool {
         let key = path.rsplit('.').next().unwrap_or_default();
-        key == self.last_frame || self.is_sequential(key)
+        key == self.last_frame_key || self.is_sequential(key)
     }
 
     /// The time from which each node could run. A node without attempts ends when it starts.
     fn ready_times(&self, start: WallTime) -> Vec<WallTime> {
-        let mut ready = vec![start; self.ends.len()];
+        let mut ready = vec![start; self.end_times.len()];
         let mut pending_edges: Vec<u32> = self
             .section
             .nodes()
@@ -531,14 +573,16 @@ impl<'a> Level<'a> {
         // A finalizer without `needs` waits for all regular steps, although it has no edges.
         let ends_section = |node: &NodeNo| self.graph.ends_section(self.number, *node);
         let regular = self.section.nodes().filter(|node| !ends_section(node));
-        let last = regular.filter_map(|node| self.ends[node.0 as usize]).max();
+        let last = regular
+            .filter_map(|node| self.end_times[node.0 as usize])
+            .max();
         for node in self.section.nodes().filter(ends_section) {
             ready[node.0 as usize] = last.unwrap_or(start);
         }
 
         // In topological order, a node is ready at the latest end among its predecessors.
         while let Some(node) = next.pop() {
-            let end = self.ends[node.0 as usize].unwrap_or(ready[node.0 as usize]);
+            let end = self.end_times[node.0 as usize].unwrap_or(ready[node.0 as usize]);
             for (_, target) in self.section.edges(node).iter() {
                 let index = target.0 as usize;
                 ready[index] = ready[index].max(end);
@@ -575,7 +619,13 @@ fn node_row(node: NodeRecord, generation_start: WallTime) -> TimelineRow {
     }
 }
 
-/// The first attempt of this generation, or of all if the step kept its result.
+/// The start of a running attempt is 0 until its worker reports it.
+fn is_reported(start: WallTime) -> bool {
+    start.0 > 0
+}
+
+/// When the first attempt of this generation started. For a step that has kept its result from an
+/// earlier generation, this is when its very first attempt started.
 fn start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime> {
     let current = node
         .attempts

@@ -4,6 +4,7 @@
 //! miss some, whereas [`RunProgress`] is the current state. An [`Explanation`] says why a step has
 //! its status, and a [`LogFragment`] is a piece of its output.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -227,10 +228,10 @@ pub fn select_steps(
     steps: impl Iterator<Item = StepProgress>,
     limit: usize,
 ) -> (Vec<StepProgress>, u64) {
-    let mut selected: BTreeMap<(u8, i64), (i64, StepProgress)> = BTreeMap::new();
+    let mut selected: BTreeMap<DisplayPriority, (usize, StepProgress)> = BTreeMap::new();
     let mut omitted = 0;
-    for (index, step) in (0_i64..).zip(steps) {
-        selected.insert(sort_key(&step, index), (index, step));
+    for (index, step) in steps.enumerate() {
+        selected.insert(display_priority(&step, index), (index, step));
         if selected.len() > limit {
             // Drop the least important at once, so that memory does not grow with the run.
             selected.pop_last();
@@ -242,17 +243,30 @@ pub fn select_steps(
     (chosen.into_iter().map(|(_, step)| step).collect(), omitted)
 }
 
-/// A sort key: smaller is more important. The second part makes it unique.
-fn sort_key(step: &StepProgress, index: i64) -> (u8, i64) {
+/// Sorts the most important step first. Each variant holds the index of the step, so no two steps
+/// have the same priority.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum DisplayPriority {
+    Failed(usize),
+    Running(usize),
+    Cancelled(usize),
+    Done(Reverse<usize>),
+    Ready(usize),
+    Waiting(usize),
+}
+
+fn display_priority(step: &StepProgress, index: usize) -> DisplayPriority {
     match step.status {
-        NodeStatus::Failed => (0, index),
-        NodeStatus::Leased => (1, index),
+        NodeStatus::Failed => DisplayPriority::Failed(index),
+        NodeStatus::Leased => DisplayPriority::Running(index),
         // A composite with frames, or a step between two attempts, is under way too.
-        NodeStatus::Ready if step.frame_count > 0 || step.attempt > 1 => (1, index),
-        NodeStatus::Cancelled => (2, index),
-        NodeStatus::Succeeded | NodeStatus::Skipped => (3, -index),
-        NodeStatus::Ready => (4, index),
-        NodeStatus::Waiting => (5, index),
+        NodeStatus::Ready if step.frame_count > 0 || step.attempt > 1 => {
+            DisplayPriority::Running(index)
+        }
+        NodeStatus::Cancelled => DisplayPriority::Cancelled(index),
+        NodeStatus::Succeeded | NodeStatus::Skipped => DisplayPriority::Done(Reverse(index)),
+        NodeStatus::Ready => DisplayPriority::Ready(index),
+        NodeStatus::Waiting => DisplayPriority::Waiting(index),
     }
 }
 

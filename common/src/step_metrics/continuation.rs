@@ -13,22 +13,24 @@ use crate::record::AttemptRecord;
 
 const LINE_PREFIX: &str = "continues\t";
 
-/// The first line of the metrics of an attempt that continues those since the lease `origin`.
+/// The line with which an attempt starts its metrics if it continues a series. `origin` is the
+/// fence of the attempt that began the series.
 pub fn continuation_line(origin: Fence) -> String {
     format!("{LINE_PREFIX}{origin}\n")
 }
 
-/// The lowest `step` of each metric in some attempts.
+/// For each metric, the lowest `step` that later attempts have logged. All steps from there on
+/// count as redone.
 #[derive(Clone, Default)]
-pub(super) struct FirstSteps(BTreeMap<String, i64>);
+pub(super) struct RedoneSteps(BTreeMap<String, i64>);
 
 /// An earlier attempt, and the steps from which later attempts have done its work again.
 pub(super) struct ContinuedAttempt<'a> {
     pub attempt: &'a AttemptRecord,
-    pub redone: FirstSteps,
+    pub redone: RedoneSteps,
 }
 
-impl FirstSteps {
+impl RedoneSteps {
     pub fn covers(&self, name: &str, step: Option<i64>) -> bool {
         match (step, self.0.get(name)) {
             (Some(step), Some(first)) => step >= *first,
@@ -36,7 +38,7 @@ impl FirstSteps {
         }
     }
 
-    /// Adds the steps of an attempt, and returns the origin that its log names.
+    /// Adds the steps of an attempt, and returns the origin in its [`continuation_line`], if any.
     fn add_attempt(
         &mut self,
         attempt: &AttemptRecord,
@@ -76,7 +78,7 @@ pub(super) fn continued_attempts<'a>(
     if earlier.is_empty() {
         return continued;
     }
-    let mut redone = FirstSteps::default();
+    let mut redone = RedoneSteps::default();
     let Some(origin) = redone.add_attempt(latest, read_log) else {
         return continued;
     };

@@ -31,7 +31,8 @@ pub trait BlobSource {
         self.open_blob(blob)
     }
 
-    /// Says how much memory a record takes so far. A source that serves many callers may refuse.
+    /// Called repeatedly while a record is decoded, with the total memory that it needs so far. A
+    /// source that serves many callers may refuse.
     fn hold_for_decoding(&self, _bytes: usize) -> Result<(), Error> {
         Ok(())
     }
@@ -97,7 +98,8 @@ pub trait BlobSource {
         Disk::measure(dir)?.check(files)
     }
 
-    /// Writes objects of users' buckets to files. Only sources that may read such buckets do.
+    /// Writes objects of users' buckets to files. The default fails, because most sources have no
+    /// right to read those buckets.
     fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         let Some(Download { object, .. }) = downloads.first() else {
             return Ok(());

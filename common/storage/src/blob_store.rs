@@ -33,7 +33,7 @@ const STAGING_PREFIX: &str = "new-";
 const READ_BYTES: usize = 64 << 10;
 /// A cache records the use of a blob at most this often.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
-/// Beyond this number of verified blobs, all are verified again.
+/// The store remembers at most this many verified blobs. It then forgets them all and starts over.
 const VERIFIED_MAX: usize = 200_000;
 /// Blobs that no run references are garbage-collected at this age.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(8 * 24 * 3600);
@@ -52,8 +52,9 @@ pub struct BlobStore {
 
 /// The metadata that a write to a file changes.
 ///
-/// A blob gets its modification time from the precise clock, and a write sets it from the kernel's
-/// coarse one. So even a write in the same tick changes the stamp.
+/// The kernel times writes with a coarse clock, so two writes in one tick get the same time. That
+/// cannot hide a change here: the store sets each blob's modification time from the precise clock,
+/// so any later write replaces it with a different one.
 #[derive(Clone, Copy, Debug)]
 struct Stamp {
     inode: u64,
@@ -205,7 +206,7 @@ impl BlobStore {
         let metadata = file.metadata().map_err(to_error)?;
         if !self.is_verified(blob, &metadata) {
             if hash(&file).map_err(to_error)? != blob {
-                return Err(self.damaged(blob));
+                return Err(self.remove_corrupt(blob));
             }
             file.rewind().map_err(to_error)?;
         }
@@ -251,6 +252,7 @@ impl BlobStore {
         self.writer_with(lock)
     }
 
+    /// Creates and locks a staging directory. `lock` is a parameter so that tests can replace it.
     fn writer_with(
         &self,
         lock: fn(&Path) -> io::Result<Option<File>>,
@@ -258,7 +260,8 @@ impl BlobStore {
         loop {
             let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
                 .map_err(|error| Error::storage("write to", &self.root, &error))?;
-            // A concurrent `open` may have removed the directory before it was locked.
+            // Until the directory is locked, a concurrent `open` takes it for that of a dead
+            // writer, and may lock and remove it. In that case, start over with a new directory.
             let locked = match lock(directory.path()) {
                 Err(_) if !directory.path().exists() => continue,
                 locked => locked.map_err(|error| Error::storage("lock", &self.root, &error))?,
@@ -288,7 +291,8 @@ impl BlobStore {
         }
     }
 
-    fn damaged(&self, blob: Digest) -> Error {
+    /// Removes a blob that does not match its hash, and returns the error for its reader.
+    fn remove_corrupt(&self, blob: Digest) -> Error {
         let path = self.path(blob);
         if let Err(error) = fs::remove_file(&path) {
             return Error::storage("remove the corrupt blob", &path, &error);
@@ -330,9 +334,12 @@ fn lock(directory: &Path) -> io::Result<Option<File>> {
 pub struct BlobWriter<'a> {
     store: &'a BlobStore,
     directory: TempDir,
+    /// The blob of which [`Self::append`] has yet to get the last chunk.
     open: Option<PartialBlob>,
+    /// The blobs that are fully staged in `directory`.
     complete: BTreeSet<Digest>,
-    /// Adopted files as they were before hashing, by inode. A process may still have one open.
+    /// The stamps that the files of [`Self::adopt_file`] had before they were hashed, by inode. The
+    /// commit compares them, because a process may still have such a file open and write to it.
     adopted: HashMap<u64, Stamp>,
     /// The complete blobs that are links to files of the store.
     reused: BTreeSet<Digest>,
@@ -393,18 +400,22 @@ impl BlobWriter<'_> {
         })
     }
 
-    /// Stages a link to an intact blob of the store. The commit then covers it like a new one: it is
-    /// synced, and it returns if it was evicted or collected meanwhile.
-    fn reuse(&mut self, blob: Digest) -> bool {
-        if !self.complete.contains(&blob)
-            && self.store.read(blob).is_ok()
-            && self.store.renew(blob)
-            && fs::hard_link(self.store.path(blob), self.staged_path(blob)).is_ok()
-        {
-            self.complete.insert(blob);
-            self.reused.insert(blob);
+    /// Stages a hard link to a blob if the store has it intact, and returns whether the blob is now
+    /// staged. The commit treats the link like a new blob. So the blob is synced, and it is put
+    /// back if eviction or garbage collection has removed it meanwhile.
+    fn try_stage_existing(&mut self, blob: Digest) -> bool {
+        if self.complete.contains(&blob) {
+            return true;
         }
-        self.complete.contains(&blob)
+        if self.store.read(blob).is_err() || !self.store.renew(blob) {
+            return false;
+        }
+        if fs::hard_link(self.store.path(blob), self.staged_path(blob)).is_err() {
+            return false;
+        }
+        self.complete.insert(blob);
+        self.reused.insert(blob);
+        true
     }
 
     /// Adds a blob that the caller has written to its staged path, and verified.
@@ -450,15 +461,7 @@ impl BlobWriter<'_> {
             return self.add_open_file(source, from);
         }
 
-        // The step may have run as another user, with any permissions.
-        let owner = rustix::process::geteuid().as_raw();
-        let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
-        // Call `fchown` only if needed: a coordinator's sandbox forbids it even as a no-op.
-        if metadata.uid() != owner {
-            fchown(&source, Some(owner), None).map_err(to_error)?;
-        }
-
-        source.set_permissions(mode).map_err(to_error)?;
+        take_ownership(&source, &metadata).map_err(to_error)?;
         let hashed = std::thread::scope(|scope| {
             if !self.store.is_cache() {
                 // Flush the file in the background while it is hashed. The result can be ignored,
@@ -558,17 +561,20 @@ impl BlobWriter<'_> {
 }
 
 impl BlobSink for BlobWriter<'_> {
-    /// A corrupt blob counts as missing, so storing it again repairs it.
+    /// Also stages the blobs that exist, so that they cannot be lost before the commit. A corrupt
+    /// blob counts as missing, so storing it again repairs it.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs
-            .iter()
-            .copied()
-            .filter(|blob| !self.reuse(*blob))
-            .collect())
+        let mut missing = Vec::new();
+        for blob in blobs {
+            if !self.try_stage_existing(*blob) {
+                missing.push(*blob);
+            }
+        }
+        Ok(missing)
     }
 
     fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
-        if self.reuse(blob) {
+        if self.try_stage_existing(blob) {
             return Ok(());
         }
         let path = self.staged_path(blob);
@@ -580,6 +586,18 @@ impl BlobSink for BlobWriter<'_> {
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
         self.add_open_file(file, path)
     }
+}
+
+/// Gives a file to this process's user and resets its permissions, except for the executable bits.
+/// The step that wrote it may have run as another user, and may have set any permissions.
+fn take_ownership(file: &File, metadata: &fs::Metadata) -> io::Result<()> {
+    let owner = rustix::process::geteuid().as_raw();
+    // Call `fchown` only if needed: a coordinator's sandbox forbids it even as a no-op.
+    if metadata.uid() != owner {
+        fchown(file, Some(owner), None)?;
+    }
+    let executable_bits = metadata.mode() & 0o111;
+    file.set_permissions(fs::Permissions::from_mode(0o644 | executable_bits))
 }
 
 fn truncated(blob: Digest) -> Error {

@@ -44,26 +44,34 @@ pub fn load_within_limits(source: &dyn BlobSource, root: Digest) -> Result<Tree,
     Ok(snapshot)
 }
 
-/// The part of a snapshot that can be unpacked. A file with only a hash is included if a blob has
-/// that hash. A credential file may be absent, because no bundle has one.
+/// The part of a snapshot that can be unpacked. Two kinds of files are left out if `source` lacks
+/// their content: those of which only the hash was recorded, and credential files, which the bundle
+/// of an exported run never contains.
 pub fn with_available_files(source: &dyn BlobSource, snapshot: Tree) -> Result<Tree, Error> {
     let mut entries = Vec::new();
     for mut entry in snapshot.into_entries() {
-        if let EntryKind::File(content) = &mut entry.kind
-            && (!content.is_available() || has_credential_name(&entry.path))
-        {
-            if !content.is_available() {
+        if let EntryKind::File(content) = &mut entry.kind {
+            let is_hash_only = !content.is_available();
+            if is_hash_only {
+                // The same content may have been stored as a blob for another reason.
                 content.location = FileLocation::Blob;
             }
-            // The file is opened only to find out whether its content exists.
-            match ContentReader::new(source).open(content) {
-                Err(error) if error.code == Code::NotFound => continue,
-                opened => drop(opened?),
+            let may_be_absent = is_hash_only || has_credential_name(&entry.path);
+            if may_be_absent && !has_content(source, content)? {
+                continue;
             }
         }
         entries.push(entry);
     }
     Tree::new(entries)
+}
+
+fn has_content(source: &dyn BlobSource, content: &FileContent) -> Result<bool, Error> {
+    match ContentReader::new(source).open(content) {
+        Ok(_) => Ok(true),
+        Err(error) if error.code == Code::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 fn load_up_to(source: &dyn BlobSource, root: Digest, files_max: usize) -> Result<Tree, Error> {
@@ -135,8 +143,8 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     Err(error)
 }
 
-/// Creates the directory from which a run was submitted in a copy of its project. A snapshot lacks
-/// it if it has no files.
+/// Makes sure that a `copy` of a project has `base_dir`, the directory from which the run was
+/// submitted. A directory without files is not part of the snapshot.
 pub fn create_base_dir(blobs: &dyn BlobSource, copy: &Path, base_dir: &str) -> Result<(), Error> {
     if base_dir.is_empty() || copy.join(base_dir).is_dir() {
         return Ok(());
@@ -185,7 +193,8 @@ fn decode_text(content: Vec<u8>) -> Option<String> {
     String::from_utf8(content).ok()
 }
 
-/// Reads text files by their hash. Only the listing of a snapshot says in which pack a file is.
+/// Reads the text files of snapshots by their hash. A small file is stored inside a pack, where its
+/// hash alone does not find it, so this keeps the locations from the snapshots' listings.
 pub struct SnapshotTexts<'a> {
     source: &'a dyn BlobSource,
     files: HashMap<Digest, FileContent>,

@@ -60,7 +60,8 @@ const PASSWORD_KEYS: [&str; 14] = [
     "auth_token",
     "refresh_token",
 ];
-/// Other keys that end with `token` may be those of a tokenizer, whose values are short.
+/// Under any other key that ends with `_token`, only a value of this length counts. Shorter ones
+/// are common in the settings of tokenizers, as in `pad_token: PAD`.
 const TOKEN_BYTES_MIN: usize = 16;
 /// Exceptions to [`CREDENTIALS`]: templates and public keys.
 const PUBLIC: [&str; 2] = [
@@ -74,7 +75,7 @@ pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 /// its directory or by its content.
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
     let location = root.join(relative);
-    // A directory counts only if any file in it would, which a made-up name tests. So `.ssh/`
+    // A directory counts only if a file with an arbitrary name in it would count. So `.ssh/`
     // counts, but a package named `credentials/` does not.
     let matches_by_name = has_credential_name(relative)
         && (!location.is_dir() || has_credential_name(&relative.join("file")));
@@ -149,23 +150,13 @@ fn assigns_password(line: &str) -> bool {
 
 /// Whether the `:` or `=` at offset `at` is between the key of a credential and a literal value.
 fn assigns_password_at(line: &str, at: usize) -> bool {
-    let before = line[..at].trim_end().trim_end_matches(['"', '\'']);
-    let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let key = snake_case(&before[before.trim_end_matches(is_in_key).len()..]);
-    let ends_with = |word: &str| {
-        key.strip_suffix(word)
-            .is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
-    };
-    let bytes_min = if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with) {
-        1
-    } else if ends_with("token") {
-        TOKEN_BYTES_MIN
-    } else {
+    let key = snake_case(trailing_key(&line[..at]));
+    let Some(bytes_min) = password_bytes_min(&key) else {
         return false;
     };
 
     let rest = line[at + 1..].trim_start();
-    // In JSON only a string can be a password: a vocabulary maps these words to numbers.
+    // In JSON only a string can be a password: a tokenizer's vocabulary has `"password": 2078`.
     if line[..at].ends_with('"') && !rest.starts_with('"') {
         return false;
     }
@@ -176,6 +167,29 @@ fn assigns_password_at(line: &str, at: usize) -> bool {
         .next()
         .unwrap_or_default();
     value.len() >= bytes_min && is_literal(value)
+}
+
+/// The key at the end of a text, without quotes: `api-key` for `{"user": "me", "api-key"`.
+fn trailing_key(text: &str) -> &str {
+    let text = text.trim_end().trim_end_matches(['"', '\'']);
+    let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let start = text.trim_end_matches(is_in_key).len();
+    &text[start..]
+}
+
+/// The length from which a value of this key counts as a password; None if it never does.
+fn password_bytes_min(key: &str) -> Option<usize> {
+    let ends_with_word = |word: &str| {
+        key.strip_suffix(word)
+            .is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
+    };
+    if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with_word) {
+        Some(1)
+    } else if ends_with_word("token") {
+        Some(TOKEN_BYTES_MIN)
+    } else {
+        None
+    }
 }
 
 /// `apiKey`, `API_KEY` and `api-key` become `api_key`.

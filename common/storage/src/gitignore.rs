@@ -17,10 +17,13 @@ pub fn is_ignored_dir(directory: &Path) -> bool {
         .and_then(|file| regular_file::read(file, FILE_BYTES_MAX))
         .unwrap_or_default();
     let text = String::from_utf8(bytes).unwrap_or_default();
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let rules: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .collect();
     // `*` must be the only rule: another one, such as `!keep.txt`, could include files again.
-    text.lines().any(|line| line.trim() == "*")
-        && lines.all(|line| line == "*" || line.starts_with('#'))
+    !rules.is_empty() && rules.iter().all(|rule| *rule == "*")
 }
 
 /// Marks a directory as ignored, unless it has files: it could then be the project itself.

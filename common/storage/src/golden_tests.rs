@@ -162,7 +162,7 @@ fn a_cache_entry_and_its_key_are_stable() {
         run: RunId::new("train-7"),
         step: "fit".into(),
         started_at: WallTime(2),
-        selectors: key().digest(|_| true),
+        selectors_entry: key().digest(|_| true),
     };
     let selectors = vec![Selector(key().parts.into_keys().collect())];
     let entry = CacheEntry {

@@ -54,7 +54,9 @@ impl FileStamp {
         }
     }
 
-    /// The stamp under which to remember content that is read after `now`.
+    /// The stamp under which to remember content that is read after `now`. If the file changed so
+    /// recently that its stamp cannot be trusted, this is the default stamp. The file is then
+    /// hashed again next time, but the memo still knows which pack has its content.
     pub fn if_settled(self, now: SystemTime) -> FileStamp {
         let latest = u64::try_from(self.modified.max(self.changed)).unwrap_or_default();
         let settled_at = SystemTime::UNIX_EPOCH + Duration::from_nanos(latest) + SETTLING_TIME;
@@ -66,6 +68,7 @@ impl FileStamp {
     }
 }
 
+/// The content of one envelope of the file.
 #[derive(Default, Encode, Decode)]
 struct Block {
     packs: Vec<Pack>,
@@ -76,8 +79,15 @@ struct Block {
 struct Record {
     stamp: FileStamp,
     hash: Digest,
-    /// The index of a pack, and the offset in it.
-    slot: Option<(u32, u32)>,
+    /// None for a file that is not in a pack.
+    slot: Option<PackSlot>,
+}
+
+#[derive(Clone, Copy, Encode, Decode)]
+struct PackSlot {
+    /// An index into the `packs` of the [`Block`] or the [`KnownFiles`] that has the record.
+    pack_index: u32,
+    offset: u32,
 }
 
 /// What an earlier submission has remembered.
@@ -107,8 +117,8 @@ impl KnownFiles {
         self.files
             .iter()
             .filter_map(|Record { stamp, hash, slot }| {
-                let (pack, offset) = (*slot)?;
-                let pack = self.packs.get(pack as usize)?.clone();
+                let PackSlot { pack_index, offset } = (*slot)?;
+                let pack = self.packs.get(pack_index as usize)?.clone();
                 let location = FileLocation::Packed { pack, offset };
                 Some(FileContent {
                     hash: *hash,
@@ -158,12 +168,12 @@ impl HashMemo {
             // Pack indices are local to a block. Shift them to index the combined list.
             let first_pack = known.packs.len() as u32;
             known.packs.extend(packs.into_iter().map(Arc::new));
-            known.files.extend(files.into_iter().map(|record| {
-                let slot = record
-                    .slot
-                    .map(|(pack, at)| (first_pack.saturating_add(pack), at));
-                Record { slot, ..record }
-            }));
+            for mut record in files {
+                if let Some(slot) = &mut record.slot {
+                    slot.pack_index = first_pack.saturating_add(slot.pack_index);
+                }
+                known.files.push(record);
+            }
         }
         known.files.sort_unstable_by_key(|record| record.stamp);
         known
@@ -222,40 +232,37 @@ fn remove_expired(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
+fn pack_and_offset(content: &FileContent) -> Option<(Pack, u32)> {
+    match &content.location {
+        FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
+        // A small file with a blob of its own was the only file in its pack.
+        FileLocation::Blob if content.size <= PACKED_FILE_BYTES_MAX => {
+            let pack = Pack {
+                blob: content.hash,
+                size: content.size as u32,
+            };
+            Some((pack, 0))
+        }
+        _ => None,
+    }
+}
+
 impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
         let mut block = Block::default();
         let mut indices = HashMap::new();
         for (stamp, content) in contents {
-            let FileContent {
-                hash,
-                size,
-                location,
-                ..
-            } = content;
-            let place = match location {
-                FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
-                // A small file with a blob of its own was the only file in its pack.
-                FileLocation::Blob if *size <= PACKED_FILE_BYTES_MAX => Some((
-                    Pack {
-                        blob: *hash,
-                        size: *size as u32,
-                    },
-                    0,
-                )),
-                _ => None,
-            };
-
-            let slot = place.map(|(pack, offset)| {
-                let index = indices.entry(pack).or_insert_with(|| {
+            let mut slot = None;
+            if let Some((pack, offset)) = pack_and_offset(content) {
+                let pack_index = *indices.entry(pack).or_insert_with(|| {
                     block.packs.push(pack);
                     block.packs.len() as u32 - 1
                 });
-                (*index, offset)
-            });
+                slot = Some(PackSlot { pack_index, offset });
+            }
             block.files.push(Record {
                 stamp,
-                hash: *hash,
+                hash: content.hash,
                 slot,
             });
         }

@@ -24,7 +24,8 @@ impl ItemCatalog for StoredItems<'_> {
         })
     }
 
-    /// Holds one leaf of the listing at a time. Only a link needs all of it.
+    /// Reads the listing piece by piece to save memory. The whole tree is loaded only if a symbolic
+    /// link matches, because its target can be anywhere in the tree.
     fn for_each_file(
         &self,
         reference: &TreeRef,
@@ -32,11 +33,13 @@ impl ItemCatalog for StoredItems<'_> {
         visit: &mut FileVisitor<'_>,
     ) -> Result<(), ItemsError> {
         let mut whole: Option<Tree> = None;
-        let mut refusal = None;
+        let mut visitor_error = None;
         let base = Path::new(pattern.base());
         let listed = tree::for_each_entry(self.0, reference.root, base, &mut |entry| {
+            if !pattern.matches(&entry.path) {
+                return Ok(());
+            }
             let content = match &entry.kind {
-                _ if !pattern.matches(&entry.path) => None,
                 EntryKind::File(content) => Some(content),
                 EntryKind::Link(_) => {
                     if whole.is_none() {
@@ -51,14 +54,15 @@ impl ItemCatalog for StoredItems<'_> {
             if let Some(content) = content
                 && let Err(error) = visit(&entry.path, content)
             {
-                // This only stops the listing. The caller gets `refusal` instead.
+                // `for_each_entry` cannot pass on an `ItemsError`. Keep it for the caller, and stop
+                // the listing with a stand-in.
                 let stop = Error::new(Code::BadProject, error.to_string());
-                refusal = Some(error);
+                visitor_error = Some(error);
                 return Err(stop);
             }
             Ok(())
         });
-        listed.map_err(|error| refusal.unwrap_or(ItemsError::Catalog(error)))
+        listed.map_err(|error| visitor_error.unwrap_or(ItemsError::Catalog(error)))
     }
 }
 

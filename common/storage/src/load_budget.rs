@@ -39,7 +39,8 @@ struct Usage {
 }
 
 impl LoadBudget {
-    /// `reclaim` drops what is kept only to save work. Any thread may call it during a load.
+    /// When the budget is full, a loading thread calls `reclaim`. It should drop cached values, so
+    /// that their charges are released.
     pub fn new(
         bytes_max: usize,
         timeout: Duration,
@@ -154,7 +155,8 @@ impl Drop for Reservation {
 /// A load in progress. It must end on the thread on which it has started.
 pub(crate) struct Load {
     reservation: Option<Reservation>,
-    /// None also if a load around this one has the turn.
+    /// Set if this load took the turn. Loads on one thread can be nested, and an inner one then
+    /// uses the turn of the outer one without owning it.
     turn: Option<Turn>,
 }
 
@@ -187,7 +189,7 @@ impl Load {
         copies: usize,
     ) -> Result<Charge, Error> {
         let mut load = Load::start(budget);
-        // Reading the file reports what is wrong with it.
+        // An error can be ignored here, because the caller gets it when it reads the file.
         if let Ok(metadata) = file.metadata() {
             load.grow((metadata.len() as usize).saturating_mul(copies))?;
         }

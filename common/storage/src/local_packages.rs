@@ -28,7 +28,9 @@ pub struct PathRequirement<'a> {
 }
 
 impl<'a> PathRequirement<'a> {
+    /// Finds `./lib` in lines such as `./lib[extra]`, `-e ./lib` and `name @ file:./lib`.
     pub fn parse(line: &'a str) -> Option<Self> {
+        // Cut off a comment, an environment marker (`; python_version < "3.12"`) and hashes.
         let line = line
             .split(['#', ';'])
             .next()?
@@ -42,9 +44,8 @@ impl<'a> PathRequirement<'a> {
         let location = requirement
             .split_once(" @")
             .map_or(requirement, |(_, location)| location);
-        let path = location
-            .split('[')
-            .next()?
+        let without_extras = location.split('[').next()?;
+        let path = without_extras
             .trim_matches([' ', '=', '"', '\'', '\\'])
             .trim_start_matches("file://")
             .trim_start_matches("file:");
@@ -53,7 +54,9 @@ impl<'a> PathRequirement<'a> {
     }
 }
 
-/// Finds the paths of the packages of which an environment may have copies. Some do not exist.
+/// Finds the local packages that an installer copies into an environment, where they become
+/// outdated when their sources change. The paths are guessed from text, so some of them may not
+/// exist.
 pub struct CopiedPackages<'a> {
     /// The directory to which requirements are relative.
     pub base: &'a Path,
@@ -68,22 +71,14 @@ impl CopiedPackages<'_> {
         is_copied.then(|| self.base.join(requirement.path))
     }
 
-    /// TOML is scanned as lock tools write it: parsing a file of a user could take a large multiple
-    /// of its size from a coordinator's memory.
+    /// Calls `found` with the packages in a script, a lockfile or a list of requirements.
+    ///
+    /// TOML is only scanned line by line, in the layout that lock tools write. Parsing a user's
+    /// file could take a large multiple of its size from a coordinator's memory.
     pub fn in_file(&self, file: &Path, text: &str, found: &mut dyn FnMut(PathBuf)) {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         if is_script(file) {
-            let header = script_metadata::extract(text).unwrap_or_default();
-            for line in header.lines() {
-                for path in toml_paths(line) {
-                    found(file.with_file_name(path));
-                }
-                for part in line.split(['"', '\'']).skip(1).step_by(2) {
-                    if let Some(path) = self.in_requirement(part) {
-                        found(path);
-                    }
-                }
-            }
+            self.in_script(file, text, found);
         } else if name == UV_LOCK || (name.starts_with("pylock.") && name.ends_with(".toml")) {
             let lines = text
                 .lines()
@@ -93,6 +88,20 @@ impl CopiedPackages<'_> {
             }
         } else {
             for path in text.lines().filter_map(|line| self.in_requirement(line)) {
+                found(path);
+            }
+        }
+    }
+
+    fn in_script(&self, script: &Path, text: &str, found: &mut dyn FnMut(PathBuf)) {
+        let header = script_metadata::extract(text).unwrap_or_default();
+        for line in header.lines() {
+            for path in toml_paths(line) {
+                found(script.with_file_name(path));
+            }
+            // Any string may be a requirement, as in `dependencies = ["./lib"]`.
+            let quoted_strings = line.split(['"', '\'']).skip(1).step_by(2);
+            for path in quoted_strings.filter_map(|string| self.in_requirement(string)) {
                 found(path);
             }
         }
@@ -116,11 +125,14 @@ fn toml_paths(line: &str) -> impl Iterator<Item = &str> {
 
 /// The sources of the package in a directory: sorted, and relative to it.
 pub fn sources_on_disk(package: &Path) -> io::Result<Vec<PathBuf>> {
-    list_sources(package, false)
+    let is_below_init_file = false;
+    list_sources(package, is_below_init_file)
 }
 
-fn list_sources(dir: &Path, is_in_package: bool) -> io::Result<Vec<PathBuf>> {
-    let is_in_package = is_in_package || dir.join(INIT_FILE).exists();
+/// `is_below_init_file` says whether an enclosing directory has an `__init__.py`. If so, files of
+/// any type count as sources, since they may be package data.
+fn list_sources(dir: &Path, is_below_init_file: bool) -> io::Result<Vec<PathBuf>> {
+    let is_below_init_file = is_below_init_file || dir.join(INIT_FILE).exists();
     let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_cached_key(fs::DirEntry::file_name);
 
@@ -128,23 +140,24 @@ fn list_sources(dir: &Path, is_in_package: bool) -> io::Result<Vec<PathBuf>> {
     for entry in entries {
         let path = entry.path();
         let name = PathBuf::from(entry.file_name());
-        if is_skipped(&name.to_string_lossy(), is_in_package) {
+        if is_skipped(&name.to_string_lossy(), is_below_init_file) {
             continue;
         }
         if entry.file_type()?.is_dir() {
             if !is_ignored_dir(&path) && !path.join("pyvenv.cfg").exists() {
-                for source in list_sources(&path, is_in_package)? {
+                for source in list_sources(&path, is_below_init_file)? {
                     sources.push(name.join(source));
                 }
             }
-        } else if (is_in_package || is_code(&name)) && path.is_file() {
+        } else if (is_below_init_file || is_code(&name)) && path.is_file() {
             sources.push(name);
         }
     }
     Ok(sources)
 }
 
-/// The sources of a package in a snapshot, or its archive, as seen from the root.
+/// The sources of a package in a snapshot, relative to the root of the snapshot. If `package` is a
+/// file, such as a wheel, that file is the only source.
 pub fn sources_in_tree(tree: &Tree, package: &Path) -> Vec<PathBuf> {
     let Some(target) = tree.follow_links(package) else {
         return Vec::new();
@@ -167,19 +180,20 @@ pub fn sources_in_tree(tree: &Tree, package: &Path) -> Vec<PathBuf> {
 
 fn is_source_in_tree(tree: &Tree, package: &Path, relative: &Path) -> bool {
     let mut dir = package.to_owned();
-    let mut is_in_package = false;
+    let mut is_below_init_file = false;
     for name in relative {
-        is_in_package = is_in_package || tree.get(&dir.join(INIT_FILE)).is_some();
-        if is_skipped(&name.to_string_lossy(), is_in_package) {
+        is_below_init_file = is_below_init_file || tree.get(&dir.join(INIT_FILE)).is_some();
+        if is_skipped(&name.to_string_lossy(), is_below_init_file) {
             return false;
         }
         dir.push(name);
     }
-    is_in_package || is_code(relative)
+    is_below_init_file || is_code(relative)
 }
 
-fn is_skipped(name: &str, is_in_package: bool) -> bool {
-    let is_build_output = name == "__pycache__" || (!is_in_package && BUILD_DIRS.contains(&name));
+fn is_skipped(name: &str, is_below_init_file: bool) -> bool {
+    let is_build_output =
+        name == "__pycache__" || (!is_below_init_file && BUILD_DIRS.contains(&name));
     name.starts_with('.') || is_build_output
 }
 

@@ -59,6 +59,7 @@ impl MarkerDir {
 
     /// The directories above the marker's own, up to the root.
     fn outer_directories(&self, name: &str) -> Vec<PathBuf> {
+        // Skip the marker and its own directory, which `replace_durably` syncs.
         let outer = Path::new(name).ancestors().skip(2);
         // The root may be the empty path, which cannot be opened without the dot.
         outer.map(|path| self.root.join(path).join(".")).collect()

@@ -23,7 +23,8 @@ pub trait MeteredRecord: Encode + Decode<()> {
     const KIND: EnvelopeKind;
     const VERSION: u16;
     const FILE_BYTES_MAX: u64;
-    /// The most memory that a field takes besides its bytes, on average over the worst record.
+    /// The memory that is charged for each decoded field, in addition to its encoded length. It
+    /// must be high enough that no record takes more memory in total than it is charged.
     /// `tests/fuzz/expansion.rs` compares it with what the allocator sees.
     const FIELD_BYTES: usize;
 
@@ -38,7 +39,7 @@ pub enum RecordError {
     Envelope(#[from] EnvelopeError),
     #[error(transparent)]
     Encoding(#[from] EncodingError),
-    /// The record may well be valid.
+    /// The memory for decoding was refused. This says nothing about whether the record is valid.
     #[error("{}", .0.message)]
     NoMemory(Error),
 }

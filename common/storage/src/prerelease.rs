@@ -11,11 +11,13 @@ use std::path::{Path, PathBuf};
 use dagmar_common::envelope::PRERELEASE_MAGIC;
 use dagmar_common::error::{Code, Error, shell_quote};
 
-/// Enough for both slots of a log's watermark, of which the first may still be empty.
+/// Most files start with their envelope. The watermark file of a Raft log has two slots, and the
+/// first may still be all zeros, so enough is read to reach the second.
 const PROBED_BYTES: u64 = 1 << 10;
 
 /// Whether these first bytes of a file come from a pre-release build.
 pub fn is_prerelease(bytes: &[u8]) -> bool {
+    // Skip an empty first slot; see `PROBED_BYTES`.
     let start = bytes.iter().position(|byte| *byte != 0).unwrap_or_default();
     bytes[start..].starts_with(&PRERELEASE_MAGIC)
 }

@@ -72,7 +72,8 @@ impl BlobUse {
 pub struct References<'a> {
     source: &'a dyn BlobSource,
     visit: &'a mut dyn FnMut(BlobUse),
-    // Separate sets, or a submitter could hide the files of a tree by claiming its listing as a value.
+    // Each kind of blob has its own set. With one set, a submitter could name the listing of a tree
+    // as a large value. The tree would then count as followed, and its files would not be visited.
     followed_nodes: HashSet<Digest>,
     followed_values: HashSet<Digest>,
     followed_traces: HashSet<Digest>,
@@ -178,7 +179,7 @@ impl<'a> References<'a> {
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),
             Some(Artifact::Tree(artifact)) => self.tree(artifact.tree.root)?,
-            None => self.nested(value)?,
+            None => self.data_and_large_values_in(value)?,
         }
         Ok(())
     }
@@ -190,11 +191,11 @@ impl<'a> References<'a> {
         while let Some(node) = pending.pop() {
             if self.followed_nodes.insert(node) {
                 (self.visit)(BlobUse::Whole(node));
-                let followed = tree::visit_node(self.source, node, self.visit).and_then(|below| {
-                    pending.extend(&below);
-                    self.source.prefetch(&below)
-                });
-                ignore_unreachable(followed)?;
+                let children = if_reachable(tree::visit_node(self.source, node, self.visit))?;
+                if let Some(children) = children {
+                    ignore_unreachable(self.source.prefetch(&children))?;
+                    pending.extend(children);
+                }
             }
         }
         Ok(())
@@ -216,9 +217,9 @@ impl<'a> References<'a> {
             hash_only.add_inputs(&trace.inputs);
             if let Some(inputs) = trace.shared_inputs
                 && hash_only.followed_inputs.insert(inputs)
+                && let Some(shared) = if_reachable(trace.load_shared_inputs(self.source))?
             {
-                let shared = trace.load_shared_inputs(self.source);
-                ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.inputs)))?;
+                hash_only.add_inputs(&shared.inputs);
             }
         }
 
@@ -259,26 +260,29 @@ impl<'a> References<'a> {
     }
 
     /// A large value can hold further references, also to large values.
-    fn nested(&mut self, value: &Value) -> Result<(), Error> {
-        let mut pending = self.direct(value)?;
+    fn data_and_large_values_in(&mut self, value: &Value) -> Result<(), Error> {
+        self.data_in(value)?;
+        let mut pending = large_value::references_in(value);
         while let Some(blob) = pending.pop() {
             if self.followed_values.insert(blob) {
                 (self.visit)(BlobUse::Whole(blob));
-                let followed = self.large_value(blob).and_then(|value| self.direct(&value));
-                ignore_unreachable(followed.map(|inner| pending.extend(inner)))?;
+                if let Some(inner) = if_reachable(self.read_large_value(blob))? {
+                    self.data_in(&inner)?;
+                    pending.extend(large_value::references_in(&inner));
+                }
             }
         }
         Ok(())
     }
 
-    fn large_value(&self, blob: Digest) -> Result<Value, Error> {
+    fn read_large_value(&self, blob: Digest) -> Result<Value, Error> {
         Ok(Value::from_raw_json(String::from_utf8_lossy(
             &self.source.read_blob(blob)?,
         )))
     }
 
-    /// Visits the data in a value, and returns its large values.
-    fn direct(&mut self, value: &Value) -> Result<Vec<Digest>, Error> {
+    /// Visits the files, directories and Python objects that the text of a value names.
+    fn data_in(&mut self, value: &Value) -> Result<(), Error> {
         for reference in data::references_in(value) {
             match reference {
                 DataRef::File { content, .. } => self.file(&content),
@@ -286,17 +290,23 @@ impl<'a> References<'a> {
                 DataRef::Object { blob, .. } => (self.visit)(BlobUse::Whole(blob)),
             }
         }
-        Ok(large_value::references_in(value))
+        Ok(())
     }
 }
 
-/// Nothing can be reached through a blob that is missing, or that a submitter has merely claimed to
-/// be a listing. The blob itself has been visited, so callers that need it notice.
-fn ignore_unreachable(result: Result<(), Error>) -> Result<(), Error> {
+/// Returns None if the result is from reading a blob that is missing, or that is not what a
+/// submitter has claimed it to be. Such a blob keeps no others alive, so the search goes on. The
+/// blob itself has been visited, so a caller that needs it still finds out.
+fn if_reachable<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(()),
-        result => result,
+        Ok(value) => Ok(Some(value)),
+        Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(None),
+        Err(error) => Err(error),
     }
+}
+
+fn ignore_unreachable(result: Result<(), Error>) -> Result<(), Error> {
+    if_reachable(result).map(drop)
 }
 
 /// Returns which of the given blobs a store does not have.
@@ -314,6 +324,18 @@ struct PackMember {
     offset: u32,
     size: u64,
     hash: Digest,
+}
+
+impl PackMember {
+    fn content_in(self, pack: Arc<Pack>) -> FileContent {
+        let PackMember { offset, size, hash } = self;
+        FileContent {
+            hash,
+            size,
+            is_executable: false,
+            location: FileLocation::Packed { pack, offset },
+        }
+    }
 }
 
 impl BlobUses {
@@ -349,13 +371,23 @@ impl BlobUses {
         self.packs.retain(|pack, _| is_kept(pack.blob));
     }
 
+    /// Keeps the uses of at most `count` blobs and packs.
+    pub fn truncate(&mut self, count: usize) {
+        while self.whole.len() > count {
+            self.whole.pop_last();
+        }
+        while self.whole.len() + self.packs.len() > count {
+            self.packs.pop_last();
+        }
+    }
+
     /// Drops the uses of the files with these hashes.
     pub fn remove_files(&mut self, hashes: &HashSet<Digest>) {
         self.whole.retain(|blob| !hashes.contains(blob));
-        self.packs.retain(|_, members| {
+        for members in self.packs.values_mut() {
             members.retain(|member| !hashes.contains(&member.hash));
-            !members.is_empty()
-        });
+        }
+        self.packs.retain(|_, members| !members.is_empty());
     }
 
     /// The hashes of all blobs and packed files.
@@ -364,7 +396,8 @@ impl BlobUses {
             .chain(self.packs.values().flatten().map(|member| member.hash))
     }
 
-    /// The blobs that nothing else can stand in for.
+    /// The blobs that are used as a whole. Unlike a pack, they cannot be replaced by extracted
+    /// files.
     pub fn whole(&self) -> impl Iterator<Item = Digest> {
         self.whole.iter().copied()
     }
@@ -410,7 +443,9 @@ impl BlobUses {
     }
 
     /// The selected packs whose files a store has as blobs of their own, each with those files.
-    /// They are imported together, apart from credentials, so probing both ends of a pack is enough.
+    ///
+    /// An import stores all used files of a pack together, so a sample is enough. Both the first
+    /// and the last file are probed, because one may be a credential file, which exports leave out.
     fn unpacked(
         &self,
         is_selected: impl Fn(Digest) -> bool,
@@ -436,40 +471,30 @@ impl BlobUses {
         Ok(unpacked)
     }
 
-    /// Divides the uses so that a copy has no byte besides the used ones: into blobs to copy as they
-    /// are, and files to extract. Those are in packs that hold other files too, or that are absent.
+    /// Plans a copy that contains nothing but the used files. Returns the blobs to copy as they
+    /// are, and the packed files to copy one by one. A pack is copied as it is only if the store
+    /// has it and all of its bytes are used.
     pub fn without_other_files(
         self,
         has_pack: impl Fn(Digest) -> bool,
     ) -> (BTreeSet<Digest>, impl Iterator<Item = FileContent>) {
-        let BlobUses {
-            whole: mut blobs,
-            mut packs,
-        } = self;
-        packs.retain(|pack, members| {
-            let end = contiguous_end(members);
+        let mut blobs = self.whole;
+        let mut to_extract = Vec::new();
+        for (pack, members) in self.packs {
+            let end = contiguous_end(&members);
             let is_copied = end == Some(pack.size.into()) && has_pack(pack.blob);
             if is_copied {
                 blobs.insert(pack.blob);
+            } else {
+                to_extract.push((pack, members));
             }
-            !is_copied
-        });
-        let files = packs.into_iter().flat_map(|(pack, members)| {
+        }
+
+        let files = to_extract.into_iter().flat_map(|(pack, members)| {
             let pack = Arc::new(pack);
             members
                 .into_iter()
-                .map(move |PackMember { offset, size, hash }| {
-                    let location = FileLocation::Packed {
-                        pack: pack.clone(),
-                        offset,
-                    };
-                    FileContent {
-                        hash,
-                        size,
-                        is_executable: false,
-                        location,
-                    }
-                })
+                .map(move |member| member.content_in(Arc::clone(&pack)))
         });
         (blobs, files)
     }

@@ -18,8 +18,11 @@ pub fn open(path: &Path) -> io::Result<File> {
     checked(rustix::fs::open(path, FLAGS, Mode::empty())?.into())
 }
 
-/// Opens a path that neither leads through /proc nor ends there. Whatever its user, a thread can
-/// read about its own process there, and follow its descriptors past closed directories.
+/// Opens a path that neither leads through /proc nor ends there.
+///
+/// Even a thread that has switched to a step's user may use `/proc/self`. A link to it would expose
+/// the data of this process, and through `/proc/self/fd` files in directories that the user cannot
+/// enter.
 pub fn open_outside_proc(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let opened = match openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS) {
         // Linux before 5.6, or a seccomp filter of that time.
@@ -42,13 +45,22 @@ pub fn checked(file: File) -> io::Result<File> {
 
 /// Reads a file, or fails with `FileTooLarge` if it has more than `limit` bytes.
 pub fn read(file: File, limit: u64) -> io::Result<Vec<u8>> {
-    let size = file.metadata()?.len();
-    // If `read_to_end` allocated, a limit on memory would look like a failure of the disk.
-    let mut bytes = Vec::with_capacity(if size <= limit { size as usize } else { 0 });
-    // The size is checked twice, because the file may grow.
-    if size > limit || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
+    let too_large = || {
         let message = format!("the file is larger than {limit} bytes");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        io::Error::new(io::ErrorKind::FileTooLarge, message)
+    };
+    let size = file.metadata()?.len();
+    if size > limit {
+        return Err(too_large());
+    }
+
+    // Allocate here: `read_to_end` reports a failed allocation as an I/O error, which callers would
+    // take for a failure of the disk.
+    let mut bytes = Vec::with_capacity(size as usize);
+    // The file may have grown since the check. One byte beyond the limit is enough to notice that.
+    file.take(limit + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        return Err(too_large());
     }
     Ok(bytes)
 }

@@ -51,7 +51,8 @@ pub struct RecordedStep {
     pub is_redefined: bool,
 }
 
-/// What a worker says about a step that it has not run. To all other readers it is a cache hit.
+/// What a worker reports about a step that it has replayed. It is stored as an extra field of the
+/// status of a cache hit, so code that is unaware of replays sees an ordinary hit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplayStatus {
     /// False if the original has no result for the step.

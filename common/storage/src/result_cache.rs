@@ -46,8 +46,9 @@ pub struct CachedResult {
     /// The dot path of the step.
     pub step: String,
     pub started_at: WallTime,
-    /// The key of the entry with its selector, which must stay as long as this result.
-    pub selectors: Digest,
+    /// The key of the entry whose selector leads to this result. Pruning keeps the selectors of
+    /// that entry for as long as this result exists.
+    pub selectors_entry: Digest,
 }
 
 /// The parts of a key that are known only once a step has run, such as the parameters that a
@@ -76,7 +77,7 @@ impl CacheEntry {
 
     /// This entry, followed by as much of an older one as fits.
     #[must_use]
-    pub fn before(mut self, mut older: CacheEntry) -> CacheEntry {
+    pub fn followed_by(mut self, mut older: CacheEntry) -> CacheEntry {
         older
             .results
             .retain(|old| self.results.iter().all(|new| new.trace != old.trace));
@@ -100,18 +101,19 @@ impl CacheEntry {
     ) -> Vec<(Digest, CacheEntry)> {
         let results = entries.values().flat_map(|entry| &entry.results);
         let live = results.filter(|result| has_trace(result.trace));
-        let (traces, selectors): (HashSet<Digest>, HashSet<Digest>) =
-            live.map(|result| (result.trace, result.selectors)).unzip();
+        let (live_traces, live_selector_entries): (HashSet<Digest>, HashSet<Digest>) = live
+            .map(|result| (result.trace, result.selectors_entry))
+            .unzip();
         let mut changed = Vec::new();
         for (key, mut entry) in entries {
-            let count = entry.results.len();
+            let count_before = entry.results.len();
             entry
                 .results
-                .retain(|result| traces.contains(&result.trace));
-            if !selectors.contains(&key) {
+                .retain(|result| live_traces.contains(&result.trace));
+            if !live_selector_entries.contains(&key) {
                 entry.selectors.clear();
             }
-            if entry.results.len() < count || entry.is_empty() {
+            if entry.results.len() < count_before || entry.is_empty() {
                 changed.push((key, entry));
             }
         }
@@ -147,7 +149,7 @@ impl ResultCache {
         let _lock = self.lock()?;
         for (key, new) in additions {
             let old = self.read(key)?;
-            self.write(key, &new.before(old))?;
+            self.write(key, &new.followed_by(old))?;
         }
         Ok(())
     }
@@ -255,7 +257,7 @@ mod tests {
             run: RunId::new("run"),
             step: "step".to_owned(),
             started_at: WallTime(1),
-            selectors: SELECTORS,
+            selectors_entry: SELECTORS,
         };
         let results = CacheEntry {
             results: vec![result],

@@ -38,7 +38,7 @@ use crate::tree::BlobSink;
 /// Larger blobs are transferred in parts of this size, so that a failure repeats only one part.
 const PART_BYTES: u64 = 8 << 20;
 const MAX_CONCURRENCY: usize = 16;
-/// Each of these has several parts in memory.
+/// Lower than [`MAX_CONCURRENCY`], because each large transfer holds several parts in memory.
 const CONCURRENT_LARGE_BLOBS: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter than [`PROBE_TIMEOUT`], so that a probe reports the real error instead of a timeout.
@@ -50,7 +50,8 @@ pub const REUPLOAD_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Identifies the store, so that a host can detect that its URL points to a different one.
+/// The file with the name of the store, so that a host can detect that its URL points to a
+/// different store.
 const NAME_KEY: &str = "dagmar-store";
 const PROBE_KEY: &str = "dagmar-probe";
 
@@ -78,6 +79,15 @@ impl<T> From<Result<T, StoreError>> for UploadOutcome {
     }
 }
 
+/// When a blob got into the store.
+enum Uploaded {
+    /// The check before a write found it there.
+    Earlier,
+    /// It was written once, and was visible immediately.
+    AtFirstTry,
+    AfterRetry,
+}
+
 /// An object store, addressed by a URL. Clones share connections.
 #[derive(Clone, Debug)]
 pub struct SharedStore {
@@ -90,7 +100,7 @@ pub struct SharedStore {
     /// Set for a `file:` URL.
     directory: Option<PathBuf>,
     /// Whether the directory has been seen to contain [`NAME_KEY`].
-    was_named: Arc<AtomicBool>,
+    has_seen_name_file: Arc<AtomicBool>,
 }
 
 impl SharedStore {
@@ -110,7 +120,7 @@ impl SharedStore {
         let (store, prefix): (Arc<dyn ObjectStore>, &str) = match url.split_once(':') {
             Some(("memory", "")) => (Arc::new(InMemory::new()), ""),
             Some(("file", path)) if path.starts_with("///") => {
-                let directory = Path::new(&path[2..]);
+                let directory = Path::new(&path["//".len()..]);
                 if !directory.is_dir() {
                     let message =
                         format!("directory {} not found on this host", directory.display());
@@ -153,7 +163,7 @@ impl SharedStore {
             root: prefix.clone(),
             prefix,
             directory: mounted,
-            was_named: Arc::new(is_named.into()),
+            has_seen_name_file: Arc::new(is_named.into()),
         })
     }
 
@@ -177,8 +187,8 @@ impl SharedStore {
             return Ok(());
         }
         match self.store.head(&Key::from(NAME_KEY)).await {
-            Ok(_) => self.was_named.store(true, Ordering::Relaxed),
-            Err(StoreError::NotFound { .. }) if self.was_named.load(Ordering::Relaxed) => {
+            Ok(_) => self.has_seen_name_file.store(true, Ordering::Relaxed),
+            Err(StoreError::NotFound { .. }) if self.has_seen_name_file.load(Ordering::Relaxed) => {
                 errors::count("reading", Code::Unreachable);
                 return Err(
                     Error::new(Code::Unreachable, format!("{} is not mounted", self.url))
@@ -227,7 +237,8 @@ impl SharedStore {
         };
         let probed = timeout(PROBE_TIMEOUT, store.write_and_read_probe(new_name)).await;
         let name = probed.unwrap_or_else(|_| Err(self.timeout_error(PROBE_TIMEOUT)))?;
-        self.was_named.fetch_or(!name.is_empty(), Ordering::Relaxed);
+        self.has_seen_name_file
+            .fetch_or(!name.is_empty(), Ordering::Relaxed);
         Ok(name)
     }
 
@@ -399,7 +410,8 @@ impl SharedStore {
     /// Returns None if the blob is missing or older than `age_max`.
     async fn size_of(&self, blob: Digest, age_max: Duration) -> Result<Option<u64>, Error> {
         let key = self.key(blob);
-        for attempt in 1.. {
+        let mut attempt = 1;
+        loop {
             let error = match self.store.head(&key).await {
                 Ok(metadata) => {
                     let age = SystemTime::from(metadata.last_modified).elapsed();
@@ -423,9 +435,9 @@ impl SharedStore {
             if error.code != Code::Unreachable || attempt == ATTEMPTS_MAX {
                 return Err(error);
             }
+            attempt += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        Ok(None)
     }
 
     /// Uploads a file. An error means that the local file cannot be read.
@@ -447,8 +459,9 @@ impl SharedStore {
 
     /// Uploads the missing blobs. When this returns, all of them can be fetched (decision 0039).
     pub async fn upload(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        // A checked upload takes three requests: HEAD, PUT, HEAD. After a series of new,
-        // immediately visible blobs, the next one is probably new too, so try a single PUT.
+        // `upload_and_verify` takes three requests: HEAD, PUT, HEAD. If a full round of concurrent
+        // uploads needed only their PUT, the next blob probably does too. It is then tried with
+        // `upload_with_checksum`, which sends nothing else.
         let consecutive_new = AtomicUsize::new(0);
         let has_md5_tags = Provider::of(&self.url).is_some_and(Provider::has_md5_tags);
         let large_uploads = Arc::new(Semaphore::new(CONCURRENT_LARGE_BLOBS));
@@ -465,14 +478,19 @@ impl SharedStore {
                 } else {
                     None
                 };
-                let is_confirmed = is_likely_new && shared.upload_with_checksum(blob, &path).await;
-                Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
+                if is_likely_new && shared.upload_with_checksum(blob, &path).await {
+                    return Ok(Uploaded::AtFirstTry);
+                }
+                shared.upload_and_verify(blob, &path).await
             }
         };
 
-        let count = |was_new| {
-            let before = consecutive_new.load(Ordering::Relaxed);
-            consecutive_new.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
+        let count = |uploaded: Uploaded| {
+            let streak = match uploaded {
+                Uploaded::AtFirstTry => consecutive_new.load(Ordering::Relaxed) + 1,
+                Uploaded::Earlier | Uploaded::AfterRetry => 0,
+            };
+            consecutive_new.store(streak, Ordering::Relaxed);
             Ok(())
         };
         for_each_concurrent(MAX_CONCURRENCY, blobs, send, count).await
@@ -497,17 +515,17 @@ impl SharedStore {
         u128::from_str_radix(tag.trim_matches('"'), 16) == Ok(checksum)
     }
 
-    /// Uploads a blob unless it exists, then checks its size. Returns whether the blob was new and
-    /// immediately visible.
-    async fn upload_and_verify(&self, blob: Digest, path: &Path) -> Result<bool, Error> {
+    /// Uploads a blob unless it exists, then checks its size.
+    async fn upload_and_verify(&self, blob: Digest, path: &Path) -> Result<Uploaded, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         let size = fs::metadata(path).map_err(read_error)?.len();
         let key = self.key(blob);
-        let mut last = None;
+        let mut last_error = None;
         for attempt in 1..=ATTEMPTS_MAX {
-            // Some stores are eventually consistent, and some expose partial objects.
+            // Check before every attempt, since the previous write may have become visible by now.
+            // Compare the size, since some stores expose partly written objects.
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
-                return Ok(false);
+                return Ok(Uploaded::Earlier);
             }
             let written = self
                 .while_mounted(self.write_blob(&key, path, size))
@@ -515,7 +533,11 @@ impl SharedStore {
             match written {
                 UploadOutcome::Stored => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
-                        return Ok(attempt == 1);
+                        return Ok(if attempt == 1 {
+                            Uploaded::AtFirstTry
+                        } else {
+                            Uploaded::AfterRetry
+                        });
                     }
                 }
                 UploadOutcome::Failed(cause) => {
@@ -523,13 +545,13 @@ impl SharedStore {
                     if error.code != Code::Unreachable {
                         return Err(error);
                     }
-                    last = Some(error);
+                    last_error = Some(error);
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
 
-        Err(last.unwrap_or_else(|| {
+        Err(last_error.unwrap_or_else(|| {
             let message = format!("cannot read back an uploaded blob from {}", self.url);
             Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
         }))
@@ -548,19 +570,28 @@ impl SharedStore {
                 Err(error) => Err(error),
             };
 
-            failures.push(match object.map(|bytes| (Digest::of(&bytes), bytes)) {
-                Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
-                Ok((hash, _)) => self.wrong_hash(blob, hash),
-                // A new blob may not be visible everywhere yet.
-                Err(error) => self.read_error(blob, &error),
-            });
+            match object {
+                Ok(bytes) => {
+                    let hash = Digest::of(&bytes);
+                    if hash == blob {
+                        return Ok(Some(bytes.into()));
+                    }
+                    failures.push(self.wrong_hash(blob, hash));
+                }
+                // Even "not found" is retried, because a new blob may not be visible everywhere
+                // yet.
+                Err(error) => failures.push(self.read_error(blob, &error)),
+            }
         }
-        Err(self.final_error(blob, failures).await)
+        Err(self.give_up_fetching(blob, failures).await)
     }
 
-    /// Returns the last error. If every attempt saw the same wrong hash, the object itself is
-    /// corrupt. It is then deleted, because no upload replaces an object of the right size.
-    async fn final_error(&self, blob: Digest, failures: Vec<Error>) -> Error {
+    /// Returns the error to report after all attempts to download a blob have failed.
+    ///
+    /// The error for a wrong hash contains that hash. So if all attempts have the same such error,
+    /// the stored object is corrupt, and not just a transfer. The object is then deleted, because
+    /// an upload would skip a blob that exists with the right size.
+    async fn give_up_fetching(&self, blob: Digest, failures: Vec<Error>) -> Error {
         let Some(last) = failures.last() else {
             return self.damaged(blob);
         };
@@ -660,7 +691,7 @@ impl SharedStore {
             .map_err(|error| self.error("writing", &error))
     }
 
-    /// Lists the files in a directory that sort after `name`, in order.
+    /// Lists the files in a directory that sort after `name`, in order. An empty `name` lists all.
     pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
         let files = self.list_with_sizes(directory, name).await?;
         Ok(files.into_iter().map(|(name, _)| name).collect())
@@ -681,19 +712,21 @@ impl SharedStore {
         let mut names = Vec::new();
         while let Some(file) = listing.next().await {
             let file = file.map_err(|error| self.error("reading", &error))?;
-            let size = file.size;
-            let file = file.location;
             // Servers that imitate Azure ignore the offset.
-            if offset.as_ref().is_some_and(|offset| file <= *offset) {
+            if offset
+                .as_ref()
+                .is_some_and(|offset| file.location <= *offset)
+            {
                 continue;
             }
             let parts: Vec<_> = file
+                .location
                 .prefix_match(&directory)
                 .into_iter()
                 .flatten()
                 .map(|part| part.as_ref().to_owned())
                 .collect();
-            names.push((parts.join("/"), size));
+            names.push((parts.join("/"), file.size));
         }
         names.sort();
         self.require_mounted().await?;
@@ -831,6 +864,8 @@ impl SharedStore {
             .map(drop)
     }
 
+    /// Checks that the store responds. Unlike [`Self::check`], this accepts a store without a name,
+    /// and uses a new client that gives up quickly.
     async fn health_check(&self) -> Result<(), Error> {
         if self.is_private() {
             return Ok(());

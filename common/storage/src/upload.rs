@@ -14,7 +14,8 @@ use dagmar_common::ids::Digest;
 use crate::tree::BlobSink;
 use crate::{BlobStore, BlobWriter, hash};
 
-/// The work that an interruption can lose, and that one round of fsyncs covers.
+/// A batch is committed when it reaches this size. Larger batches need fewer fsyncs, but an
+/// interrupted upload loses its last batch.
 const BATCH_BYTES: u64 = 64 << 20;
 
 /// Receives the number of bytes that have just been stored, or found to be stored already. During
@@ -40,7 +41,7 @@ pub fn into_store(
     sink.commit()
 }
 
-/// Writes the blobs of a store that the sink does not have.
+/// Copies those of the `blobs` that the sink does not have yet.
 pub fn copy_blobs(
     from: &BlobStore,
     blobs: &[Digest],
@@ -57,7 +58,8 @@ pub fn copy_blobs(
     Ok(())
 }
 
-/// Hashes a file up to its current length, which it returns too. A log may grow meanwhile.
+/// Returns the hash of a file and the number of bytes hashed. Bytes that are appended during the
+/// call, as to a log, are left out.
 pub fn hash_file(
     file: &File,
     path: &Path,
@@ -70,7 +72,9 @@ pub fn hash_file(
         on_read,
     };
     let blob = hash(&mut reader).map_err(to_error)?;
-    Ok((blob, length - reader.inner.limit()))
+    // Some bytes remain unread if the file has shrunk.
+    let unread_bytes = reader.inner.limit();
+    Ok((blob, length - unread_bytes))
 }
 
 struct MeteredReader<R, F> {
@@ -100,7 +104,8 @@ impl StoreSink<'_> {
             return Ok(());
         }
         self.batch_bytes = 0;
-        std::mem::replace(&mut self.batch, self.store.writer()?).commit_durably()
+        let full_batch = std::mem::replace(&mut self.batch, self.store.writer()?);
+        full_batch.commit_durably()
     }
 
     fn commit(self) -> Result<(), Error> {
@@ -113,13 +118,17 @@ impl StoreSink<'_> {
 }
 
 impl BlobSink for StoreSink<'_> {
-    /// Reads nothing. A reader that finds a corrupt blob removes it, so the next upload repairs it.
+    /// Also restarts the retention period of the blobs that exist. Their contents are not verified:
+    /// a reader that finds a corrupt blob removes it, and the next upload stores it again.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs
-            .iter()
-            .copied()
-            .filter(|blob| !self.store.renew(*blob))
-            .collect())
+        let mut missing = Vec::new();
+        for &blob in blobs {
+            let exists = self.store.renew(blob);
+            if !exists {
+                missing.push(blob);
+            }
+        }
+        Ok(missing)
     }
 
     fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {

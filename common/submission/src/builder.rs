@@ -112,21 +112,22 @@ impl<'a> SubmissionBuilder<'a> {
         Ok(pipeline)
     }
 
-    /// Makes a file of the project the default of `python`, and says so if a step uses it.
+    /// Compiles a pipeline so that steps without a `python` key get the packages that `file`
+    /// declares, and tells the user if any step does. `file` is relative to the project's root.
     fn compile_with_packages(
         &self,
         mut source: PipelineSource,
         file: &str,
     ) -> Result<CompiledPipeline, Diagnostics> {
         let defaults = &mut source.project.defaults;
-        let path = project_path::from_directory(&defaults.base_dir, file);
-        defaults.packages_file = Some(path.clone());
+        let path_from_steps = project_path::from_directory(&defaults.base_dir, file);
+        defaults.packages_file = Some(path_from_steps.clone());
         let pipeline = source.compile()?;
 
         let graph = graph::decode(&pipeline.graph).unwrap_or_default();
-        if python_packages::is_used(&graph, &path) {
+        if python_packages::is_used(&graph, &path_from_steps) {
             if file.starts_with("../") {
-                return Err(python_packages::outside_project_error(&path));
+                return Err(python_packages::outside_project_error(&path_from_steps));
             }
             self.notices
                 .info(format!("using the Python packages of {file}"));
@@ -144,8 +145,7 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && pipeline.configuration.export_target().is_some()
     }
 
-    /// Uploads the data and the code. Creates the MLflow run if one is
-    /// configured.
+    /// Uploads the data and the code. Creates the MLflow run if one is configured.
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         // A Python program may import modules from outside the project, which a snapshot lacks.
         if pipeline.is_inline && !self.runs_in_place() {
@@ -156,9 +156,9 @@ impl<'a> SubmissionBuilder<'a> {
         Ok(submission)
     }
 
-    /// A submission for `RunService::plan_run`. The code is uploaded only if it decides which
-    /// results can be reused: cached ones, or with `reuses_run` those of an earlier run. Data is
-    /// only hashed.
+    /// A submission for `RunService::plan_run`. Data is only hashed. The code is uploaded only if
+    /// the plan needs it to decide which results can be reused, from the cache or from an earlier
+    /// run. `reuses_run` says whether the user has named such a run, with `--use-cached`.
     pub fn build_dry_run(
         &self,
         mut pipeline: CompiledPipeline,
@@ -173,7 +173,7 @@ impl<'a> SubmissionBuilder<'a> {
         let mode = if predicts_hits {
             DataMode::Listings
         } else {
-            DataMode::DryRun
+            DataMode::HashOnly
         };
 
         self.resolve_data(&mut pipeline, mode)?;
@@ -203,9 +203,11 @@ impl<'a> SubmissionBuilder<'a> {
             self.notices.info(notice);
         }
 
-        // A cluster is not told which other variables the client has.
-        let withholds = pipeline.passed.is_some() && self.service.shares_working_tree();
-        let shell_variables = if withholds {
+        // A local run with `pass_env` records the names of the shell's variables, which its steps
+        // no longer inherit. These names are not revealed to a cluster.
+        let is_local_with_pass_env =
+            pipeline.passed.is_some() && self.service.shares_working_tree();
+        let shell_variables = if is_local_with_pass_env {
             pass_env::shell_variables()
         } else {
             Vec::new()
@@ -228,9 +230,9 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// A submission whose steps run in the working tree, or in a snapshot of it.
     pub(crate) fn with_code(&self, mut pipeline: CompiledPipeline) -> Result<Submission, Error> {
+        let has_nested_artifacts = pipeline.has_nested_artifacts;
         // The data comes before the snapshot, which leaves out the paths that `resolve_data`
         // records.
-        let may_share_files = pipeline.has_nested_artifacts;
         self.resolve_data(&mut pipeline, DataMode::Upload)?;
         let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() {
@@ -239,7 +241,8 @@ impl<'a> SubmissionBuilder<'a> {
         }
 
         self.add_in_place_snapshot(&mut submission)?;
-        if may_share_files {
+        // In place, parallel items and branches share a directory, so their artifacts can collide.
+        if has_nested_artifacts {
             edit_graph(&mut submission, |graph| {
                 for notice in in_place_conflicts::serialize_conflicting_frames(graph) {
                     self.notices.info(notice);

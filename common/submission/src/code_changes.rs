@@ -1,4 +1,4 @@
-//! Finds out whether a working tree has changed since its snapshot, from metadata alone.
+//! Finds out whether a working tree has changed since its snapshot, mostly from metadata.
 //!
 //! A user can edit files during an upload or a run, and then the recorded commit no longer
 //! describes what ran. The check uses ctime, which a program cannot set back as it can mtime. Only
@@ -19,8 +19,8 @@ use dagmar_storage::{hash, regular_file};
 use crate::code_snapshot::list_paths;
 use crate::git::Head;
 
-/// File times lag behind the clock by up to one tick of the kernel. In microseconds.
-const CLOCK_TICK: i64 = 20_000;
+/// File times lag behind the clock by up to one tick of the kernel.
+const CLOCK_TICK_MICROS: i64 = 20_000;
 
 /// The files that the steps of a pipeline `put`. They are results, not code.
 pub struct DeclaredOutputs {
@@ -40,6 +40,7 @@ impl DeclaredOutputs {
         let patterns = texts
             .into_iter()
             .filter_map(|text| PathPattern::new(text).ok());
+        // For the same reason, ignore any pattern that matches the pipeline file.
         let pipeline_file = project_path::from_directory(&context.base_dir, &context.pipeline_file);
         DeclaredOutputs {
             base_dir: context.base_dir.clone(),
@@ -59,6 +60,7 @@ impl DeclaredOutputs {
 pub struct Baseline {
     root: PathBuf,
     taken_at: WallTime,
+    /// The entries of the snapshot that have not been reported as changed yet.
     entries: Vec<Entry>,
     /// The repository, and the commit that was checked out.
     head: Option<(Head, String)>,
@@ -93,7 +95,8 @@ impl Baseline {
         changed
     }
 
-    /// Why the commit no longer describes the code after `files` changed, such as `HEAD, train.py`.
+    /// Lists the changes to the code for a message, such as `HEAD, train.py`: the changed `files`
+    /// that are not outputs, and `HEAD` if another commit is checked out. None if there are none.
     pub fn changes(&self, files: &[PathBuf], outputs: &DeclaredOutputs) -> Option<String> {
         let mut changed = Vec::new();
         if let Some((head, commit)) = &self.head
@@ -123,7 +126,7 @@ impl Baseline {
         }
 
         // Within one tick of the snapshot, the file time is inconclusive, so compare the content.
-        let is_recent = changed_at > self.taken_at.0 - CLOCK_TICK;
+        let is_recent = changed_at > self.taken_at.0 - CLOCK_TICK_MICROS;
         if !is_recent || !content.is_available() {
             return false;
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use dagmar_api::{Notices, RunService};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, TaskCommand};
+use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::project_path;
 use dagmar_common::record::CodeIdentity;
@@ -39,11 +39,19 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The paths of a snapshot. Its files are read when it is written.
 pub struct CodeSnapshot {
     root: PathBuf,
-    /// Sorted, and relative to the project. Links have a target.
-    paths: Vec<(PathBuf, Option<PathBuf>)>,
+    /// Sorted by path.
+    files: Vec<ListedFile>,
     excluded: BTreeSet<PathBuf>,
     /// Well-known credential files, which are also excluded.
     credentials: BTreeSet<PathBuf>,
+}
+
+#[derive(Clone)]
+struct ListedFile {
+    /// Relative to the project.
+    path: PathBuf,
+    /// None for a regular file.
+    link_target: Option<PathBuf>,
 }
 
 impl CodeSnapshot {
@@ -60,26 +68,27 @@ impl CodeSnapshot {
         Ok(snapshot)
     }
 
-    /// Refuses a passed `PYTHONPATH` with which steps would import the originals of these files.
+    /// Fails if `pass_env` gives steps a `PYTHONPATH` with an absolute path into the project. They
+    /// would import modules from the working tree instead of their copy of the snapshot.
     fn check_python_path(&self, graph: &Graph, base_dir: &str) -> Result<(), Error> {
         let passed = graph.passed_variables().unwrap_or_default();
         for entry in passed.value("PYTHONPATH").unwrap_or_default().split(':') {
-            if let Some(inside) = self.copy_of(Path::new(entry)) {
+            if let Some(inside) = self.path_in_snapshot(Path::new(entry)) {
                 return Err(python_path_error(entry, &inside, base_dir));
             }
         }
         Ok(())
     }
 
-    /// Where the snapshot has the file or directory that an absolute path names.
-    fn copy_of(&self, original: &Path) -> Option<PathBuf> {
+    /// Converts an absolute path in the working tree. None if the snapshot has nothing there.
+    fn path_in_snapshot(&self, original: &Path) -> Option<PathBuf> {
         if !original.is_absolute() {
             return None;
         }
         let root = self.root.canonicalize().ok()?;
         let resolved = original.canonicalize().ok()?;
         let inside = resolved.strip_prefix(root).ok()?;
-        let is_copied = self.paths.iter().any(|(path, _)| path.starts_with(inside));
+        let is_copied = self.paths().any(|path| path.starts_with(inside));
         is_copied.then(|| inside.to_owned())
     }
 
@@ -99,14 +108,8 @@ impl CodeSnapshot {
             return Err(listing_error(&error));
         }
 
-        // The record of a run must not be able to select ignored files for an upload.
-        if is_base_ignored && exclusions.base_dir != exclusions.project.subdirectory() {
-            let path = exclusions.project.path_to(&exclusions.base_dir);
-            let name = shell_quote(&path.to_string_lossy());
-            let message = format!("the run was submitted from {name}, which the project ignores");
-            return Err(Error::new(Code::BadProject, message).with_help(format!(
-                "cd {name}    then repeat the command to upload its files"
-            )));
+        if is_base_ignored {
+            check_user_is_in_base_dir(exclusions)?;
         }
 
         // In a repository, an unreadable path is skipped, as git does. Elsewhere it is an error.
@@ -123,7 +126,7 @@ impl CodeSnapshot {
                 .map(|(path, metadata)| (&**path, metadata.len())),
         )
         .map_err(|error| suggest_own_project(error, exclusions.project))?;
-        let mut paths = Vec::with_capacity(files.len());
+        let mut listed = Vec::with_capacity(files.len());
         for (path, metadata) in files {
             // The notice must not name a directory whose tracked files are uploaded.
             for directory in path.ancestors() {
@@ -131,7 +134,10 @@ impl CodeSnapshot {
             }
 
             if !metadata.is_symlink() {
-                paths.push((path, None));
+                listed.push(ListedFile {
+                    path,
+                    link_target: None,
+                });
                 continue;
             }
 
@@ -140,7 +146,10 @@ impl CodeSnapshot {
                 fs::read_link(&link).map_err(|error| Error::storage("read", &link, &error))?;
             // On a worker, a link that leaves the project would lead to that machine's files.
             if stays_inside(&path, &target) {
-                paths.push((path, Some(target)));
+                listed.push(ListedFile {
+                    path,
+                    link_target: Some(target),
+                });
             } else {
                 excluded.insert(path);
             }
@@ -148,22 +157,23 @@ impl CodeSnapshot {
 
         Ok(CodeSnapshot {
             root: root.to_owned(),
-            paths,
+            files: listed,
             excluded,
             credentials,
         })
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &Path> {
-        self.paths.iter().map(|(path, _)| &**path)
+        self.files.iter().map(|file| file.path.as_path())
     }
 
-    /// Reuses no earlier packs, so that equal code has an equal root.
+    /// Stores the files as a tree. No packs of earlier trees are reused, so that the same files
+    /// always give the same root digest.
     pub fn write(&self, sink: &mut dyn BlobSink) -> Result<StoredTree, Error> {
         let open = |path: &Path| regular_file::open(&self.root.join(path));
         let mut writer = TreeWriter::new(sink, PackSize::CODE);
-        for (path, target) in self.paths.iter().cloned() {
-            if let Some(target) = target {
+        for ListedFile { path, link_target } in self.files.iter().cloned() {
+            if let Some(target) = link_target {
                 writer.add_entry(Entry {
                     path: path.into(),
                     kind: EntryKind::Link(target.into()),
@@ -193,7 +203,22 @@ impl CodeSnapshot {
     }
 }
 
-/// For an `entry` of `PYTHONPATH` that names the original of the path `inside` a snapshot.
+/// An ignored directory is uploaded only if the user runs the command in it. In a retry, `base_dir`
+/// comes from the record of a run, which must not be able to select ignored files for an upload.
+fn check_user_is_in_base_dir(exclusions: &Exclusions<'_>) -> Result<(), Error> {
+    if exclusions.base_dir == exclusions.project.subdirectory() {
+        return Ok(());
+    }
+    let path = exclusions.project.path_to(&exclusions.base_dir);
+    let name = shell_quote(&path.to_string_lossy());
+    let message = format!("the run was submitted from {name}, which the project ignores");
+    Err(Error::new(Code::BadProject, message).with_help(format!(
+        "cd {name}    then repeat the command to upload its files"
+    )))
+}
+
+/// The error for an absolute `entry` of `PYTHONPATH` that points into the project. `inside` is the
+/// same path relative to the project, and `base_dir` is the directory in which steps run.
 pub fn python_path_error(entry: &str, inside: &Path, base_dir: &str) -> Error {
     let mut relative = project_path::from_directory(base_dir, &inside.to_string_lossy());
     if relative.is_empty() {
@@ -224,8 +249,8 @@ pub fn record(
     Ok(root)
 }
 
-/// Makes steps run in copies of a snapshot whose files were listed after `started_at`, and records
-/// its commit.
+/// Makes steps run in copies of the snapshot with the digest `root`, and records its commit.
+/// `started_at` must be a time before the files were listed, so that later edits are detected.
 pub fn set_code(
     project: &ProjectDir,
     graph: &Graph,
@@ -237,7 +262,7 @@ pub fn set_code(
     let dir = project.root();
     let outputs = DeclaredOutputs::of(graph, context);
     let mut identity = CodeLookup::start(dir).finish(STATUS_TIMEOUT);
-    git::check_tracked(
+    git::add_doubt_if_untracked(
         &mut identity,
         Checkout::open(dir).as_ref(),
         &snapshot,
@@ -279,6 +304,7 @@ pub fn upload(
         notices.warn(line);
     }
 
+    // The last attempt follows the loop, and returns any error.
     for _ in 1..UPLOAD_ATTEMPTS {
         match upload_once(service, &snapshot) {
             // A file changed during the upload.
@@ -325,23 +351,11 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         let Function::Process(TaskCommand::Python(function)) = &task.function else {
             continue;
         };
-        let module_path = task
-            .environment
-            .env
-            .iter()
-            .find(|(name, _)| name == PYTHON_PATH_VARIABLE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
-
-        let dirs = module_path
-            .into_iter()
-            .flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
-        let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| {
-            contains_module(
-                &project.root().join(&task.environment.base_dir).join(dir),
-                module,
-            )
-        });
-        if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
+        // The search path has relative entries for the directories that are in the project.
+        if let Some(dir) = find_module(project, task, module)
+            && dir.is_absolute()
+        {
             let dir = escape_invisible(&dir.to_string_lossy());
             let message =
                 format!("module `{module}` is in {dir}, but steps only get a copy of the project");
@@ -362,6 +376,20 @@ fn suggest_own_project(error: Error, project: &ProjectDir) -> Error {
     error
         .with_detail(format!("the project is {}", project.root().display()))
         .with_help("mkdir .dagmar    makes the current directory a project of its own")
+}
+
+/// The entry of a task's search path in which Python would find a top-level module. The search
+/// starts with the task's own directory, which is the empty path.
+fn find_module<'a>(project: &ProjectDir, task: &'a Task, module: &str) -> Option<&'a Path> {
+    let mut search_path = vec![Path::new("")];
+    let mut variables = task.environment.env.iter();
+    if let Some((_, value)) = variables.find(|(name, _)| name == PYTHON_PATH_VARIABLE) {
+        search_path.extend(value.split(':').map(Path::new));
+    }
+    let task_dir = project.root().join(&task.environment.base_dir);
+    search_path
+        .into_iter()
+        .find(|dir| contains_module(&task_dir.join(dir), module))
 }
 
 fn contains_module(dir: &Path, module: &str) -> bool {

@@ -41,7 +41,8 @@ impl SubmissionBuilder<'_> {
         if pipeline.is_inline {
             code_snapshot::check_modules(self.project, &pipeline.graph)?;
         }
-        // Later deployments keep the explicit values, so those of a parameters file count, too.
+        // The next version of a deployment inherits the parameters that are marked as explicit.
+        // Mark the values from a parameters file too, so that they are inherited like `-p` values.
         let explicit = &mut pipeline.context.explicit_parameters;
         explicit.extend(source.given_values().into_keys());
         explicit.sort();

@@ -22,6 +22,8 @@ use crate::code_snapshot::list_paths;
 const LISTED_CHANGES_MAX: usize = 20;
 /// The mode of a submodule in the index.
 const SUBMODULE_MODE: u32 = 0o160_000;
+/// The stage of an index entry that has no merge conflict.
+const NORMAL_STAGE: i32 = 0;
 
 /// A lookup of the commit and the changed files, which runs while a snapshot is taken.
 pub(crate) struct CodeLookup {
@@ -35,7 +37,7 @@ impl CodeLookup {
         let own_dir = dir.to_owned();
         // Sending fails if the lookup was dropped or has timed out, which is harmless.
         let look_up = move || {
-            let _ = sender.send(read_identity(&own_dir, true));
+            let _ = sender.send(read_identity(&own_dir, Changes::Check));
         };
         // If no thread can be started, the sender is dropped, which `finish` takes for a timeout.
         let _ = std::thread::Builder::new()
@@ -65,9 +67,15 @@ pub(crate) struct Checkout {
     /// The files and submodules in the index, relative to the directory.
     pub tracked: HashSet<PathBuf>,
     pub submodules: HashSet<PathBuf>,
-    /// The files with ignore rules that are not in the directory, each after the directory to which
-    /// its rules are relative. Later ones take precedence.
-    pub outer_ignore_files: Vec<(PathBuf, PathBuf)>,
+    /// Later ones take precedence.
+    pub outer_ignore_files: Vec<OuterIgnoreFile>,
+}
+
+/// A file with ignore rules that apply to the directory of a [`Checkout`] from outside it.
+pub(crate) struct OuterIgnoreFile {
+    pub path: PathBuf,
+    /// The directory to which the patterns in the file are relative.
+    pub base: PathBuf,
 }
 
 impl Checkout {
@@ -109,21 +117,7 @@ impl Checkout {
             return None;
         }
 
-        let global = repository
-            .config()
-            .and_then(|config| config.get_path("core.excludesFile"))
-            .ok()
-            .or_else(ignore::gitignore::gitconfig_excludes_path);
-        let excludes = global
-            .into_iter()
-            .chain([repository.commondir().join("info/exclude")]);
-        let mut outer_ignore_files: Vec<_> = excludes.map(|file| (top.to_owned(), file)).collect();
-        let mut above = top.to_owned();
-        for name in inside {
-            outer_ignore_files.push((above.clone(), above.join(".gitignore")));
-            above.push(name);
-        }
-
+        let outer_ignore_files = outer_ignore_files(&repository, top, inside);
         Some(Checkout {
             repository,
             inside: inside.to_owned(),
@@ -143,6 +137,34 @@ impl Checkout {
         let ignored = self.repository.is_path_ignored(self.inside.join(path));
         ignored.unwrap_or(true)
     }
+}
+
+/// The user's global ignore file, the repository's `info/exclude`, and the `.gitignore` of each
+/// directory from `top` down to the parent of `top/inside`. The files need not exist.
+fn outer_ignore_files(repository: &Repository, top: &Path, inside: &Path) -> Vec<OuterIgnoreFile> {
+    let global = repository
+        .config()
+        .and_then(|config| config.get_path("core.excludesFile"))
+        .ok()
+        .or_else(ignore::gitignore::gitconfig_excludes_path);
+    let info_exclude = repository.commondir().join("info/exclude");
+    let mut files = Vec::new();
+    for path in global.into_iter().chain([info_exclude]) {
+        files.push(OuterIgnoreFile {
+            path,
+            base: top.to_owned(),
+        });
+    }
+
+    let mut directory = top.to_owned();
+    for name in inside {
+        files.push(OuterIgnoreFile {
+            path: directory.join(".gitignore"),
+            base: directory.clone(),
+        });
+        directory.push(name);
+    }
+    files
 }
 
 /// An in-memory index with the files of the commit that is checked out.
@@ -169,18 +191,20 @@ fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
     Ok(is_part.then_some(repository))
 }
 
-/// Records in the identity of a snapshot that the commit lacks some of its files.
-pub(crate) fn check_tracked(
+/// Adds a doubt to `identity` if the snapshot has files that git does not track, apart from the
+/// outputs of steps.
+pub(crate) fn add_doubt_if_untracked(
     identity: &mut CodeIdentity,
     checkout: Option<&Checkout>,
     snapshot: &Tree,
     outputs: &DeclaredOutputs,
 ) {
-    if identity.identifier.is_empty() {
+    let has_commit = !identity.identifier.is_empty();
+    if !has_commit {
         return;
     }
 
-    // An ancestor is tracked if it is a submodule.
+    // The index has only the directory of a submodule, so look up the ancestors of a path too.
     let is_tracked = |path: &Path| {
         checkout.is_some_and(|checkout| {
             path.ancestors()
@@ -225,10 +249,14 @@ fn try_tracks(dir: &Path, path: &Path) -> Option<bool> {
     };
 
     // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
-    Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
+    Some(
+        index.get_path(inside, NORMAL_STAGE).is_some()
+            || index.find_prefix(inside.join("")).is_ok(),
+    )
 }
 
-/// A name that identifies the project in `dir`, and is the same in all clones of a repository.
+/// A name that identifies the project in `dir`. If its repository has a remote, the name is the
+/// same in all clones, such as `github.com/owner/name/subdirectory`. Otherwise it is `HOST:PATH`.
 pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let shared = Repository::discover(&dir).ok().and_then(|repository| {
@@ -258,10 +286,17 @@ fn host_and_path(url: &str) -> String {
 
 /// The commit of the code around `dir`, without a look at its files.
 pub(crate) fn head(dir: &Path) -> CodeIdentity {
-    read_identity(dir, false)
+    read_identity(dir, Changes::Ignore)
 }
 
-fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
+/// Whether to compare the files with the commit, which is slow in a large repository.
+#[derive(Clone, Copy)]
+enum Changes {
+    Check,
+    Ignore,
+}
+
+fn read_identity(dir: &Path, changes: Changes) -> CodeIdentity {
     let repository = match Repository::discover(dir) {
         Ok(repository) => repository,
         Err(error) if error.code() == ErrorCode::NotFound => {
@@ -270,7 +305,8 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
         Err(error) => return unknown(error.message()),
     };
 
-    let (identifier, error) = match repository.head().and_then(|head| head.peel_to_commit()) {
+    let (identifier, commit_error) = match repository.head().and_then(|head| head.peel_to_commit())
+    {
         Ok(commit) => (commit.id().to_string(), None),
         Err(error) if error.code() == ErrorCode::UnbornBranch => {
             (String::new(), Some("no commits yet".to_owned()))
@@ -278,16 +314,15 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
         Err(error) => (String::new(), Some(error.message().to_owned())),
     };
 
-    let changes = if with_changes {
-        changes(&repository)
-    } else {
-        Ok(Vec::new())
+    let changed = match changes {
+        Changes::Check => changed_files(&repository),
+        Changes::Ignore => Ok(Vec::new()),
     };
 
-    let (is_clean, message) = match (error, changes) {
+    let (is_clean, message) = match (commit_error, changed) {
         (Some(error), _) => (false, error),
         (None, Err(error)) => (false, error.message().to_owned()),
-        (None, Ok(changes)) => (changes.is_empty(), describe_changes(&changes)),
+        (None, Ok(files)) => (files.is_empty(), describe_changes(&files)),
     };
     CodeIdentity {
         identifier,
@@ -300,7 +335,7 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
 }
 
 /// Lists tracked files that differ from the commit.
-fn changes(repository: &Repository) -> Result<Vec<String>, git2::Error> {
+fn changed_files(repository: &Repository) -> Result<Vec<String>, git2::Error> {
     let mut options = StatusOptions::new();
     options.include_untracked(false).include_ignored(false);
     let statuses = repository.statuses(Some(&mut options))?;
@@ -378,7 +413,7 @@ mod tests {
     fn every_kind_of_directory_has_an_identity() {
         let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
-        let missing = read_identity(dir, true);
+        let missing = read_identity(dir, Changes::Check);
         assert_eq!(
             (&*missing.message, missing.dependable),
             ("not a git repository", false)
@@ -386,7 +421,7 @@ mod tests {
 
         let repository = Repository::init(dir).unwrap();
         std::fs::write(dir.join("a.py"), "1\n").unwrap();
-        let unborn = read_identity(dir, true);
+        let unborn = read_identity(dir, Changes::Check);
         assert_eq!(
             (&*unborn.message, &*unborn.identifier),
             ("no commits yet", "")
@@ -394,7 +429,7 @@ mod tests {
 
         commit(&repository, "a.py");
         std::fs::write(dir.join("result.csv"), "untracked").unwrap();
-        let clean = read_identity(dir, true);
+        let clean = read_identity(dir, Changes::Check);
         assert_eq!(
             (clean.dependable, &*clean.message, &*clean.url),
             (true, "", "")
@@ -405,7 +440,7 @@ mod tests {
             .remote("origin", "https://anna:token@example.org/house.git")
             .unwrap();
         std::fs::write(dir.join("a.py"), "2 + 2\n").unwrap();
-        let dirty = read_identity(dir, true);
+        let dirty = read_identity(dir, Changes::Check);
         assert_eq!(
             (dirty.dependable, &*dirty.message),
             (false, "changes found in a.py")

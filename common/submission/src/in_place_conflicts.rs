@@ -15,70 +15,56 @@ use dagmar_common::template::Template;
 /// Serializes items and branches that store an artifact with the same name, and returns a message
 /// for each affected step.
 pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
-    let shared: Vec<Option<String>> = (0..graph.composites.len())
-        .map(|composite| shared_name(graph, composite))
-        .collect();
-    let mut steps = vec![String::new(); shared.len()];
-    for section in &graph.sections {
-        for node in section.nodes() {
-            if let NodeKind::Composite(composite) = section.kind(node) {
-                steps[composite.0 as usize] = section.name(node).to_owned();
-            }
-        }
-    }
-
-    let mut lines = Vec::new();
-    for ((composite, name), step) in graph.composites.iter_mut().zip(shared).zip(steps) {
-        let (unit, limit) = match &mut composite.mode {
+    let mut messages = Vec::new();
+    for (index, step) in composite_step_names(graph).into_iter().enumerate() {
+        let Some(file) = conflicting_file(graph, &graph.composites[index]) else {
+            continue;
+        };
+        let (frames, max_parallel) = match &mut graph.composites[index].mode {
             CompositeMode::Map { max_parallel, .. } => ("items", max_parallel),
             CompositeMode::Parallel { max_parallel, .. } => ("branches", max_parallel),
             _ => continue,
         };
-
-        let Some(name) = name else {
-            continue;
-        };
-        if *limit == Some(1) {
+        if *max_parallel == Some(1) {
             continue;
         }
 
-        *limit = Some(1);
-        lines.push(format!(
-            "the {unit} of `{step}` run one at a time, because they all write `{name}` in this \
+        *max_parallel = Some(1);
+        messages.push(format!(
+            "the {frames} of `{step}` run one at a time, because they all write `{file}` in this \
              directory; --isolated gives each its own copy"
         ));
     }
-    lines
+    messages
 }
 
-/// An artifact that several frames of a composite store.
-fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
-    let composite = &graph.composites[composite];
-    // The placeholders with one value in all frames: parameters, and what other composites provide.
-    let mut constants = BTreeSet::new();
-    if graph.tasks.iter().any(Task::needs_binding) {
-        constants.extend(
-            graph
-                .parameters
-                .iter()
-                .map(|parameter| parameter.name.as_str()),
-        );
-        constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
-        for name in composite.frame_names().iter() {
-            constants.remove(name);
+/// The step name of each composite, in the order of `graph.composites`.
+fn composite_step_names(graph: &Graph) -> Vec<String> {
+    let mut names = vec![String::new(); graph.composites.len()];
+    for section in &graph.sections {
+        for node in section.nodes() {
+            if let NodeKind::Composite(composite) = section.kind(node) {
+                names[composite.0 as usize] = section.name(node).to_owned();
+            }
         }
     }
+    names
+}
 
+/// A file that several frames of a composite write.
+fn conflicting_file(graph: &Graph, composite: &Composite) -> Option<String> {
+    let constants = constant_placeholders(graph, composite);
     match &composite.mode {
+        // All items run the same body, so any file with a constant name is a conflict.
         CompositeMode::Map { body, .. } => {
             written_files(graph, *body, &constants).into_iter().next()
         }
         CompositeMode::Parallel { branches, .. } => {
             let mut seen = BTreeSet::new();
             for branch in branches {
-                for name in written_files(graph, branch.body, &constants) {
-                    if !seen.insert(name.clone()) {
-                        return Some(name);
+                for file in written_files(graph, branch.body, &constants) {
+                    if !seen.insert(file.clone()) {
+                        return Some(file);
                     }
                 }
             }
@@ -88,66 +74,95 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     }
 }
 
+/// The placeholders that do not tell the frames of `composite` apart: the parameters of the
+/// pipeline, and the names that other composites give to their frames.
+fn constant_placeholders<'a>(graph: &'a Graph, composite: &Composite) -> BTreeSet<&'a str> {
+    let may_have_placeholders = graph.tasks.iter().any(Task::needs_binding);
+    if !may_have_placeholders {
+        return BTreeSet::new();
+    }
+    let parameters = graph.parameters.iter();
+    let mut constants: BTreeSet<&str> = parameters
+        .map(|parameter| parameter.name.as_str())
+        .collect();
+    constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
+    for name in composite.frame_names() {
+        constants.remove(name);
+    }
+    constants
+}
+
+/// The placeholders that remain constant in the body of a composite `inner`, which is nested in the
+/// composite that is being checked.
+///
+/// The item of an inner map over a constant list remains constant, because every outer frame goes
+/// through the same items and so writes the same files. Likewise for a loop. Any other name that
+/// `inner` provides, such as an argument of a nested pipeline, may differ between the outer frames.
+fn constants_inside<'a>(inner: &Composite, outer: &BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+    let has_constant_items = inner.is_numbered()
+        && inner
+            .referenced_names()
+            .into_iter()
+            .all(|name| outer.contains(name));
+    let mut constants = outer.clone();
+    if !has_constant_items {
+        for name in inner.frame_names() {
+            constants.remove(name);
+        }
+    }
+    constants
+}
+
 /// The files that the steps of a section write by name, including nested sections. A name with
-/// placeholders counts only if they are all `constants`, which every frame shares.
+/// placeholders is included only if they are all `constants`.
 fn written_files(
     graph: &Graph,
     section: SectionNo,
     constants: &BTreeSet<&str>,
 ) -> BTreeSet<String> {
     let section = graph.section(section);
-    let has_several = section
+    let step_count = section
         .nodes()
         .filter(|node| !section.kind(*node).is_terminal())
-        .count()
-        > 1;
-    let files = section.nodes().flat_map(|node| match section.kind(node) {
-        NodeKind::Task(task) => {
-            let task = graph.task(task);
-            let catalog = &task.catalog;
-            // An undeclared file is stored by a step's code, possibly in the same item.
-            let fetched: &[String] = if has_several { &catalog.get } else { &[] };
-            let inputs = fetched.iter().chain(&catalog.requested);
-            let written = catalog
-                .put
-                .iter()
-                .chain(inputs.filter(|name| !is_declared(graph, name)));
-            written
-                .filter_map(|name| constant_name(task, name, constants))
-                .collect()
-        }
-        NodeKind::Composite(composite) => {
-            let composite = graph.composite(composite);
-            let mut constants = constants.clone();
-            // Each use of a section can pass other values.
-            let has_constant_items = composite.is_numbered()
-                && composite
-                    .referenced_names()
-                    .iter()
-                    .all(|name| constants.contains(name));
-            if !has_constant_items {
-                for name in composite.frame_names().iter() {
-                    constants.remove(name);
+        .count();
+    let mut files = BTreeSet::new();
+    for node in section.nodes() {
+        match section.kind(node) {
+            NodeKind::Task(task) => {
+                let task = graph.task(task);
+                let catalog = &task.catalog;
+                // An input that is in no step's `put` must be stored by the code of some step,
+                // which may run in this frame. A file in `get` is needed before the task starts, so
+                // it can come from this frame only if the section has another step.
+                let staged: &[String] = if step_count > 1 { &catalog.get } else { &[] };
+                let inputs = staged.iter().chain(&catalog.requested);
+                let stored_by_code = inputs.filter(|name| !is_declared(graph, name));
+                for name in catalog.put.iter().chain(stored_by_code) {
+                    if is_same_file_in_all_frames(task, name, constants) {
+                        files.insert(name.clone());
+                    }
                 }
             }
-
-            let sections = composite.sections().into_iter();
-            sections
-                .flat_map(|section| written_files(graph, section, &constants))
-                .collect()
+            NodeKind::Composite(inner) => {
+                let inner = graph.composite(inner);
+                let inner_constants = constants_inside(inner, constants);
+                for body in inner.sections() {
+                    files.extend(written_files(graph, body, &inner_constants));
+                }
+            }
+            _ => {}
         }
-        _ => BTreeSet::new(),
-    });
-    files.collect()
+    }
+    files
 }
 
-/// Returns `name` if it refers to the same single file in every frame.
-fn constant_name(task: &Task, name: &str, constants: &BTreeSet<&str>) -> Option<String> {
+fn is_same_file_in_all_frames(task: &Task, name: &str, constants: &BTreeSet<&str>) -> bool {
+    // An entry of the task's `with` shadows a constant of the same name.
     let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
-    let is_one_file = is_literal(&Template(name).filled_with("x"));
+    // Any plain text can stand in for the placeholders when looking for wildcards.
+    let has_wildcards = !is_literal(&Template(name).filled_with("x"));
     let mut placeholders = Template(name).placeholders();
-    (is_one_file && placeholders.all(|placeholder| is_constant(placeholder.name())))
-        .then(|| name.to_owned())
+    !has_wildcards && placeholders.all(|placeholder| is_constant(placeholder.name()))
 }
 
 /// Whether a step names this file in its `put`, or something in this directory.

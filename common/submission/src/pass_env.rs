@@ -1,10 +1,11 @@
 //! The client's part of `pass_env` (decision 0109).
 //!
-//! Variables are read only while a pipeline that the caller has named is compiled. A record never
-//! decides which ones are read, and only the caller's own record supplies values.
-//!
 //! `pass_env` lists the variables of the submitter's shell that steps get. Their values are
 //! compiled into the graph.
+//!
+//! The record of a run may have been written by somebody else. So only a pipeline that the user has
+//! named decides which variables are read, and recorded values are reused only from the user's own
+//! runs.
 
 use dagmar_api::Notices;
 use dagmar_common::error::{Error, sanitize};
@@ -25,6 +26,8 @@ impl SubmissionBuilder<'_> {
     /// Like [`Self::load`], for a pipeline that continues or repeats `run`. A passed variable that
     /// is not set now keeps the value that it had in that run.
     pub fn load_like(&self, source: &mut PipelineSource, run: &RunId) -> Result<(), Error> {
+        // Only the loaded pipeline shows which variables it passes. Keep the source as it is now,
+        // in case it has to be loaded again with recorded values.
         let mut unloaded = source.clone();
         self.load(source)?;
 
@@ -37,8 +40,9 @@ impl SubmissionBuilder<'_> {
             .passed_variables()
             .unwrap_or_default();
 
-        // An inline pipeline comes from a program that has already seen the variable unset.
-        let may_keep = unloaded.text.is_none() && self.origin(&run_log.record)?.own().is_some();
+        // The program that has produced an inline pipeline cannot be run again with other values.
+        let is_inline = unloaded.text.is_some();
+        let may_keep_recorded = !is_inline && self.origin(&run_log.record)?.own().is_some();
         for (name, current) in passed_by(source).iter() {
             let earlier = recorded.value(name);
             if current == earlier || !recorded.contains(name) {
@@ -46,7 +50,10 @@ impl SubmissionBuilder<'_> {
             }
 
             let before = describe(name, earlier);
-            if let (None, Some(value), true) = (current, earlier, may_keep) {
+            if may_keep_recorded
+                && current.is_none()
+                && let Some(value) = earlier
+            {
                 self.notices.info(format!("keeping {before} from {run}"));
                 unloaded
                     .recorded_variables
@@ -67,7 +74,8 @@ impl SubmissionBuilder<'_> {
     }
 }
 
-/// Empty for a pipeline with errors, which the caller finds when it compiles the pipeline.
+/// The variables that a pipeline passes, with their current values. The result is empty if the
+/// pipeline has errors, which are reported when it is compiled for the submission.
 fn passed_by(source: &PipelineSource) -> PassedVariables {
     let source = PipelineSource {
         is_graph_only: true,
@@ -98,14 +106,16 @@ fn describe(name: &str, value: Option<&str>) -> String {
 pub(crate) fn shell_variables() -> Vec<String> {
     let mut names: Vec<String> = std::env::vars_os()
         .filter_map(|(name, _)| name.into_string().ok())
-        .filter(|name| can_be_missed(name))
+        .filter(|name| is_withheld_unless_listed(name))
         .collect();
     names.sort();
     names.truncate(SHELL_VARIABLES_MAX);
     names
 }
 
-fn can_be_missed(name: &str) -> bool {
+/// Whether a step that does not list this variable in `pass_env` would lack it. Names that are too
+/// long to record are left out.
+fn is_withheld_unless_listed(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX
         && !host_variables::is_kept_locally(name)
         && !PassedVariables::is_reserved(name)

@@ -46,6 +46,7 @@ pub fn changed_file(root: &Path, run: OwnRecord<'_>) -> Option<ChangedFile> {
             is_missing,
         })
     });
+    // `false` sorts first, so an edited file is preferred to a missing one.
     changed.min_by_key(|changed| changed.is_missing)
 }
 

@@ -138,7 +138,8 @@ impl Boundary {
         let (Some(name), Ok(metadata)) = (directory.file_name(), directory.metadata()) else {
             return false;
         };
-        // The workspace of a step is not part of the project in whose state directory it is.
+        // Workspaces of steps are below `.dagmar`. A command that runs in one must not find the
+        // project that owns this state directory.
         let is_state = name.as_encoded_bytes().starts_with(STATE_DIR.as_bytes());
         let is_own = self.users.contains(&metadata.uid()) && metadata.mode() & STICKY == 0;
         is_own && !is_state && !self.is_home(directory)

@@ -33,7 +33,7 @@ pub type InstallPython = fn(&Path) -> io::Result<PythonRuntime>;
 /// Turns Python programs into pipeline documents.
 pub struct PythonLoader {
     install: InstallPython,
-    /// Holds the messages, and the SDK if the user has no cache directory.
+    /// Holds the request and reply files, and the SDK if the user has no cache directory.
     dir: OnceLock<TempDir>,
 }
 
@@ -60,19 +60,21 @@ impl PythonLoader {
         (self.install)(dir).map_err(|error| Error::storage("write to", dir, &error))
     }
 
-    /// If `source` is a program, adds its document and its converted parameters. All of its other
-    /// fields must be final.
+    /// If `source` is a Python program that is not loaded yet, runs it. This sets `source.text` to
+    /// the pipeline that the program defines, and `source.converted` to the parameter values as the
+    /// program has converted them. The program sees the other fields, so they must be set first.
     pub fn load(&self, source: &mut PipelineSource) -> Result<PythonSignature, Error> {
         let (Some(pipeline), None) = (&source.python, &source.text) else {
             return Ok(PythonSignature::new());
         };
-        let mut reply = self.exchange(&source.file, &request(source, pipeline))?;
+        let mut reply = self.run_loader(&source.file, &request(source, pipeline))?;
         if let Some(error) = reply.get("error") {
             return Err(program_error(error));
         }
 
         source.text = Some(text(&reply["document"]).unwrap_or_default());
-        // A plain function is a single step, which a retry does not define again.
+        // The reply has no name if the target is a plain function. That becomes a pipeline of one
+        // step, for which a retry need not load the program again.
         source.python = text(&reply["name"]).map(|name| PythonPipeline {
             name,
             ..PythonPipeline::default()
@@ -94,8 +96,9 @@ impl PythonLoader {
         Ok(signature)
     }
 
-    /// The messages are files, because the program may print or read anything.
-    fn exchange(&self, program: &Path, request: &Json) -> Result<Json, Error> {
+    /// Runs the loader script and returns its reply. The request and the reply are passed as files,
+    /// because the user's program may use stdin and stdout.
+    fn run_loader(&self, program: &Path, request: &Json) -> Result<Json, Error> {
         let PythonRuntime {
             interpreter,
             library,
@@ -109,7 +112,7 @@ impl PythonLoader {
         let python = interpreter.display();
         let mut command = Command::new(&interpreter);
 
-        // Our stdout is for the result of the command.
+        // What the program prints goes to stderr, to keep it out of the output of `dagmar`.
         command
             .arg(library.join(SCRIPT))
             .arg(dir)

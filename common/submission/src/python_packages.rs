@@ -26,12 +26,15 @@ const PYTHON_VERSION_FILE: &str = ".python-version";
 const IMPORTS_COMMENT: &str = "# dagmar-imports: ";
 
 /// The file that `uv run` would take the packages of a pipeline from: the program itself if it has
-/// a PEP 723 header, or else a `uv.lock`, which may be above `root`. Both are relative to `root`.
+/// a PEP 723 header, or else a `uv.lock`, which may be above `root`. The result is relative to
+/// `root`.
 pub fn declaring_file(root: &Path, pipeline_file: &str) -> Option<String> {
     if pipeline_file.ends_with(".py") {
         let path = Path::new(pipeline_file);
         let inside = path.strip_prefix(root).unwrap_or(path);
-        if stays_inside(Path::new(""), inside) && has_header(&root.join(inside)) {
+        // A path is in the project if a link in the root could point to it without leaving it.
+        let is_in_project = stays_inside(Path::new(""), inside);
+        if is_in_project && has_header(&root.join(inside)) {
             return Some(inside.to_str()?.trim_start_matches("./").to_owned());
         }
     }
@@ -97,7 +100,7 @@ pub(crate) fn imported_by(document: &str) -> Option<ClientPython> {
     let mut packages = BTreeMap::new();
     for (directory, files) in report["modules"].as_object()? {
         let files = files.as_array()?.iter().filter_map(Json::as_str).collect();
-        add_owners(Path::new(directory), &files, &mut packages);
+        packages.extend(packages_owning(Path::new(directory), &files));
     }
     Some(ClientPython {
         version: report["version"].as_str()?.to_owned(),
@@ -106,8 +109,10 @@ pub(crate) fn imported_by(document: &str) -> Option<ClientPython> {
     })
 }
 
-/// Adds the packages in a directory that have installed one of its `files`.
-fn add_owners(directory: &Path, files: &BTreeSet<&str>, packages: &mut BTreeMap<String, String>) {
+/// The versions, by name, of the packages that have installed any of `files`. The files are
+/// relative to `directory`, which is a directory such as `site-packages`.
+fn packages_owning(directory: &Path, files: &BTreeSet<&str>) -> BTreeMap<String, String> {
+    let mut packages = BTreeMap::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if let Some((name, version)) = parse_package_entry(&entry.file_name().to_string_lossy())
             && owns_any(&entry.path(), &name, files)
@@ -115,16 +120,19 @@ fn add_owners(directory: &Path, files: &BTreeSet<&str>, packages: &mut BTreeMap<
             packages.insert(name, version);
         }
     }
+    packages
 }
 
-fn owns_any(metadata: &Path, package: &str, files: &BTreeSet<&str>) -> bool {
-    if let Ok(record) = fs::read_to_string(metadata.join("RECORD")) {
+/// `metadata_dir` is the `*.dist-info` or `*.egg-info` directory of the package.
+fn owns_any(metadata_dir: &Path, package: &str, files: &BTreeSet<&str>) -> bool {
+    if let Ok(record) = fs::read_to_string(metadata_dir.join("RECORD")) {
         let mut rows = record.lines().filter_map(|row| row.split_once(','));
         return rows.any(|(path, _)| files.contains(path));
     }
 
-    // The packages of a Linux distribution have no list of their files.
-    let modules = fs::read_to_string(metadata.join("top_level.txt"))
+    // The packages of a Linux distribution have no list of their files, so compare the names of
+    // top-level modules. If those are not listed either, assume one named after the package.
+    let modules = fs::read_to_string(metadata_dir.join("top_level.txt"))
         .unwrap_or_else(|_| package.replace('-', "_"));
     let mut imported = files
         .iter()

@@ -19,17 +19,18 @@ pub enum Origin<'a> {
     Foreign(Foreign),
 }
 
-/// Why the caller is not known to have written a record. It reads as the rest of a sentence about
-/// the run.
+/// Why the caller is not known to have written a record. It is displayed after the name of the run,
+/// as in "RUN belongs to anna".
 #[derive(Debug, PartialEq, Eq)]
 pub enum Foreign {
     /// It was imported, or came with a copy of the directory.
     Imported,
     OtherUser(String),
-    /// The caller has started it, but with what others may have written: a deployed version, another
-    /// run, or their retry.
+    /// Others may have written parts of the record: the run has no known owner, comes from a
+    /// deployment, reproduces another run, or was retried by somebody else.
     Shared,
-    /// A cluster says that it is the caller's, but may only name files of the project.
+    /// A cluster says that the run is the caller's, but the record names files outside the project.
+    /// A cluster is not trusted to make the client open those.
     OutsideProject,
 }
 
@@ -66,7 +67,8 @@ impl<'a> Origin<'a> {
         })
     }
 
-    /// The coordinator sets the users of a run from their credentials, whatever a client sends.
+    /// The user names in `context` can be trusted, because the coordinator takes them from
+    /// credentials and not from the submission.
     fn on_cluster(caller: &str, root: &Path, context: &'a RunContext) -> Self {
         if let Some(owner) = context.owner().filter(|owner| owner.name != caller) {
             return Origin::Foreign(Foreign::OtherUser(owner.name.clone()));
@@ -80,17 +82,7 @@ impl<'a> Origin<'a> {
             return Origin::Foreign(Foreign::Shared);
         }
 
-        let program = context.python_pipeline.as_ref();
-        let mut search_path = program
-            .and_then(|program| program.search_path.as_deref())
-            .unwrap_or_default()
-            .split(':')
-            .map(|directory| project_path::from_root(&context.base_dir, directory));
-        if !is_project_file(root, &context.pipeline_file)
-            || !project_path::is_directory(&context.base_dir)
-            || !is_project_file(root, &context.base_dir)
-            || !search_path.all(|directory| is_project_file(root, &directory))
-        {
+        if !is_pipeline_in_project(root, context) {
             return Origin::Foreign(Foreign::OutsideProject);
         }
 
@@ -129,6 +121,21 @@ impl fmt::Display for Foreign {
             Foreign::OutsideProject => f.write_str("has its pipeline outside this project"),
         }
     }
+}
+
+/// Whether the project has all the paths from which the pipeline of a run would be loaded: its
+/// file, the directory of the run, and the module search path of a Python program.
+fn is_pipeline_in_project(root: &Path, context: &RunContext) -> bool {
+    let program = context.python_pipeline.as_ref();
+    let mut search_path = program
+        .and_then(|program| program.search_path.as_deref())
+        .unwrap_or_default()
+        .split(':')
+        .map(|directory| project_path::from_root(&context.base_dir, directory));
+    is_project_file(root, &context.pipeline_file)
+        && project_path::is_directory(&context.base_dir)
+        && is_project_file(root, &context.base_dir)
+        && search_path.all(|directory| is_project_file(root, &directory))
 }
 
 /// Whether a path stays in the project, and out of the state directory, which holds imported files.

@@ -1,4 +1,4 @@
-//! The working tree as a change to past runs, for `reproduce --with-changes`.
+//! Repeats past runs with the code of the working tree, for `reproduce --with-changes`.
 //!
 //! That command asks whether today's code gives the results of earlier runs. This module selects
 //! those runs, and compiles the current pipeline with the parameters of each. The service then adds
@@ -16,8 +16,8 @@ use crate::{RetryRequestError, RunOptions, SubmissionBuilder, git};
 const PAGE_RUNS: usize = 100;
 
 impl SubmissionBuilder<'_> {
-    /// The current pipeline and code, with the parameters and the mode of a past run. `file` is by
-    /// default the run's own pipeline file.
+    /// The current pipeline and code, with the parameters, `--jobs` and `--isolated` of a past run.
+    /// `file` is by default the run's own pipeline file.
     pub fn with_inputs_of(
         &self,
         record: &RunRecord,
@@ -38,6 +38,7 @@ impl SubmissionBuilder<'_> {
             Some(file) => self.pipeline_like(record, &self.origin(record)?, file, overrides)?,
             None => self.pipeline_of_run(record, overrides)?,
         };
+        // Unlike a retry, this also inherits the values that came from defaults.
         source::inherit_parameters(&mut source, record, |_, _| true);
         builder.load_like(&mut source, &record.run_id)?;
         let pipeline = builder
@@ -75,10 +76,12 @@ impl SubmissionBuilder<'_> {
                 let has_file = file.is_some_and(|file| file.is_named_by(self.project, &record))
                     || PipelineFile::of_run(self.project, &record, &self.origin(&record)?)
                         .is_some();
-                if context.reproduction.is_none()
-                    && (has_file || pipeline.is_some())
-                    && (self.service.shares_working_tree() || context.project == project)
-                {
+                // If the user has named a pipeline, the query has already selected its runs.
+                let is_selected = pipeline.is_some() || has_file;
+                // Only a cluster has runs of other projects.
+                let is_of_project =
+                    self.service.shares_working_tree() || context.project == project;
+                if is_selected && is_of_project && context.reproduction.is_none() {
                     runs.push(summary.run_id);
                 }
             }

@@ -104,7 +104,7 @@ impl SubmissionBuilder<'_> {
 
         let origin = self.origin(record)?;
         match &origin {
-            Origin::Own(own) => self.source_of_own_run(record, &origin, *own, recorded, options),
+            Origin::Own(own) => self.source_of_own_run(record, *own, recorded, options),
             Origin::Foreign(reason) => {
                 self.source_of_foreign_run(record, &origin, reason, &recorded, options)
             }
@@ -149,8 +149,8 @@ impl SubmissionBuilder<'_> {
         let run = &record.run_id;
         let root = self.project.root();
 
-        // Another user's retry must not take a run away from its owner's project.
         let default_file = match reason {
+            // The caller's working tree must never replace the code of another user's run.
             Foreign::OtherUser(_) => {
                 let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
                 return self.fall_back_to_original(&format!("{run} {reason}"), &help, options);
@@ -173,7 +173,6 @@ impl SubmissionBuilder<'_> {
     fn source_of_own_run(
         &self,
         record: &RunRecord,
-        origin: &Origin<'_>,
         own: OwnRecord<'_>,
         recorded: Submission,
         options: &RetryOptions,
@@ -182,27 +181,27 @@ impl SubmissionBuilder<'_> {
         let root = self.project.root();
         let help = name_a_file_help(run);
 
-        let file = match (&options.file, PipelineFile::of_own_run(self.project, own)) {
-            (Some(file), _) => file.clone(),
-            (None, _) if !is_in_project(root, own) => {
-                let reason = format!("{run} is from another project");
-                return self.fall_back_to_original(&reason, &help, options);
-            }
-            (None, Some(file)) => file,
-            (None, None) if options.has_overrides() => {
+        if options.file.is_none() && !is_in_project(root, own) {
+            let reason = format!("{run} is from another project");
+            return self.fall_back_to_original(&reason, &help, options);
+        }
+        let default_file = PipelineFile::of_own_run(self.project, own);
+        let Some(file) = options.file.clone().or(default_file) else {
+            if options.has_overrides() {
                 let message = format!("{run} has no pipeline file to recompile");
                 return Err(Error::new(Code::Usage, message).with_help(help).into());
             }
-            (None, None) => return self.recorded_pipeline_with_current_code(record, recorded),
+            return self.recorded_pipeline_with_current_code(record, recorded);
         };
 
         if let Some(changed) = pipeline_files::changed_file(root, own) {
             self.notices.info(changed);
         }
-        self.recompile(record, origin, &recorded, file, options)
+        self.recompile(record, &Origin::Own(own), &recorded, file, options)
     }
 
-    /// Fails if the user has asked for changes, which the recorded pipeline would ignore.
+    /// Chooses the recorded pipeline and code, and tells the user the `reason`. Fails if the user
+    /// has asked for changes, which the recorded pipeline would ignore.
     fn fall_back_to_original(
         &self,
         reason: &str,
@@ -230,7 +229,8 @@ impl SubmissionBuilder<'_> {
                 "{file} no longer exists; {run} continues with the submitted version"
             ));
         } else if matches!(decode_result(&recorded.graph), Ok(Some(_))) {
-            // A program built the pipeline, and may have changed it since.
+            // A graph with a result was built by a Python program or a notebook, whose definition
+            // of the pipeline may have changed since.
             self.notices.info(format!(
                 "{run} has no pipeline file, so it is retried with its recorded pipeline and \
                  notebook cells; to use the current ones, retry a run from `dg.runs(PIPELINE)` in \
@@ -270,9 +270,8 @@ impl SubmissionBuilder<'_> {
         let mut source = self.pipeline_like(record, origin, file, options.overrides.clone())?;
         source.is_traced = context.is_traced;
 
-        // A value that came from a default follows the pipeline's current default.
+        // A value that came from a default is not inherited, so the current default applies.
         let declared = recorded.decode_graph()?.parameters;
-
         source::inherit_parameters(&mut source, record, |name, value| {
             let parameter = declared.iter().find(|parameter| parameter.name == name);
             parameter.and_then(|parameter| parameter.default.as_ref()) != Some(value)
@@ -290,7 +289,7 @@ impl SubmissionBuilder<'_> {
             })?;
         let mut current = builder.with_code(pipeline)?;
 
-        // All generations log to one MLflow run.
+        // A retry logs to the MLflow run of the original submission, and never starts a new one.
         if let (Some(tracker), Some(earlier)) = (&mut current.context.tracker, &context.tracker)
             && tracker.target == earlier.target
         {
@@ -309,7 +308,9 @@ fn name_a_file_help(run: &RunId) -> String {
 
 /// Whether a run belongs to the project in `root`.
 ///
-/// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.
+/// Many projects have a `pipeline.yaml`, so the project's name or the pipeline's content has to
+/// match. The file name is enough only for a run without a snapshot, which has no recorded code to
+/// fall back on.
 fn is_in_project(root: &Path, run: OwnRecord<'_>) -> bool {
     let context = run.context();
     context.project == git::project_name(root)

@@ -9,7 +9,7 @@ pub fn generate() -> RunId {
     RunId::new(&format!("{words}-{:02}{:02}", now.hour(), now.minute()))
 }
 
-/// Returns the next candidate after this many `collisions`.
+/// The name to try after this many names were found taken: `NAME`, then `NAME-2`, `NAME-3`, etc.
 pub fn with_suffix(run: &RunId, collisions: u32) -> RunId {
     match collisions {
         0 => run.clone(),

@@ -103,8 +103,10 @@ impl PipelineFile {
         })
     }
 
-    /// The file that a run was compiled from, if the project has it. Somebody else's record cannot
-    /// name a file, so it gets only the default one, and no program, since loading executes that.
+    /// The file that a run was compiled from, if the project has it.
+    ///
+    /// Somebody else's record is not trusted to choose a file. It is followed only if it names the
+    /// default pipeline file, and not if that is a Python program, which loading would execute.
     pub(crate) fn of_run(
         project: &ProjectDir,
         record: &RunRecord,
@@ -143,14 +145,15 @@ impl PipelineFile {
         path == project.path_to(recorded.trim_start_matches("./"))
     }
 
-    /// If this is the program of a run, takes what the user has left open from that run.
-    fn or_recorded(mut self, project: &ProjectDir, run: OwnRecord<'_>) -> Self {
+    /// If this is the Python program that `run` was compiled from, selects the same pipeline in it
+    /// as that run did, unless the user has named another one.
+    fn with_recorded_selection(mut self, project: &ProjectDir, run: OwnRecord<'_>) -> Self {
         let context = run.context();
         if self.has_path(project, &context.pipeline_file)
-            && let (Some(own), Some(recorded)) = (&mut self.python, &context.python_pipeline)
-            && (own.name.is_empty() || own.name == recorded.name)
+            && let (Some(selected), Some(recorded)) = (&mut self.python, &context.python_pipeline)
+            && (selected.name.is_empty() || selected.name == recorded.name)
         {
-            own.clone_from(recorded);
+            selected.clone_from(recorded);
         }
         self
     }
@@ -242,20 +245,22 @@ impl SubmissionBuilder<'_> {
         let Origin::Own(own) = self.origin(record)? else {
             return Ok(file);
         };
-        let mut file = file.or_recorded(self.project, own);
+        let mut file = file.with_recorded_selection(self.project, own);
         if record.context.base_dir != self.project.subdirectory()
             && let Some(python) = &mut file.python
         {
-            // It was relative to the directory of that run.
+            // The recorded search path is relative to the directory of the earlier run.
             python.search_path = None;
         }
         Ok(file)
     }
 
-    /// The pipeline in `file`. What the caller has left open comes from the caller's own run.
+    /// The pipeline in `file`. If `record` is the caller's own, it supplies the configuration file,
+    /// the directory and the choice of a Python pipeline, where the caller has not set them.
     ///
-    /// Fails if the run had a configuration that its record may not name, and the caller names none.
-    /// Without it, the steps could succeed with other secrets or against other services.
+    /// Fails if the earlier run used a configuration file that would not be read now, and the
+    /// caller names no other. The steps could otherwise succeed with other secrets or against other
+    /// services.
     pub(crate) fn pipeline_like(
         &self,
         record: &RunRecord,
@@ -264,22 +269,26 @@ impl SubmissionBuilder<'_> {
         mut overrides: Overrides,
     ) -> Result<PipelineSource, Error> {
         let recorded = &record.context.configuration_file;
-        let lacks_configuration = overrides.configuration_file.is_none() && !recorded.is_empty();
+        let needs_recorded_configuration =
+            overrides.configuration_file.is_none() && !recorded.is_empty();
         if let Some(own) = origin.own() {
-            file = file.or_recorded(self.project, own);
-            if lacks_configuration && own.may_read_configuration() {
+            file = file.with_recorded_selection(self.project, own);
+            if needs_recorded_configuration && own.may_read_configuration() {
                 overrides.configuration_file = Some(self.project.path_to(recorded));
             }
         }
 
         let base_dir = self.base_dir_like(origin, &file)?;
         let source = pipeline_in(self.project, &base_dir, file, overrides);
-        let is_used = source
+        let reads_recorded_configuration = source
             .configuration
             .files
             .iter()
             .any(|file| *file == self.project.path_to(recorded));
-        if lacks_configuration && !is_used && setting("CONFIGURATION_FILE").is_none() {
+        if needs_recorded_configuration
+            && !reads_recorded_configuration
+            && setting("CONFIGURATION_FILE").is_none()
+        {
             let run = &record.run_id;
             let message = format!("{run} used a configuration that is read only if you name it");
             return Err(Error::new(Code::Usage, message)
@@ -289,8 +298,9 @@ impl SubmissionBuilder<'_> {
         Ok(source)
     }
 
-    /// The caller's own run keeps its directory. A program that sends its pipeline has resolved
-    /// its paths from the current one.
+    /// The directory from which the pipeline counts as submitted: that of the earlier run if it is
+    /// the caller's own, and otherwise the current one. An inline pipeline always gets the current
+    /// directory, because the program that generated it has resolved its paths from there.
     fn base_dir_like(&self, origin: &Origin<'_>, file: &PipelineFile) -> Result<String, Error> {
         let (Some(own), None) = (origin.own(), &file.text) else {
             return Ok(self.project.subdirectory().to_owned());
@@ -391,24 +401,30 @@ fn configuration_variables() -> BTreeMap<String, String> {
     variables.collect()
 }
 
-/// The variables of parameters, without those that are not UTF-8 or are inherited from a step that
-/// this process runs in.
+/// The environment variables that set parameters, such as `DAGMAR_PRM_name`. Leaves out those that
+/// are not UTF-8, and those that only repeat a parameter of a step in which this process runs.
 pub fn environment() -> Vec<(String, String)> {
-    let all = std::env::vars_os();
-    let text = all.filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
-    let variables = text.filter(|(name, _)| parameter::is_variable(name));
-    let outer = std::env::var_os("DAGMAR_PARAMETERS")
-        .and_then(|path| std::fs::read(path).ok())
-        .and_then(|json| serde_json::from_slice(&json).ok())
-        .unwrap_or_default();
-    variables
-        .filter(|(name, text)| !is_inherited(name, text, &outer))
+    let outer = outer_parameters().unwrap_or_default();
+    std::env::vars_os()
+        .filter_map(|(name, text)| Some((name.into_string().ok()?, text.into_string().ok()?)))
+        .filter(|(name, _)| parameter::is_variable(name))
+        .filter(|(name, text)| !repeats_outer_parameter(name, text, &outer))
         .collect()
+}
+
+/// The parameters of the surrounding step, if this process runs in a step of another pipeline.
+fn outer_parameters() -> Option<serde_json::Map<String, Json>> {
+    let path = std::env::var_os("DAGMAR_PARAMETERS")?;
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
 /// True if a variable only repeats a parameter of the surrounding step. Such a parameter belongs to
 /// another pipeline; a variable that the step has changed is meant for this one.
-fn is_inherited(variable: &str, text: &str, outer: &serde_json::Map<String, Json>) -> bool {
+fn repeats_outer_parameter(
+    variable: &str,
+    text: &str,
+    outer: &serde_json::Map<String, Json>,
+) -> bool {
     let is_known = |name: &str| outer.contains_key(name);
     let mut names = PREFIXES
         .iter()
@@ -425,12 +441,12 @@ mod tests {
     fn variables_that_a_step_has_not_changed_are_inherited() {
         let outer = r#"{"name": "Outer", "version": 1.10, "N": 1}"#;
         let outer = serde_json::from_str(outer).expect("an object");
-        let is_inherited = |variable, text| is_inherited(variable, text, &outer);
-        assert!(is_inherited("DAGMAR_PRM_name", "\"Outer\""));
-        assert!(is_inherited("MAGNUS_PRM_version", "1.10"));
-        assert!(is_inherited("RUNNABLE_PRM_N", "1"));
-        assert!(!is_inherited("DAGMAR_PRM_name", "Outer"));
-        assert!(!is_inherited("DAGMAR_PRM_version", "1.1"));
-        assert!(!is_inherited("DAGMAR_PRM_other", "1"));
+        let repeats = |variable, text| repeats_outer_parameter(variable, text, &outer);
+        assert!(repeats("DAGMAR_PRM_name", "\"Outer\""));
+        assert!(repeats("MAGNUS_PRM_version", "1.10"));
+        assert!(repeats("RUNNABLE_PRM_N", "1"));
+        assert!(!repeats("DAGMAR_PRM_name", "Outer"));
+        assert!(!repeats("DAGMAR_PRM_version", "1.1"));
+        assert!(!repeats("DAGMAR_PRM_other", "1"));
     }
 }

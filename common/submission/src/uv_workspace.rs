@@ -48,6 +48,7 @@ fn workspace_settings(project: &Path) -> Option<Value> {
     table.get("tool")?.get("uv")?.get("workspace").cloned()
 }
 
+/// Whether one of the glob patterns under `key` matches `path`.
 fn lists(settings: &Value, key: &str, path: &Path) -> bool {
     let Some(patterns) = settings.get(key).and_then(Value::as_array) else {
         return false;
@@ -59,10 +60,11 @@ fn lists(settings: &Value, key: &str, path: &Path) -> bool {
 }
 
 fn matches(pattern: &str, path: &Path) -> bool {
-    let plain: PathBuf = Path::new(pattern.trim_start_matches("./"))
+    // `./packages/*/` means the same as `packages/*`.
+    let normalized: PathBuf = Path::new(pattern.trim_start_matches("./"))
         .components()
         .collect();
-    let glob = GlobBuilder::new(&plain.to_string_lossy())
+    let glob = GlobBuilder::new(&normalized.to_string_lossy())
         .literal_separator(true)
         .build();
     glob.is_ok_and(|glob| glob.compile_matcher().is_match(path))

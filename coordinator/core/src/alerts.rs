@@ -21,7 +21,8 @@ pub struct Alerts {
     /// Deadlines are in wall time, because log time stands still during an outage.
     deadlines: BTreeMap<Watched, WallTime>,
     by_deadline: BTreeSet<(WallTime, Watched)>,
-    /// The wall time of the last entry, while there are deadlines.
+    /// The wall time of the last log entry, from which `next_deadline` converts a deadline to log
+    /// time. `pop_late` is called for every entry, and updates this while there are deadlines.
     wall: WallTime,
 }
 
@@ -29,7 +30,7 @@ pub struct Alerts {
 pub enum Recipient {
     /// The coordinator's log, and its notifier for all runs if it has one.
     Operator,
-    /// The notifier in a run's configuration, as an encoded context that has nothing else.
+    /// The notifier in a run's configuration, encoded as a `RunContext` with no other field set.
     Configured(Arc<[u8]>),
     /// The notifier that a rule under `notify` names.
     Named(String),
@@ -63,10 +64,10 @@ pub(crate) enum Watched {
     },
 }
 
-/// The failures of a deployed pipeline from which it has not recovered. The key of a run without a
-/// partition is empty.
+/// The failures of a deployed pipeline from which it has not recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct OpenFailures {
+    /// The keys of the partitions that have failed. A run without a partition has the empty key.
     keys: BTreeSet<String>,
     /// The key of the last run outside a backfill, if it failed.
     latest: Option<String>,
@@ -131,10 +132,10 @@ impl Alerts {
     }
 
     pub(crate) fn remove(&mut self, number: u64) {
-        self.outbox.retain(|_, rows| {
+        for rows in self.outbox.values_mut() {
             rows.remove(&number);
-            !rows.is_empty()
-        });
+        }
+        self.outbox.retain(|_, rows| !rows.is_empty());
     }
 
     pub(crate) fn watch(&mut self, watched: Watched, deadline: WallTime) {
@@ -181,7 +182,8 @@ impl OpenFailures {
         }
     }
 
-    /// Returns whether the success is a recovery. A backfill recovers only its own partition.
+    /// Returns whether the success is a recovery: its own partition had failed, or it is not part
+    /// of a backfill and the previous run outside a backfill had failed.
     pub fn record_success(&mut self, key: &str, is_backfill: bool) -> bool {
         let follows_failure = self
             .latest

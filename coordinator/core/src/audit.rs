@@ -37,6 +37,7 @@ pub struct AuditRecord {
     pub outcome: AuditOutcome,
     /// Why it did not succeed.
     pub reason: String,
+    /// The number of calls that this record stands for.
     pub count: u64,
 }
 
@@ -83,7 +84,8 @@ impl AuditRecord {
 
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct AuditBacklog {
-    /// The number of records that have left.
+    /// The number of records that have moved to the store, and so the position of the first of
+    /// `records`.
     stored: u64,
     records: VecDeque<Arc<AuditRecord>>,
     /// Counts the refusals that arrive while the backlog is full. Changes are always kept.
@@ -127,6 +129,8 @@ impl AuditBacklog {
         Reply::Done
     }
 
+    /// Removes the records that the store now has. The refusals counted in `overflow` meanwhile
+    /// become an ordinary record, so that they are stored next.
     pub(crate) fn remove_before(&mut self, position: u64) {
         while self.stored < position && self.records.pop_front().is_some() {
             self.stored += 1;

@@ -174,7 +174,8 @@ pub enum Command {
         by: Box<Authorization>,
         command: Box<Command>,
     },
-    /// The step with this lease saves checkpoints. They are in the store, so this is needed only once.
+    /// The step with this lease has saved a checkpoint. The state records only that the store has
+    /// one, so further checkpoints need no command.
     Checkpointed {
         fence: Fence,
     },
@@ -183,6 +184,7 @@ pub enum Command {
 /// The result of a node's decision request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum NodeDecision {
+    /// The node starts: its condition holds.
     True,
     /// A user's decision on an approval node.
     Approval(ApprovalDecision),
@@ -215,7 +217,8 @@ pub struct SubmitRun {
 }
 
 /// What the proposer of a submission found in the history of finished runs under the requested id.
-/// The default suits a state that has forgotten no run.
+/// The default means that there was no lookup, which is accepted as long as the state itself
+/// remembers every archived run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HistoryLookup {
     /// The proposer's index had every run that was archived up to here.
@@ -398,19 +401,7 @@ impl Command {
                 Command::Returned { returned, .. } => {
                     returned.iter().map(ReturnedLease::bytes).sum()
                 }
-                Command::Decided {
-                    decision: NodeDecision::Error(text),
-                    ..
-                } => text.len(),
-                Command::Decided {
-                    decision: NodeDecision::Approval(approval),
-                    ..
-                } => approval.user.len() + approval.comment.len(),
-                Command::Decided {
-                    decision: NodeDecision::Section(payload) | NodeDecision::Items(payload),
-                    ..
-                } => payload.estimated_size(),
-                Command::Decided { .. } => 0,
+                Command::Decided { decision, .. } => decision.estimated_size(),
                 Command::AuditChange(record) => record.estimated_size(),
                 Command::Audit(records) => records.iter().map(AuditRecord::estimated_size).sum(),
             }
@@ -420,6 +411,19 @@ impl Command {
 fn fences_size(count: usize) -> usize {
     const FENCE_BYTES: usize = 10;
     count * FENCE_BYTES
+}
+
+impl NodeDecision {
+    fn estimated_size(&self) -> usize {
+        match self {
+            NodeDecision::Error(text) => text.len(),
+            NodeDecision::Approval(approval) => approval.user.len() + approval.comment.len(),
+            NodeDecision::Section(payload) | NodeDecision::Items(payload) => {
+                payload.estimated_size()
+            }
+            _ => 0,
+        }
+    }
 }
 
 impl WorkerHello {

@@ -35,7 +35,7 @@ impl ApplyOutput {
     }
 
     /// Mixes the decisions of this entry into a hash. Replicas of different versions compare such
-    /// hashes, so the numbers below never change.
+    /// hashes, so the numbers in `Effect::hash_words` must never change.
     pub fn hash_into(&self, hash: u64) -> u64 {
         self.effects
             .iter()
@@ -95,6 +95,7 @@ pub enum Refusal {
     NoSuchPool {
         name: String,
     },
+    /// A staged payload that the command names is missing or incomplete.
     NotStaged,
     Limit(LimitExceeded),
     /// The request id was used before with other content.
@@ -125,6 +126,7 @@ pub enum Effect {
         worker: WorkerNo,
         fence: Fence,
     },
+    /// The worker should return the lease, unless its trial has started.
     Recall {
         worker: WorkerNo,
         fence: Fence,
@@ -143,6 +145,7 @@ pub enum Effect {
         worker: WorkerNo,
         fence: Fence,
     },
+    /// An outcome does not count, because the worker does not hold the latest lease of its trial.
     Refused {
         worker: WorkerNo,
         fence: Fence,

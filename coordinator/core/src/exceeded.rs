@@ -14,7 +14,8 @@ pub struct LimitExceeded {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum NamespaceLimit {
-    /// The request does not fit beside the other runs. All numbers are bytes.
+    /// The request does not fit beside the other runs. All numbers are bytes. `allowed` is the part
+    /// of the state limit `limit` that requests of this kind may fill.
     State {
         needed: u64,
         used: u64,

@@ -105,6 +105,8 @@ macro_rules! constants {
     };
 }
 
+// Each line reads `ID NAME: TYPE = VALUE IN THIS BUILD, baseline VALUE IN A LOG THAT OMITS IT`. The
+// constants that come from `limits` are explained there.
 constants! {
     0 entry_units: u32 = limits::ENTRY_UNITS_MAX, baseline 4_096;
     1 edges_per_unit: u32 = limits::EDGES_PER_UNIT, baseline 64;
@@ -137,15 +139,17 @@ constants! {
     25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
     26 other_worker_timeout: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
     27 failed_items_bytes: u32 = limits::FAILED_ITEMS_BYTES_MAX as u32, baseline 1 << 20;
-    /// The size of a run's generated sections, and the steps that its graph may have with them.
+    /// The maximum size of all generated sections of a run.
     28 generated_kib: u32 = (limits::DYNAMIC_SECTIONS_BYTES_MAX >> 10) as u32, baseline 128 << 10;
+    /// The maximum number of steps in a graph, including its generated sections.
     29 generated_steps: u32 = limits::PIPELINE_STEPS_MAX as u32, baseline 1_000_000;
     30 pipeline_history: u32 = limits::PIPELINE_HISTORY_MAX, baseline 100;
-    /// The capacity of the outbox, and the failed partitions that a pipeline remembers.
+    /// How many alerts can await delivery, and also how many failed partitions a pipeline remembers.
     31 pending_alerts: u32 = 5_000, baseline 5_000;
     /// The records of a run log among which an alert looks for failed steps.
     32 alert_search_records: u32 = 50_000, baseline 50_000;
-    /// Whether the leader has a notifier for all runs. Without one, they need no alerts for it.
+    /// Whether the operator has configured a notifier for all runs. If not, no alerts are queued
+    /// for the operator.
     33 alerts_operator: bool = false, baseline false;
     34 idempotency_keys: u32 = limits::IDEMPOTENCY_KEYS_MAX, baseline 10_000;
     35 request_dedup_count: u32 = limits::REQUEST_DEDUP_MAX, baseline 200_000;

@@ -44,8 +44,8 @@ pub fn dispatch() -> Option<ExitCode> {
 
 /// Runs jobs until the daemon closes the socket.
 fn serve() -> io::Result<()> {
-    // If the host or the cgroup runs out of memory, the daemon should survive. Some sandboxes forbid
-    // this, and the limits hold without it.
+    // If the host or the cgroup runs out of memory, the kernel should kill this process rather than
+    // the daemon. Some sandboxes forbid the write, and the limits hold without it.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let idle_bytes = address_space_bytes()?;
     // The limits end this process with signals that would dump its core.
@@ -85,12 +85,14 @@ fn address_space_bytes() -> io::Result<u64> {
         .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// CPU time rather than elapsed time, so that the load of the host cannot fail a job.
+/// Limits the next job. `idle_bytes` is the address space of this process before its first job.
+/// The limit is on CPU time rather than elapsed time, so that a busy host cannot fail a job.
 fn apply_limits(limits: Limits, idle_bytes: u64) -> io::Result<()> {
-    if limits.is_last_job {
+    if limits.dies_with_parent_thread {
         set_parent_process_death_signal(Some(Signal::KILL))?;
     }
-    // The kernel counts whole seconds, from the start of the process.
+    // The kernel counts whole seconds from the start of the process, so add the time of earlier
+    // jobs, rounded up.
     let used_seconds = clock_gettime(ClockId::ProcessCPUTime).tv_sec as u64 + 1;
     set_soft_limit(Resource::Cpu, used_seconds + limits.cpu_seconds)?;
     set_soft_limit(Resource::As, idle_bytes + limits.memory_bytes)

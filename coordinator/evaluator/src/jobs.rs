@@ -1,4 +1,4 @@
-//! All work whose cost a submitter, a viewer or a step controls, and that accounting cannot bound.
+//! Jobs: work on input from a submitter, a viewer or a step, whose cost is not known in advance.
 //!
 //! Each job is a serialisable input with a `run` method. The daemon passes it to `Evaluator::run`,
 //! and `run` executes in a child process with limits. A new job also needs a `JobKind`, and an arm
@@ -23,7 +23,7 @@ use dagmar_common::limits::{
 use dagmar_common::map_items::{ItemCatalog, ItemsError, ItemsRequest};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::StepState;
-use dagmar_common::scope::Scope;
+use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::value::Value;
 use dagmar_common::{data, json_list};
 use dagmar_compiler::{
@@ -33,19 +33,23 @@ use dagmar_compiler::{
 use dagmar_diagram::Diagram;
 use dagmar_storage::{BlobSource, StoredItems};
 
+/// Ranks decide between several writers of a name. The scopes built here have one value per name.
+const ANY_RANK: Rank = 0;
+
 /// Work without side effects, since it may run twice.
 pub trait Job: Encode + Decode<()> {
     type Output: Encode + Decode<()>;
 
     const KIND: JobKind;
-    /// What exceeds a limit, in the error.
+    /// The subject of the error message "... exceeds the limit of ...".
     const SUBJECT: &'static str;
-    /// What to do about that.
+    /// The help text of that error.
     const HELP: &'static str;
     const CPU_SECONDS_MAX: u64 = EVALUATION_CPU_SECONDS_MAX;
     const RESULT_BYTES_MAX: usize = EVALUATION_RESULT_BYTES_MAX;
-    /// Whether the daemon goes on to decode, copy or replicate the result. While an
-    /// [`Evaluator`](crate::Evaluator) has run such a job, its thread must not run one with another.
+    /// Whether the daemon goes on to decode, copy or replicate the result. Only one
+    /// [`Evaluator`](crate::Evaluator) at a time may hold such a result of the large lane. So a
+    /// thread must drop one evaluator before it runs such a job on another, or it may deadlock.
     const HAS_LARGE_RESULT: bool = false;
 
     fn run(&self, context: &mut Context, blobs: &dyn BlobSource) -> Result<Self::Output, Error>;
@@ -94,6 +98,22 @@ pub struct EncodedPipeline {
     pub parameters: Vec<(Arc<str>, Value)>,
 }
 
+impl CompilePipeline {
+    /// The given parameters as `NAME=VALUE`, the form that they have on a command line.
+    fn arguments(&self, text_parameters: &HashSet<&str>) -> Vec<String> {
+        let mut arguments = Vec::new();
+        for (name, json) in &self.parameters {
+            // A text parameter is taken literally, so the quotes of a JSON string must be removed.
+            let unquoted = match Value::parse(json) {
+                Ok(value) if text_parameters.contains(name.as_str()) => value.as_text(),
+                _ => None,
+            };
+            arguments.push(format!("{name}={}", unquoted.as_ref().unwrap_or(json)));
+        }
+        arguments
+    }
+}
+
 impl Job for CompilePipeline {
     type Output = EncodedPipeline;
 
@@ -103,27 +123,19 @@ impl Job for CompilePipeline {
     const HAS_LARGE_RESULT: bool = true;
 
     fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<EncodedPipeline, Error> {
-        // The text has no file here.
+        // The text comes from a request, so the file name in diagnostics is a placeholder.
         let compiled = compile("pipeline.yaml", &self.text);
         let Some(declarations) = &compiled.declarations else {
             return Err(rejection_error(&compiled.diagnostics));
         };
 
-        let texts: HashSet<&str> = declarations
+        let text_parameters: HashSet<&str> = declarations
             .parameters
             .iter()
             .filter(|parameter| parameter.kind == ParameterKind::Text)
             .map(|parameter| parameter.name.as_str())
             .collect();
-        let mut arguments = Vec::new();
-        for (name, json) in &self.parameters {
-            // The quotes of a JSON string would become part of a text.
-            let unquoted = match Value::parse(json) {
-                Ok(value) if texts.contains(name.as_str()) => value.as_text(),
-                _ => None,
-            };
-            arguments.push(format!("{name}={}", unquoted.as_ref().unwrap_or(json)));
-        }
+        let arguments = self.arguments(&text_parameters);
 
         let sources = ParameterSources {
             arguments: &arguments,
@@ -265,8 +277,8 @@ impl Job for FindUsedParameters {
     }
 }
 
-/// Evaluates conditions. Several share the limits of one job, which saves round trips; so only a
-/// condition that is alone in its job has exceeded a limit itself.
+/// Evaluates conditions. Several share the limits of one job, which saves round trips. If the job
+/// exceeds a limit, a condition can be blamed for that only if it was alone in the job.
 #[derive(Encode, Decode)]
 pub struct EvaluateConditions(pub Vec<Condition>);
 
@@ -318,9 +330,10 @@ impl Condition {
         let budget = ValueBudget::default();
         let mut parameters = Scope::default();
         for (name, value) in &self.parameters {
-            parameters.overlay = parameters
-                .overlay
-                .with(name, 0, budget.resolve(value, read)?);
+            parameters.overlay =
+                parameters
+                    .overlay
+                    .with(name, ANY_RANK, budget.resolve(value, read)?);
         }
 
         let bindings = ConditionBindings {
@@ -336,8 +349,8 @@ impl Condition {
     }
 }
 
-/// For a dry run: whether each expression is false with the initial parameters. One that fails, or
-/// needs a large value, is not.
+/// For a dry run: whether each expression is false with the initial parameters. An expression that
+/// fails, or that needs a large value, does not count as false.
 #[derive(Encode, Decode)]
 pub struct FindFalseConditions {
     pub expressions: Vec<String>,
@@ -354,7 +367,7 @@ impl Job for FindFalseConditions {
     fn run(&self, context: &mut Context, _: &dyn BlobSource) -> Result<Vec<bool>, Error> {
         let mut scope = Scope::default();
         for (name, value) in &self.parameters {
-            scope.overlay = scope.overlay.with(name, 0, value.clone());
+            scope.overlay = scope.overlay.with(name, ANY_RANK, value.clone());
         }
         let no_catalog = large_value::no_catalog();
         let mut are_false = Vec::with_capacity(self.expressions.len());
@@ -381,7 +394,8 @@ impl Job for ListItems {
     const KIND: JobKind = JobKind::ListItems;
     const SUBJECT: &'static str = "computing the items";
     const HELP: &'static str = "iterate over fewer items, or use a nested map";
-    /// [`ItemsRequest::compute`] has a better message for a list that is too long.
+    /// Above the limit of a list, so that [`ItemsRequest::compute`] refuses a long list first, with
+    /// its better message.
     const RESULT_BYTES_MAX: usize = 2 * MAP_ITEMS_BYTES_MAX;
     const HAS_LARGE_RESULT: bool = true;
 
@@ -434,7 +448,7 @@ impl Job for LayOutDiagram {
     const KIND: JobKind = JobKind::LayOutDiagram;
     const SUBJECT: &'static str = "the layout of the diagram";
     const HELP: &'static str = "fold composite steps, or use the timeline";
-    /// The daemon keeps several diagrams.
+    /// This is small because the daemon keeps several diagrams in memory.
     const RESULT_BYTES_MAX: usize = 8 << 20;
 
     fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<Diagram, Error> {

@@ -33,7 +33,7 @@ const QUICK_LIMITS: Limits = Limits {
     memory_bytes: 32 << 20,
     cpu_seconds: 1,
     result_bytes: 1 << 20,
-    is_last_job: false,
+    dies_with_parent_thread: false,
 };
 /// A waiting request occupies a thread, so one namespace may have only this many.
 const QUICK_REQUESTS_WAITING_MAX: usize = 128;
@@ -43,19 +43,19 @@ const LARGE_REQUESTS_WAITING_MAX: usize = 8;
 static QUICK_LANE: Turns = Turns::new(QUICK_PROCESSES_MAX);
 static IDLE_PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 static LARGE_LANE: Turns = Turns::new(1);
-/// The right to hold a result of the large lane, which a few bytes of input can make large. It is
-/// always taken before the lane.
+/// A few bytes of input can produce a large result, so only one evaluator at a time may hold results
+/// of the large lane. This turn is always taken before that of `LARGE_LANE`, to avoid a deadlock.
 static LARGE_RESULT: Turns = Turns::new(1);
 
-/// Runs the jobs of one request or one decision. Keep it until their results are dropped: a large
-/// result holds back the next one until then.
+/// Runs the jobs of one request or one decision. Keep it until their results are dropped: once it
+/// has produced a large result, other evaluators wait for it to be dropped before they produce one.
 ///
 /// An error with a [transient](Code::is_transient) code says nothing about the job, which can be
 /// tried again. Any other error is the job's own, or names the limit that it has exceeded.
 pub struct Evaluator {
     namespace: Namespace,
     mode: Mode,
-    large_result: RefCell<Option<Turn<'static>>>,
+    large_result_turn: RefCell<Option<Turn<'static>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Evaluator {
         Evaluator::new(namespace, Mode::Request)
     }
 
-    /// For a thread of its own, which waits as long as it takes.
+    /// For a caller with a thread of its own. A job waits for its turn however many are waiting.
     pub fn for_background(namespace: &Namespace) -> Self {
         Evaluator::new(namespace, Mode::Background)
     }
@@ -91,7 +91,7 @@ impl Evaluator {
         Evaluator {
             namespace: namespace.clone(),
             mode,
-            large_result: RefCell::new(None),
+            large_result_turn: RefCell::new(None),
         }
     }
 
@@ -145,19 +145,19 @@ impl Evaluator {
         job: &J,
         blobs: &dyn BlobSource,
     ) -> Result<J::Output, Failure> {
-        if J::HAS_LARGE_RESULT && self.large_result.borrow().is_none() {
+        if J::HAS_LARGE_RESULT && self.large_result_turn.borrow().is_none() {
             let turn = self.wait(&LARGE_RESULT, LARGE_REQUESTS_WAITING_MAX)?;
-            self.large_result.replace(Some(turn));
+            self.large_result_turn.replace(Some(turn));
         }
         let _turn = self.wait(&LARGE_LANE, LARGE_REQUESTS_WAITING_MAX)?;
         let limits = Limits {
             memory_bytes: EVALUATION_MEMORY_BYTES_MAX,
             cpu_seconds: J::CPU_SECONDS_MAX,
             result_bytes: J::RESULT_BYTES_MAX,
-            is_last_job: true,
+            dies_with_parent_thread: true,
         };
 
-        // A variable, so that the process ends before the turn does.
+        // `process` is dropped before `_turn`, so its memory is free when the next job starts.
         let mut process = Process::start()?;
         process.run(job, limits, blobs)
     }

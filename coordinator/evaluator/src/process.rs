@@ -112,19 +112,21 @@ impl Process {
         // An early return leaves the child in the middle of a job, so it must not be reused.
         self.is_between_jobs = false;
         self.send(job, limits)
-            .map_err(|error| self.cause_of(&error))?;
+            .map_err(|error| self.kill_and_diagnose(&error))?;
         loop {
-            match protocol::read(&mut self.socket).map_err(|error| self.cause_of(&error))? {
+            match protocol::read(&mut self.socket)
+                .map_err(|error| self.kill_and_diagnose(&error))?
+            {
                 Message::Ready => {}
                 Message::Open(blob) => {
                     let sent = protocol::send_file(self.socket.get_ref(), &blobs.open_blob(blob)?);
-                    sent.map_err(|error| self.cause_of(&error))?;
+                    sent.map_err(|error| self.kill_and_diagnose(&error))?;
                 }
                 Message::Prefetch(digests) => blobs.prefetch(&digests)?,
                 Message::Succeeded => {
                     let output = protocol::read(&mut self.socket);
                     self.is_between_jobs = output.is_ok();
-                    return output.map_err(|error| self.cause_of(&error));
+                    return output.map_err(|error| self.kill_and_diagnose(&error));
                 }
                 Message::ResultTooLarge => {
                     self.is_between_jobs = true;
@@ -153,8 +155,9 @@ impl Process {
         socket.flush()
     }
 
-    /// Why the connection broke. A child that is dying keeps its own signal, despite the kill.
-    fn cause_of(&mut self, error: &io::Error) -> Failure {
+    /// Ends the child after its connection broke, and finds the cause from its exit status. If the
+    /// child was already dying, the status has the original signal rather than that of this kill.
+    fn kill_and_diagnose(&mut self, error: &io::Error) -> Failure {
         let status = match self.child.kill().and_then(|()| self.child.wait()) {
             Ok(status) => status,
             Err(_) => return unavailable("has lost", error).into(),

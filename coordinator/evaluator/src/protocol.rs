@@ -26,12 +26,13 @@ const CONFIG: Configuration = config::standard();
 
 #[derive(Clone, Copy, Encode, Decode)]
 pub struct Limits {
-    /// Beyond what the child needs before its first job.
+    /// The address space for the job, in addition to what the child had before its first job.
     pub memory_bytes: u64,
     pub cpu_seconds: u64,
     pub result_bytes: usize,
-    /// Whether the child is not needed after the job, or without the thread that has started it.
-    pub is_last_job: bool,
+    /// Whether the kernel kills the child when the thread that started it ends. This must be false
+    /// for a child that other threads will reuse.
+    pub dies_with_parent_thread: bool,
 }
 
 #[derive(Encode, Decode)]

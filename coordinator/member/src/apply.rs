@@ -20,7 +20,9 @@ use crate::state_hashes::StateHashes;
 /// An applied entry whose effects are not dispatched yet.
 #[derive(Clone, Copy, Debug)]
 pub struct UndispatchedEntry {
+    /// When applying the entry started.
     started_at: BootTime,
+    /// Whether the entry has commands, unlike an empty entry or a membership change.
     is_batch: bool,
     /// Whether the current leadership proposed the entry; only then does it perform the effects.
     is_own: bool,
@@ -73,7 +75,7 @@ impl<T, L> Member<T, L> {
         self.state_hashes
             .on_applied(index, &self.state, &self.applied);
         self.last_applied = position;
-        self.is_full = false;
+        self.is_log_full = false;
         self.replica.on_applied(index);
 
         // Retry reads now, so that one requested before the first entry of a term does not have to
@@ -116,13 +118,30 @@ impl<T, L> Member<T, L> {
             return false;
         };
 
-        let LogPosition { index, term } = self.last_applied;
         if is_batch {
             self.latency.on_applied(started_at, self.now.boot);
         }
+        self.answer_waiters(is_batch);
+
+        if let Some(leadership) = &mut self.leadership {
+            leadership.on_applied(self.last_applied.index, &self.applied.effects, &self.state);
+        }
+        self.route_session_outputs();
+        // The effects of an earlier leader's entry can be skipped: this leader's `LeaderUp` command
+        // emits again those that are still pending.
+        if is_own {
+            self.request_archives_and_decisions();
+        }
+        true
+    }
+
+    /// Replies to the clients whose proposals were decided by the last applied entry.
+    fn answer_waiters(&mut self, is_batch: bool) {
+        let LogPosition { index, term } = self.last_applied;
         for (outcome, tickets) in self.waiters.on_applied(term, index, !is_batch) {
             match outcome {
                 ProposalOutcome::Applied => {
+                    // Both lists have one element for each command of the entry, in order.
                     let replies = tickets.into_iter().zip(self.applied.replies.drain(..));
                     for (ticket, reply) in replies {
                         if let Some(ticket) = ticket {
@@ -134,33 +153,26 @@ impl<T, L> Member<T, L> {
                 ProposalOutcome::Dropped | ProposalOutcome::Unknown => self.reply_dropped(tickets),
             }
         }
+    }
 
-        if let Some(leadership) = &mut self.leadership {
-            leadership.on_applied(index, &self.applied.effects, &self.state);
-        }
-        self.route_session_outputs();
-        // Entries of earlier leaders are covered by `LeaderUp`, which repeats what is still
-        // pending.
-        if is_own {
-            for effect in &self.applied.effects {
-                match effect {
-                    Effect::Archive { run } => {
-                        self.outputs.push_back(MemberOutput::Archive { run: *run });
-                    }
-                    Effect::Decide { run, node } => {
-                        let request = self.state.decision_request(*run, *node).map(Box::new);
-                        self.outputs.extend(request.map(MemberOutput::Decide));
-                    }
-                    _ => {}
+    fn request_archives_and_decisions(&mut self) {
+        for effect in &self.applied.effects {
+            match effect {
+                Effect::Archive { run } => {
+                    self.outputs.push_back(MemberOutput::Archive { run: *run });
                 }
+                Effect::Decide { run, node } => {
+                    let request = self.state.decision_request(*run, *node).map(Box::new);
+                    self.outputs.extend(request.map(MemberOutput::Decide));
+                }
+                _ => {}
             }
         }
-        true
     }
 
     /// Replaces the state by the leader's snapshot. The outcome of older proposals is unknown.
     pub(crate) fn install_snapshot(&mut self) -> bool {
-        let Some(ReceivedSnapshot { meta, state }) = self.installed.take() else {
+        let Some(ReceivedSnapshot { meta, state }) = self.snapshot_to_install.take() else {
             return false;
         };
         self.state = state;

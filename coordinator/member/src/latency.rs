@@ -11,8 +11,8 @@ const TURNS_PER_WRITE_MAX: u64 = 16;
 #[derive(Debug, Default)]
 pub struct LatencyTracker {
     write_started_at: BootTime,
-    write: Span,
-    apply: Span,
+    mean_write: Span,
+    mean_apply: Span,
 }
 
 impl LatencyTracker {
@@ -21,20 +21,23 @@ impl LatencyTracker {
     }
 
     pub fn on_write_finished(&mut self, now: BootTime) {
-        self.write = moving_average(
-            self.write,
+        self.mean_write = moving_average(
+            self.mean_write,
             Span(now.0.saturating_sub(self.write_started_at.0)),
         );
     }
 
     pub fn on_applied(&mut self, started_at: BootTime, ended_at: BootTime) {
-        self.apply = moving_average(self.apply, Span(ended_at.0.saturating_sub(started_at.0)));
+        self.mean_apply = moving_average(
+            self.mean_apply,
+            Span(ended_at.0.saturating_sub(started_at.0)),
+        );
     }
 
     /// As many entries as are applied during one write, so that neither the disk nor the state
     /// machine waits for the other.
     pub fn turns_per_write(&self) -> u64 {
-        (self.write.0 / self.apply.0.max(1)).clamp(1, TURNS_PER_WRITE_MAX)
+        (self.mean_write.0 / self.mean_apply.0.max(1)).clamp(1, TURNS_PER_WRITE_MAX)
     }
 }
 

@@ -46,13 +46,21 @@ pub struct Leadership {
     /// so `LeaderUp` is proposed only once they are all applied.
     first_index: LogIndex,
     leader: Leader,
+    /// None until [`start`](Self::start) is called. Nothing is proposed before that.
     clock: Option<LogClock>,
-    /// The ruleset level with which this leader started.
+    /// The ruleset level with which this leader started. It has no meaning before the start.
     level: u32,
-    proposed_at: BootTime,
+    last_proposed_at: BootTime,
     inputs: Vec<LeaderInput>,
     /// Requests of the sessions that the member has not taken yet.
     pub outputs: Vec<LeaderOutput>,
+}
+
+pub struct LeadershipStart {
+    /// The commands with which the first entry must begin.
+    pub commands: Vec<Command>,
+    /// The stream and the session of the worker in this process, if there is one.
+    pub local_session: Option<(StreamNo, Session)>,
 }
 
 /// An entry to propose, and the ticket of each of its commands.
@@ -69,7 +77,7 @@ impl Leadership {
             leader: Leader::new(term, lost_after),
             clock: None,
             level: 0,
-            proposed_at: BootTime(0),
+            last_proposed_at: BootTime(0),
             inputs: Vec::new(),
             outputs: Vec::new(),
         }
@@ -96,19 +104,22 @@ impl Leadership {
         !self.has_started() && applied.0 + 1 >= self.first_index.0
     }
 
-    /// Returns the first commands of the first entry, and the session of a worker in this process.
+    /// Starts the clock at `log_time`, and opens the session of the worker in this process.
     pub fn start(
         &mut self,
         boot: BootTime,
         log_time: LogTime,
         ruleset: Ruleset,
         local_worker: Option<(StreamNo, WorkerHello)>,
-    ) -> (Vec<Command>, Option<(StreamNo, Session)>) {
+    ) -> LeadershipStart {
         self.clock = Some(LogClock::new(log_time, boot));
         self.level = ruleset.level;
         let mut commands = vec![Command::LeaderUp(Box::new(ruleset))];
         let Some((stream, hello)) = local_worker else {
-            return (commands, None);
+            return LeadershipStart {
+                commands,
+                local_session: None,
+            };
         };
 
         let now = self.now(boot);
@@ -119,19 +130,27 @@ impl Leadership {
             local_session: Some(session),
             ..hello
         }));
-        (commands, Some((stream, session)))
+        LeadershipStart {
+            commands,
+            local_session: Some((stream, session)),
+        }
     }
 
-    /// When the leader must next be polled. If proposals are `is_blocked`, a due deadline waits until
-    /// they are unblocked instead of setting a timer.
-    pub fn next_wakeup(&self, state: &State, now: BootTime, is_blocked: bool) -> BootTime {
+    /// When the leader must next be polled. A deadline of the state can fire only through an entry,
+    /// so it is ignored while proposals are blocked.
+    pub fn next_wakeup(
+        &self,
+        state: &State,
+        now: BootTime,
+        are_proposals_blocked: bool,
+    ) -> BootTime {
         let wakeup = self.leader.next_wakeup();
         match (state.next_deadline(), &self.clock) {
-            (Some(deadline), Some(clock)) if !is_blocked => {
+            (Some(deadline), Some(clock)) if !are_proposals_blocked => {
                 let due = now + clock.until(deadline, now);
                 wakeup
                     .min(due)
-                    .min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
+                    .min(self.last_proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
             }
             _ => wakeup,
         }
@@ -184,21 +203,15 @@ impl Leadership {
             mut commands,
             mut tickets,
         } = queue.take_batch();
-        // Without commands, an entry is needed only to continue pending work, to fire a timer, or
-        // to record the progress of log time towards one.
         if commands.is_empty() {
-            let deadline = state.next_deadline();
-            let is_checkpoint_recent = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
-            if !state.has_agenda()
-                && deadline.is_none_or(|deadline| deadline > at && is_checkpoint_recent)
-            {
+            if !self.needs_entry_without_commands(state, now.boot, at) {
                 return None;
             }
             commands.push(Command::Continue);
             tickets.push(None);
         }
 
-        self.proposed_at = now.boot;
+        self.last_proposed_at = now.boot;
         let batch = CommandBatch {
             term: self.term,
             at,
@@ -206,6 +219,18 @@ impl Leadership {
             commands,
         };
         Some(NextEntry { batch, tickets })
+    }
+
+    /// Whether an entry is needed to continue pending work, to fire a timer, or to record the
+    /// progress of log time towards a timer.
+    fn needs_entry_without_commands(&self, state: &State, boot: BootTime, at: LogTime) -> bool {
+        if state.has_agenda() {
+            return true;
+        }
+        let is_checkpoint_due = boot >= self.last_proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
+        state
+            .next_deadline()
+            .is_some_and(|deadline| deadline <= at || is_checkpoint_due)
     }
 
     /// Resolves pending worker commands; called before the entry is applied.

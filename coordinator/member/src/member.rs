@@ -42,7 +42,6 @@ pub const FIRST_REMOTE_STREAM: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
     pub replica: ReplicaConfig,
-    /// The election timeout.
     pub election_timeout: Span,
     /// How long a worker may be disconnected before its leases end; None for the default.
     pub lost_after: Option<Span>,
@@ -84,6 +83,7 @@ pub struct Member<T, L> {
     /// Present only while this replica leads.
     pub(crate) leadership: Option<Leadership>,
     pub(crate) queue: ProposalQueue<T>,
+    /// For each proposed entry, the ticket of each of its commands.
     pub(crate) waiters: Waiters<Vec<Option<T>>>,
     pub(crate) pending_reads: PendingReads<L>,
     pub(crate) disk_watchdog: DiskWatchdog,
@@ -95,21 +95,22 @@ pub struct Member<T, L> {
     pub(crate) state_limit: u64,
     /// Snapshots from a leader that are not in a write yet.
     pub(crate) received_snapshots: Vec<ReceivedSnapshot>,
-    /// The snapshot in the current write.
-    pub(crate) installing: Option<ReceivedSnapshot>,
+    /// The received snapshot that the write in flight makes the base of the log.
+    pub(crate) snapshot_in_write: Option<ReceivedSnapshot>,
     /// A snapshot that is durable but has not replaced the state yet.
-    pub(crate) installed: Option<ReceivedSnapshot>,
+    pub(crate) snapshot_to_install: Option<ReceivedSnapshot>,
     pub(crate) lost_after: Option<Span>,
     pub(crate) local_worker: Option<WorkerHello>,
     pub(crate) local_stream_count: u64,
     /// Whether a write is in flight; commands that arrive meanwhile wait for the next entry.
     pub(crate) is_writing: bool,
     /// Whether the log accepts nothing more until something is committed.
-    pub(crate) is_full: bool,
+    pub(crate) is_log_full: bool,
     pub(crate) should_campaign: bool,
+    /// Entries that are committed and wait to be applied.
     pub(crate) committed: VecDeque<CommittedEntry>,
     pub(crate) undispatched: Option<UndispatchedEntry>,
-    pub(crate) reads: Vec<CompletedRead>,
+    pub(crate) completed_reads: Vec<CompletedRead>,
     pub(crate) outputs: VecDeque<MemberOutput<T, L>>,
     pub(crate) turn: Turn,
     pub(crate) now: Now,
@@ -153,17 +154,17 @@ impl<T, L> Member<T, L> {
             alerts_operator: false,
             state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
             received_snapshots: Vec::new(),
-            installing: None,
-            installed: None,
+            snapshot_in_write: None,
+            snapshot_to_install: None,
             lost_after: config.lost_after,
             local_worker: config.local_worker,
             local_stream_count: 0,
             is_writing: false,
-            is_full: false,
+            is_log_full: false,
             should_campaign: false,
             committed: VecDeque::new(),
             undispatched: None,
-            reads: Vec::new(),
+            completed_reads: Vec::new(),
             outputs: VecDeque::new(),
             turn: Turn::default(),
             now,
@@ -200,7 +201,7 @@ impl<T, L> Member<T, L> {
         self.disk_watchdog.on_write_finished();
         self.latency.on_write_finished(now.boot);
         self.replica.on_persisted(token);
-        self.installed = self.installing.take();
+        self.snapshot_to_install = self.snapshot_in_write.take();
     }
 
     /// Reports that the requested snapshot is durable.
@@ -321,7 +322,7 @@ impl<T, L> Member<T, L> {
             return self.next_tick;
         };
         leadership
-            .next_wakeup(&self.state, now, self.is_blocked())
+            .next_wakeup(&self.state, now, self.are_proposals_blocked())
             .min(self.next_tick)
     }
 
@@ -415,7 +416,8 @@ impl<T, L> Member<T, L> {
         self.outputs.push_back(MemberOutput::Halt(reason));
     }
 
-    /// Replies `Dropped`: the command may or may not take effect; retrying the request reveals it.
+    /// Replies `Dropped`: the command may or may not take effect. The client learns which by
+    /// repeating its request.
     pub(crate) fn reply_dropped(&mut self, tickets: impl IntoIterator<Item = Option<T>>) {
         let dropped = tickets.into_iter().flatten();
         let replies = dropped.map(|ticket| MemberOutput::Reply {

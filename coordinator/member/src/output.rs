@@ -20,7 +20,7 @@ pub enum MemberOutput<T, L> {
     /// its chunks first and pass the result to [`report_snapshot`](crate::Member::report_snapshot).
     ToPeer(OutgoingMessage),
     /// Makes a write durable in one transaction, answered by
-    /// [`persisted`](crate::Member::persisted). No other write comes before the answer.
+    /// [`on_persisted`](crate::Member::on_persisted). No other write comes before the answer.
     Persist(PersistRequest),
     /// An entry was applied, and no client has been notified yet. Until the next output is
     /// requested, the state and [`effects`](crate::Member::effects) are as the entry left them.

@@ -54,7 +54,7 @@ impl<L> PendingReads<L> {
 
     /// For each waiting read, whether it belongs to the leader's sessions.
     #[cfg(test)]
-    pub fn rounds(&self) -> Vec<bool> {
+    pub fn are_quorum_rounds(&self) -> Vec<bool> {
         let all = self.waiting.values().chain(&self.dropped);
         all.map(|origin| matches!(origin, ReadOrigin::QuorumRound(_)))
             .collect()

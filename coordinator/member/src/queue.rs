@@ -87,20 +87,21 @@ impl<T> ProposalQueue<T> {
             tickets: Vec::new(),
         };
         let mut bytes = 0;
-        while let Some(proposal) = self.waiting.front() {
+        while let Some(proposal) = self.waiting.pop_front() {
             bytes += proposal.command.estimated_size();
             // The first command is taken whatever its size, or it would block the queue forever.
             if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() && !proposal.is_attached() {
+                self.waiting.push_front(proposal);
                 return batch;
             }
-            batch.push(self.waiting.pop_front());
+            batch.push(proposal);
         }
 
-        if let Some(proposal) = self.chunks.front()
-            && (batch.commands.is_empty()
-                || bytes + proposal.command.estimated_size() <= ENTRY_BYTES_MAX)
-        {
-            batch.push(self.chunks.pop_front());
+        let has_room_for_chunk = self.chunks.front().is_some_and(|chunk| {
+            batch.commands.is_empty() || bytes + chunk.command.estimated_size() <= ENTRY_BYTES_MAX
+        });
+        if has_room_for_chunk && let Some(chunk) = self.chunks.pop_front() {
+            batch.push(chunk);
         }
         batch
     }
@@ -131,11 +132,9 @@ impl<T> ProposalQueue<T> {
 }
 
 impl<T> QueuedBatch<T> {
-    fn push(&mut self, proposal: Option<Proposal<T>>) {
-        if let Some(Proposal { command, ticket }) = proposal {
-            self.commands.push(command);
-            self.tickets.push(ticket);
-        }
+    fn push(&mut self, proposal: Proposal<T>) {
+        self.commands.push(proposal.command);
+        self.tickets.push(proposal.ticket);
     }
 }
 

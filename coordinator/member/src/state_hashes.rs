@@ -58,6 +58,7 @@ impl StateHashes {
     }
 }
 
+/// The hash to start with after the entry at `index`. None unless that entry ends a block.
 fn initial_hash(index: LogIndex) -> Option<u64> {
     index.0.is_multiple_of(BLOCK_ENTRIES).then_some(0)
 }

@@ -104,14 +104,14 @@ fn a_quorum_round_is_dropped_when_the_role_changes() {
     member.read(7);
     let _ = output_names(&mut member, at(1));
     assert_eq!(
-        member.pending_reads.rounds(),
+        member.pending_reads.are_quorum_rounds(),
         [true, false],
         "without a leader, reads are kept for a retry"
     );
 
     member.campaign();
     member.next_output(at(2));
-    assert!(!member.pending_reads.rounds().contains(&true));
+    assert!(!member.pending_reads.are_quorum_rounds().contains(&true));
 }
 
 #[test]

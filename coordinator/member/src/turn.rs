@@ -20,7 +20,8 @@ use crate::output::{HaltReason, MemberOutput};
 use crate::pending_reads::ReadOrigin;
 use crate::queue::{Proposal, QueuedBatch};
 
-/// Events since the replica was last asked for work.
+/// Marks the steps that would otherwise always have work, so that `step` gets past them. It is reset
+/// when the replica returns work, and when the member becomes idle.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
     /// Whether the sessions have seen the current time.
@@ -65,8 +66,8 @@ impl<T, L> Member<T, L> {
 
     /// Answers the reads whose index is applied.
     fn release_reads(&mut self) -> bool {
-        let has_reads = !self.reads.is_empty();
-        for read in std::mem::take(&mut self.reads) {
+        let has_reads = !self.completed_reads.is_empty();
+        for read in std::mem::take(&mut self.completed_reads) {
             match self.pending_reads.complete(read) {
                 Some((ReadOrigin::Client(ticket), _)) => {
                     self.outputs.push_back(MemberOutput::ReadReady(ticket))
@@ -127,7 +128,7 @@ impl<T, L> Member<T, L> {
         let mut local_worker = None;
         if let Some(worker) = &mut self.local_worker {
             self.local_stream_count += 1;
-            // The attempts left by an earlier process are reported once.
+            // `held` has the attempts that an earlier process left. Only the first hello lists them.
             let held = std::mem::take(&mut worker.held);
             let hello = WorkerHello {
                 held,
@@ -141,10 +142,9 @@ impl<T, L> Member<T, L> {
             .with_state_limit(self.state_limit);
         ruleset.alerts_operator = self.alerts_operator;
 
-        let (commands, ready) =
-            leadership.start(self.now.boot, self.state.log_time(), ruleset, local_worker);
-        self.queue.push_front_all(commands);
-        if let Some((stream, session)) = ready {
+        let start = leadership.start(self.now.boot, self.state.log_time(), ruleset, local_worker);
+        self.queue.push_front_all(start.commands);
+        if let Some((stream, session)) = start.local_session {
             self.outputs
                 .push_back(MemberOutput::LocalWorkerReady { stream, session });
         }
@@ -222,7 +222,8 @@ impl<T, L> Member<T, L> {
         self.propose_next();
         let Some(work) = self.replica.ready() else {
             if !self.is_writing {
-                // Consensus has put every snapshot that it wants into a write.
+                // Raft is idle, so it would have put an accepted snapshot into a write by now. It
+                // has ignored those that are left.
                 self.received_snapshots.clear();
             }
             return false;
@@ -239,31 +240,35 @@ impl<T, L> Member<T, L> {
         }
 
         self.committed.extend(work.committed);
-        self.reads.extend(work.reads);
+        self.completed_reads.extend(work.reads);
         true
     }
 
-    /// Proposes the queued commands as one entry, unless a write is in flight. While the agenda is
-    /// long and no task is leased, several agenda turns share the write: as many as can be applied
-    /// during one write. With leased tasks there is only one, since an outcome would wait for all.
+    /// Proposes the queued commands as one entry, unless proposals are blocked.
+    ///
+    /// The *agenda* is work that the state machine spreads over several entries. While there is some,
+    /// further entries share the same write, to speed it up. That is not done while a task is
+    /// leased, because the outcome of the task would have to wait for all of those entries.
     fn propose_next(&mut self) {
-        if self.is_blocked() {
+        if self.are_proposals_blocked() {
             return;
         }
         self.refuse_unsupported();
-        let mut turns = if self.state.has_leases() {
+        let entries_max = if self.state.has_leases() {
             1
         } else {
             self.latency.turns_per_write()
         };
-        while self.propose_one() && self.state.has_agenda() && turns > 1 {
-            turns -= 1;
+        for _ in 0..entries_max {
+            let was_proposed = self.propose_one();
+            if !was_proposed || !self.state.has_agenda() {
+                break;
+            }
         }
     }
 
-    /// Whether proposals wait for something other than the time.
-    pub(crate) fn is_blocked(&self) -> bool {
-        self.is_writing || self.is_full || self.replica.is_transferring_leadership()
+    pub(crate) fn are_proposals_blocked(&self) -> bool {
+        self.is_writing || self.is_log_full || self.replica.is_transferring_leadership()
     }
 
     /// Rejects queued commands that a member at a lower level does not support.
@@ -281,6 +286,7 @@ impl<T, L> Member<T, L> {
         }
     }
 
+    /// Returns whether an entry was added to the log.
     fn propose_one(&mut self) -> bool {
         let Some(leadership) = &mut self.leadership else {
             return false;
@@ -302,7 +308,7 @@ impl<T, L> Member<T, L> {
                 true
             }
             Err(ProposeError::Full) => {
-                self.is_full = true;
+                self.is_log_full = true;
                 self.queue.requeue(QueuedBatch {
                     commands: batch.commands,
                     tickets,
@@ -326,9 +332,10 @@ impl<T, L> Member<T, L> {
                 .received_snapshots
                 .iter()
                 .position(|received| received.meta == *meta);
-            self.installing = position.map(|index| self.received_snapshots.swap_remove(index));
+            self.snapshot_in_write =
+                position.map(|index| self.received_snapshots.swap_remove(index));
             assert!(
-                self.installing.is_some(),
+                self.snapshot_in_write.is_some(),
                 "a snapshot that was not received: {}",
                 meta.index
             );
@@ -337,9 +344,10 @@ impl<T, L> Member<T, L> {
     }
 
     fn change_role(&mut self, role_state: RoleState) {
-        if std::mem::replace(&mut self.role_state, role_state) == role_state {
+        if self.role_state == role_state {
             return;
         }
+        self.role_state = role_state;
         let is_leader = role_state.role == RaftRole::Leader;
         // On winning, Raft has appended the term's empty entry, so that is the last one.
         let first_index = self.replica.status().last;
@@ -352,7 +360,7 @@ impl<T, L> Member<T, L> {
             }
         }
 
-        self.is_full = false;
+        self.is_log_full = false;
         self.pending_reads.drop_quorum_rounds();
         self.outputs
             .push_back(MemberOutput::RoleChanged(role_state));

@@ -8,16 +8,16 @@ use dagmar_common::time::Span;
 
 use crate::config::ELECTION_TICKS;
 
-/// Ticks after which an unfinished write stops the ticks.
+/// The duration of a write, in ticks, from which the disk counts as slow.
 const SLOW_AFTER_TICKS: u64 = ELECTION_TICKS / 2;
 /// The time after which an unfinished write is given up and the process aborts.
 const HUNG_AFTER: Span = Span::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskHealth {
-    /// No write is in flight, or only a recent one: tick.
+    /// No write is in flight, or only a recent one. Pass the tick on to the replica.
     Healthy,
-    /// Do not tick.
+    /// Withhold the tick from the replica, so that it sends no heartbeats.
     Slow,
     /// Abort: the result of the write is unknown, and retrying would not reveal it.
     Hung,
@@ -52,10 +52,12 @@ impl DiskWatchdog {
             return DiskHealth::Healthy;
         };
         *ticks += 1;
-        match *ticks {
-            hung if hung >= self.hung_after_ticks => DiskHealth::Hung,
-            SLOW_AFTER_TICKS.. => DiskHealth::Slow,
-            _ => DiskHealth::Healthy,
+        if *ticks >= self.hung_after_ticks {
+            DiskHealth::Hung
+        } else if *ticks >= SLOW_AFTER_TICKS {
+            DiskHealth::Slow
+        } else {
+            DiskHealth::Healthy
         }
     }
 }

@@ -54,7 +54,7 @@ pub struct SnapshotMeta {
     pub membership: Membership,
 }
 
-/// Identifies one [`PersistRequest`]; pass it to [`persisted`](crate::Replica::persisted).
+/// Identifies one [`PersistRequest`]; pass it to [`on_persisted`](crate::Replica::on_persisted).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteToken(pub(crate) u64);
 
@@ -133,40 +133,51 @@ impl RecoveredLog {
     /// Completes a snapshot installation that a crash interrupted, and rejects any other
     /// inconsistency between snapshot, log and hard state.
     pub fn reconciled(mut self) -> Result<Self, InconsistentLog> {
-        let refuse = |reason: String| Err(InconsistentLog { reason });
+        self.check_no_gaps()?;
+        self.discard_superseded_entries()?;
+        self.advance_hard_state_to_base();
+        self.check_hard_state()?;
+        Ok(self)
+    }
+
+    fn check_no_gaps(&self) -> Result<(), InconsistentLog> {
         for pair in self.entries.windows(2) {
-            if pair[1].index.0 != pair[0].index.0 + 1 || pair[1].term < pair[0].term {
-                let index = pair[1].index;
-                let previous = pair[0].index;
-                return refuse(format!("entry {index} follows entry {previous}"));
+            let previous = &pair[0];
+            let entry = &pair[1];
+            if entry.index.0 != previous.index.0 + 1 || entry.term < previous.term {
+                return inconsistent(format!(
+                    "entry {} follows entry {}",
+                    entry.index, previous.index
+                ));
             }
         }
 
-        let base = &self.base;
-        if self
-            .entries
-            .first()
-            .is_some_and(|entry| entry.index.0 > base.index.0 + 1)
+        if let Some(first) = self.entries.first()
+            && first.index.0 > self.base.index.0 + 1
         {
-            let first = self.entries[0].index;
-            return refuse(format!(
-                "the log starts at {first}, but the snapshot ends at {}",
-                base.index
+            return inconsistent(format!(
+                "the log starts at {}, but the snapshot ends at {}",
+                first.index, self.base.index
             ));
         }
+        Ok(())
+    }
 
+    /// Empties the log if the process crashed after a leader's snapshot became durable, but before
+    /// the snapshot replaced the log. Such a log either ends before the snapshot, or has an
+    /// uncommitted entry of an older term at the snapshot's index.
+    fn discard_superseded_entries(&mut self) -> Result<(), InconsistentLog> {
+        let base = &self.base;
         let at_base = self.entries.iter().find(|entry| entry.index == base.index);
-        if let Some(entry) = at_base.filter(|entry| entry.term > base.term) {
-            let term = entry.term;
-            let index = entry.index;
-            return refuse(format!(
-                "entry {index} has term {term}, but the snapshot has term {}",
-                base.term
+        if let Some(entry) = at_base
+            && entry.term > base.term
+        {
+            return inconsistent(format!(
+                "entry {} has term {}, but the snapshot has term {}",
+                entry.index, entry.term, base.term
             ));
         }
 
-        // The process crashed after a leader's snapshot became durable but before it replaced the
-        // log. The log ends before the snapshot, or continues with uncommitted entries.
         let ends_before = self
             .entries
             .last()
@@ -174,27 +185,39 @@ impl RecoveredLog {
         if ends_before || at_base.is_some_and(|entry| entry.term < base.term) {
             self.entries.clear();
         }
+        Ok(())
+    }
 
-        let last = self.last_index();
-        let last_term = self.entries.last().map_or(base.term, |entry| entry.term);
-        let hard_state = &mut self.hard_state;
-        if hard_state.term < base.term {
-            // A vote in the snapshot's term would have been durable together with that term.
-            *hard_state = HardState {
-                term: base.term,
+    fn advance_hard_state_to_base(&mut self) {
+        if self.hard_state.term < self.base.term {
+            // This replica has not voted in the snapshot's term: the write that stored the vote
+            // would have stored that term too.
+            self.hard_state = HardState {
+                term: self.base.term,
                 vote: None,
-                commit: base.index,
+                commit: self.base.index,
             };
         }
+        self.hard_state.commit = self.hard_state.commit.max(self.base.index);
+    }
 
-        hard_state.commit = hard_state.commit.max(base.index);
-        if hard_state.commit > last || hard_state.term < last_term {
-            let HardState { term, commit, .. } = hard_state;
-            return refuse(format!(
+    fn check_hard_state(&self) -> Result<(), InconsistentLog> {
+        let HardState { term, commit, .. } = self.hard_state;
+        let last = self.last_index();
+        let last_term = self
+            .entries
+            .last()
+            .map_or(self.base.term, |entry| entry.term);
+        if commit > last || term < last_term {
+            return inconsistent(format!(
                 "term {term} and commit index {commit} do not match the last entry {last} of term \
                  {last_term}"
             ));
         }
-        Ok(self)
+        Ok(())
     }
+}
+
+fn inconsistent(reason: String) -> Result<(), InconsistentLog> {
+    Err(InconsistentLog { reason })
 }

@@ -74,18 +74,18 @@ pub(crate) fn parse(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Mess
         return refuse("not a Raft message");
     };
     match validate(from, to, &message) {
-        Some(reason) => refuse(reason),
-        None => Ok(message),
+        Ok(()) => Ok(message),
+        Err(reason) => refuse(reason),
     }
 }
 
-fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static str> {
+fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Result<(), &'static str> {
     let kind = message.get_msg_type();
     if message.from != from.0 || message.to != to.0 || from == to {
-        return Some("wrong sender or receiver");
+        return Err("wrong sender or receiver");
     }
     if is_local_msg(kind) {
-        return Some("local-only message type");
+        return Err("local-only message type");
     }
 
     // Followers never forward proposals: the answer would be lost on the way back.
@@ -93,54 +93,63 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
         kind,
         MessageType::MsgPropose | MessageType::MsgTransferLeader
     ) {
-        return Some("forwarded proposal");
+        return Err("forwarded proposal");
     }
 
     // raft-rs forwards a follower's read without a term. Every other message has one.
-    let is_read_index = kind == MessageType::MsgReadIndex;
-    if message.term > TERM_MAX || (message.term == 0) != is_read_index {
-        return Some("invalid term");
+    let is_term_valid = match kind {
+        MessageType::MsgReadIndex => message.term == 0,
+        _ => (1..=TERM_MAX).contains(&message.term),
+    };
+    if !is_term_valid {
+        return Err("invalid term");
     }
     let numbers = [message.index, message.commit, message.reject_hint];
     if numbers.into_iter().any(|number| number > INDEX_MAX) {
-        return Some("invalid index");
+        return Err("invalid index");
     }
 
     match kind {
         MessageType::MsgAppend => validate_entries(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => validate_read(message),
         MessageType::MsgSnapshot if snapshot_meta(message).is_none() => {
-            Some("snapshot without metadata")
+            Err("snapshot without metadata")
         }
         MessageType::MsgSnapshot if message.get_snapshot().get_metadata().term > message.term => {
-            Some("snapshot from a later term")
+            Err("snapshot from a later term")
         }
-        _ if !message.entries.is_empty() => Some("unexpected entries"),
-        _ => None,
+        _ if !message.entries.is_empty() => Err("unexpected entries"),
+        _ => Ok(()),
     }
 }
 
-fn validate_entries(message: &Message) -> Option<&'static str> {
-    let mut index = message.index;
-    let mut term = message.log_term;
+fn validate_entries(message: &Message) -> Result<(), &'static str> {
+    // An append names the index and the term of the entry before its first one.
+    let mut previous_index = message.index;
+    let mut previous_term = message.log_term;
     for entry in message.get_entries() {
-        if entry.index != index + 1 || entry.term < term.max(1) || entry.term > message.term {
-            return Some("entries out of order");
+        let is_term_valid = entry.term != 0 && (previous_term..=message.term).contains(&entry.term);
+        if entry.index != previous_index + 1 || !is_term_valid {
+            return Err("entries out of order");
         }
-        index = entry.index;
-        term = entry.term;
+        previous_index = entry.index;
+        previous_term = entry.term;
         if !is_supported_entry(entry) {
-            return Some("unsupported entry type");
+            return Err("unsupported entry type");
         }
     }
-    None
+    Ok(())
 }
 
-fn validate_read(message: &Message) -> Option<&'static str> {
+/// raft-rs sends the context of a read as the data of a single entry.
+fn validate_read(message: &Message) -> Result<(), &'static str> {
     let [entry] = message.get_entries() else {
-        return Some("read request without a context");
+        return Err("read request without a context");
     };
-    (entry.data.len() > CONTEXT_BYTES_MAX).then_some("read context too large")
+    if entry.data.len() > CONTEXT_BYTES_MAX {
+        return Err("read context too large");
+    }
+    Ok(())
 }
 
 fn is_supported_entry(entry: &Entry) -> bool {

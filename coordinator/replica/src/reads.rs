@@ -48,7 +48,7 @@ enum ReadState {
 pub(crate) struct ReadTracker {
     boot_nonce: u64,
     replica: u64,
-    count: u64,
+    last_id: u64,
     waiting: BTreeMap<ReadId, ReadState>,
     dropped: Vec<ReadId>,
 }
@@ -58,26 +58,39 @@ impl ReadTracker {
         ReadTracker {
             boot_nonce,
             replica,
-            count: 0,
+            last_id: 0,
             waiting: BTreeMap::new(),
             dropped: Vec::new(),
         }
     }
 
-    /// Registers a read and returns its raft context, or None if too many reads are pending.
+    /// Registers a read, and returns its id and its context. If too many reads are pending, the read
+    /// is dropped at once and has no context.
     pub(crate) fn register(&mut self) -> (ReadId, Option<Vec<u8>>) {
-        self.count += 1;
-        let id = ReadId(self.count);
+        self.last_id += 1;
+        let id = ReadId(self.last_id);
         if self.waiting.len() >= READS_WAITING_MAX {
             self.dropped.push(id);
             return (id, None);
         }
         self.waiting.insert(id, ReadState::Unconfirmed { ticks: 0 });
-        let mut context = Vec::with_capacity(24);
-        for number in [self.replica, self.boot_nonce, self.count] {
-            context.extend_from_slice(&number.to_le_bytes());
-        }
-        (id, Some(context))
+        (id, Some(self.context_of(id)))
+    }
+
+    fn context_of(&self, id: ReadId) -> Vec<u8> {
+        [self.replica, self.boot_nonce, id.0]
+            .map(u64::to_le_bytes)
+            .concat()
+    }
+
+    /// The inverse of `context_of`. None for a context of another replica or an earlier process.
+    fn id_in(&self, context: &[u8]) -> Option<ReadId> {
+        let (&[replica, boot_nonce, id, ..], _) = context.as_chunks::<8>() else {
+            return None;
+        };
+        let is_own = u64::from_le_bytes(replica) == self.replica
+            && u64::from_le_bytes(boot_nonce) == self.boot_nonce;
+        is_own.then_some(ReadId(u64::from_le_bytes(id)))
     }
 
     pub(crate) fn drop_read(&mut self, id: ReadId) {
@@ -106,18 +119,12 @@ impl ReadTracker {
     /// Takes raft's confirmation of a read. Contexts of earlier processes and of dropped reads
     /// match nothing.
     pub(crate) fn confirm(&mut self, context: &[u8], index: u64) {
-        let number = |at: usize| {
-            let bytes = context.get(at..at + 8)?;
-            Some(u64::from_le_bytes(bytes.try_into().ok()?))
-        };
-        if number(0) != Some(self.replica) || number(8) != Some(self.boot_nonce) {
-            return;
-        }
-        let Some(waiting) = number(16).and_then(|count| self.waiting.get_mut(&ReadId(count)))
-        else {
+        let Some(id) = self.id_in(context) else {
             return;
         };
-
+        let Some(waiting) = self.waiting.get_mut(&id) else {
+            return;
+        };
         *waiting = ReadState::Confirmed {
             index: LogIndex(index),
         };
@@ -129,28 +136,25 @@ impl ReadTracker {
             result: ReadResult::Dropped,
         });
         let mut completed: Vec<_> = dropped.collect();
-        self.waiting.retain(|id, waiting| match waiting {
-            ReadState::Confirmed { index } if *index <= applied => {
+        for (&id, &state) in &self.waiting {
+            if let ReadState::Confirmed { index } = state
+                && index <= applied
+            {
                 completed.push(CompletedRead {
-                    id: *id,
-                    result: ReadResult::Released { index: *index },
+                    id,
+                    result: ReadResult::Released { index },
                 });
-                false
             }
-            _ => true,
-        });
+        }
+        for read in &completed {
+            self.waiting.remove(&read.id);
+        }
         completed
     }
 
     fn drop_where(&mut self, condition: impl Fn(&ReadState) -> bool) {
-        let dropped = &mut self.dropped;
-        self.waiting.retain(|id, waiting| {
-            let should_drop = condition(waiting);
-            if should_drop {
-                dropped.push(*id);
-            }
-            !should_drop
-        });
+        let removed = self.waiting.extract_if(.., |_, state| condition(state));
+        self.dropped.extend(removed.map(|(id, _)| id));
     }
 }
 

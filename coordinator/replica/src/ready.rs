@@ -18,7 +18,7 @@ use crate::replica::{Replica, RoleState};
 use crate::writes::{OutgoingMessage, ReadyWrite};
 
 /// Work for the caller, to be done in the order of the fields. No part of it waits for another:
-/// messages that must wait for the disk come out only after [`persisted`](Replica::persisted).
+/// messages that must wait for the disk come out only after [`Replica::on_persisted`].
 #[derive(Debug, Default)]
 pub struct ReplicaWork {
     /// The new role of this replica, if it changed.
@@ -68,7 +68,7 @@ impl Replica {
         while work.is_empty() && self.node.has_ready() {
             self.handle_ready(&mut work);
         }
-        self.finish(&mut work);
+        self.add_unblocked_work(&mut work);
         (!work.is_empty()).then_some(work)
     }
 
@@ -76,7 +76,7 @@ impl Replica {
     fn handle_ready(&mut self, work: &mut ReplicaWork) {
         let mut ready = self.node.ready();
         let mut write = ReadyWrite {
-            number: ready.number(),
+            ready_number: ready.number(),
             hard_state: ready.hs().map(hard_state),
             must_sync: ready.must_sync(),
             ..ReadyWrite::default()
@@ -123,16 +123,18 @@ impl Replica {
             work.committed.push(committed);
         }
 
-        // 6. Raft asks for applied entries only because of membership changes, and these are
-        // applied above. While a snapshot is installed there is nothing to apply.
+        // 6. Tell raft that the entries are applied, although the caller has yet to apply them. Raft
+        // needs to know this only for membership changes, which step 5 has applied. During the
+        // installation of a snapshot, `on_persisted` makes this call instead.
         if !self.writes.is_installing_snapshot() {
             self.node.advance_apply();
         }
         self.after_input();
     }
 
-    /// Adds the next write, and the messages that no longer wait for a write.
-    fn finish(&mut self, work: &mut ReplicaWork) {
+    /// Adds the work that can arise without a new `Ready`: the next write, the messages that no
+    /// longer wait for a write, a change of role, and completed reads.
+    fn add_unblocked_work(&mut self, work: &mut ReplicaWork) {
         work.persist = self.writes.start_write();
         if let Some(number) = self.writes.release_if_idle() {
             self.node.on_persist_ready(number);
@@ -174,8 +176,8 @@ impl Replica {
         }
         let membership = self.membership();
 
-        // raft-rs 0.7.0 lets a removed leader keep leading. Another replica proposed the removal
-        // before this one led, so it could not be refused then.
+        // raft-rs 0.7.0 lets a removed leader keep leading. A leader refuses to remove itself, but
+        // an earlier leader may have proposed the removal.
         if self.node.raft.state == StateRole::Leader && !membership.voters.contains(&self.id) {
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, INVALID_ID);

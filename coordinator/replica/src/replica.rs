@@ -3,11 +3,9 @@
 //! `Replica` wraps the `RawNode` of raft-rs for `dagmar-member`, and keeps from it the inputs that
 //! it would mishandle. Inputs only change memory; the resulting work comes out of `Replica::ready`.
 
-use std::mem;
-
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
 use raft::eraftpb::{Message, MessageType};
-use raft::{Error, RawNode, SnapshotStatus, StateRole};
+use raft::{Error, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use thiserror::Error as ThisError;
 
 use crate::config::{ReplicaConfig, raft_config};
@@ -113,6 +111,7 @@ impl Replica {
     /// Advances time by one [`TICK`](crate::TICK); call it whenever the disk watchdog allows.
     pub fn tick(&mut self) {
         self.reads.tick();
+        // A tick could fire the election timer.
         if self.must_not_campaign() {
             return;
         }
@@ -128,8 +127,7 @@ impl Replica {
     /// first, since a membership change that waits there forbids a campaign.
     pub fn campaign(&mut self) {
         if !self.must_not_campaign() {
-            // Raft refuses only where a campaign would change nothing, and reports that as success
-            // too.
+            // The result says nothing: raft-rs returns `Ok` even if it ignores the request.
             let _ = self.node.campaign();
             self.after_input();
         }
@@ -212,7 +210,10 @@ impl Replica {
     /// Starts one linearizable read attempt; a later [`ready`](Self::ready) returns the result.
     pub fn read(&mut self) -> ReadId {
         let (id, context) = self.reads.register();
-        let Some(context) = context else { return id };
+        let Some(context) = context else {
+            // Too many reads are pending, and this one is already marked as dropped.
+            return id;
+        };
         if self.writes.is_installing_snapshot() {
             self.reads.drop_read(id);
             return id;
@@ -234,7 +235,8 @@ impl Replica {
         let completed = self.writes.complete(token);
         // Raft must learn of the write before the messages are sent (with the next `ready`): a
         // response to one of them may make this replica the leader.
-        self.node.on_persist_ready(completed.number);
+        self.node.on_persist_ready(completed.ready_number);
+        // `handle_ready` postpones this call for as long as a snapshot is not durable.
         if completed.installed_snapshot {
             self.node.advance_apply();
         }
@@ -313,8 +315,8 @@ impl Replica {
     /// The membership, including all changes returned by [`ready`](Self::ready).
     pub fn membership(&self) -> Membership {
         let state = self.node.raft.prs().conf().to_conf_state();
-        // The membership is never joint: only single steps are written, and `message` refuses
-        // others.
+        // The membership is never joint: this crate changes one member at a time, and
+        // `message::parse` refuses any other change from a peer.
         Membership::from_raft(&state).unwrap_or_default()
     }
 
@@ -333,7 +335,7 @@ impl Replica {
     fn leader_hint(&self) -> Option<ReplicaId> {
         let raft = &self.node.raft;
         let next = raft.lead_transferee.unwrap_or(raft.leader_id);
-        (next != 0 && next != self.id.0).then_some(ReplicaId(next))
+        (next != INVALID_ID && next != self.id.0).then_some(ReplicaId(next))
     }
 
     fn validate_change(&self, change: MembershipChange) -> Result<(), MembershipChangeError> {
@@ -411,8 +413,8 @@ impl Replica {
         is_untimely || self.writes.is_installing_snapshot() || self.is_late_rejection(message)
     }
 
-    /// Whether a rejection is older than what its sender has acknowledged since. raft-rs 0.7.0
-    /// would step back behind the known match.
+    /// Whether this is a delayed rejection of an append, from a follower that has acknowledged later
+    /// entries since. raft-rs 0.7.0 would go back to entries that the follower is known to have.
     fn is_late_rejection(&self, message: &Message) -> bool {
         let progress = self.node.raft.prs().get(message.from);
         message.get_msg_type() == MessageType::MsgAppendResponse
@@ -425,7 +427,8 @@ impl Replica {
     /// election timeout from our own jitter.
     pub(crate) fn after_input(&mut self) {
         let role_state = self.role_state();
-        if mem::replace(&mut self.role_at_last_draw, role_state) != role_state {
+        if role_state != self.role_at_last_draw {
+            self.role_at_last_draw = role_state;
             self.reads.drop_unconfirmed();
             self.election_ticks = self.jitter.draw();
         }
@@ -442,7 +445,7 @@ fn role_state_of(node: &RawNode<LogTail>) -> RoleState {
         StateRole::Leader => RaftRole::Leader,
         StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
         StateRole::Follower => RaftRole::Follower {
-            leader: (raft.leader_id != 0).then_some(ReplicaId(raft.leader_id)),
+            leader: (raft.leader_id != INVALID_ID).then_some(ReplicaId(raft.leader_id)),
         },
     };
     RoleState {

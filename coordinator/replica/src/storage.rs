@@ -29,7 +29,7 @@ pub(crate) struct LogTail {
 }
 
 impl LogTail {
-    /// Builds the tail from [reconciled](Recovered::reconciled) state.
+    /// Builds the tail from [reconciled](RecoveredLog::reconciled) state.
     pub(crate) fn new(recovered: RecoveredLog) -> Self {
         let RecoveredLog {
             hard_state,
@@ -44,7 +44,8 @@ impl LogTail {
             initial: hard_state,
         };
 
-        // An entry at or before the snapshot only provides the term preceding the next one.
+        // Raft needs the term of the entry before the first one. If the entries overlap the
+        // snapshot, that term is not stored anywhere, so the first entry becomes the base.
         if tail
             .entries
             .front()
@@ -92,29 +93,35 @@ impl LogTail {
         LogIndex(self.base_index + 1)
     }
 
+    /// Drops the entries that the snapshot covers, except for those that are retained for followers.
     fn compact(&mut self) {
         let covered = self.snapshot.index.0.saturating_sub(self.base_index) as usize;
-        let member_count =
-            self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
-        let (entries_max, bytes_max) = if member_count <= 1 {
-            (0, 0)
-        } else {
-            (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX)
-        };
-
-        let mut bytes = 0;
-        let mut retained = 0;
-        for entry in self.entries.iter().take(covered).rev().take(entries_max) {
-            bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
-            if bytes > bytes_max {
-                break;
-            }
-            retained += 1;
-        }
+        let retained = self.count_retained(covered);
         if let Some(last_dropped) = self.entries.drain(..covered - retained).next_back() {
             self.base_index = last_dropped.index;
             self.base_term = last_dropped.term;
         }
+    }
+
+    /// How many of the first `covered` entries stay in memory, counted from the newest of them.
+    fn count_retained(&self, covered: usize) -> usize {
+        let membership = &self.snapshot.membership;
+        let has_followers = membership.voters.len() + membership.learners.len() > 1;
+        if !has_followers {
+            return 0;
+        }
+
+        let mut bytes = 0;
+        let mut retained = 0;
+        let newest_first = self.entries.iter().take(covered).rev();
+        for entry in newest_first.take(TAIL_ENTRIES_MAX as usize) {
+            bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
+            if bytes > TAIL_BYTES_MAX {
+                break;
+            }
+            retained += 1;
+        }
+        retained
     }
 
     fn last(&self) -> u64 {

@@ -20,6 +20,7 @@ pub enum ProposalOutcome {
 /// `T` identifies the client.
 #[derive(Debug)]
 pub struct Waiters<T> {
+    /// An index can have several proposals, from different terms. At most one of them is committed.
     waiting: BTreeMap<LogIndex, Vec<(Term, T)>>,
 }
 
@@ -32,11 +33,11 @@ impl<T> Default for Waiters<T> {
 }
 
 impl<T> Waiters<T> {
-    pub fn insert(&mut self, proposed: ProposalId, tag: T) {
+    pub fn insert(&mut self, proposed: ProposalId, client: T) {
         self.waiting
             .entry(proposed.index)
             .or_default()
-            .push((proposed.term, tag));
+            .push((proposed.term, client));
     }
 
     /// Returns the clients to answer when an entry is applied. `is_empty` means that the entry
@@ -47,15 +48,16 @@ impl<T> Waiters<T> {
         index: LogIndex,
         is_empty: bool,
     ) -> Vec<(ProposalOutcome, T)> {
+        // If clients still wait for earlier entries, those entries were never reported here.
         let mut resolved = self.take_up_to(LogIndex(index.0.saturating_sub(1)));
         let at_index = self.waiting.remove(&index).unwrap_or_default();
-        for (proposed_term, tag) in at_index {
+        for (proposed_term, client) in at_index {
             let outcome = if proposed_term == term && !is_empty {
                 ProposalOutcome::Applied
             } else {
                 ProposalOutcome::Dropped
             };
-            resolved.push((outcome, tag));
+            resolved.push((outcome, client));
         }
         resolved
     }
@@ -64,7 +66,8 @@ impl<T> Waiters<T> {
     /// is unknown.
     pub fn take_up_to(&mut self, index: LogIndex) -> Vec<(ProposalOutcome, T)> {
         let later = self.waiting.split_off(&LogIndex(index.0 + 1));
-        unknown(std::mem::replace(&mut self.waiting, later))
+        let up_to_index = std::mem::replace(&mut self.waiting, later);
+        unknown(up_to_index)
     }
 
     /// Returns all clients, when the leadership is lost or the process ends.
@@ -81,7 +84,7 @@ fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(ProposalOutco
     waiting
         .into_values()
         .flatten()
-        .map(|(_, tag)| (ProposalOutcome::Unknown, tag))
+        .map(|(_, client)| (ProposalOutcome::Unknown, client))
         .collect()
 }
 
@@ -91,12 +94,12 @@ mod tests {
 
     fn waiting(proposals: &[(u64, u64, &'static str)]) -> Waiters<&'static str> {
         let mut waiters = Waiters::default();
-        for (term, index, tag) in proposals {
+        for (term, index, client) in proposals {
             let proposed = ProposalId {
                 term: Term(*term),
                 index: LogIndex(*index),
             };
-            waiters.insert(proposed, *tag);
+            waiters.insert(proposed, *client);
         }
         waiters
     }

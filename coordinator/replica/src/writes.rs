@@ -23,6 +23,7 @@ pub struct OutgoingMessage {
 pub(crate) struct WriteBatcher {
     next: PendingWrite,
     in_flight: Option<InFlightWrite>,
+    /// Messages whose writes are durable, and which may be sent now.
     released: Vec<OutgoingMessage>,
     /// The latest hard state; a new commit index alone does not justify a write.
     hard_state: HardState,
@@ -33,18 +34,21 @@ pub(crate) struct WriteBatcher {
 /// The write that one `Ready` asks for, and the messages that must wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct ReadyWrite {
-    /// The number of the `Ready`.
-    pub(crate) number: u64,
+    /// Raft numbers its `Ready`s in ascending order.
+    pub(crate) ready_number: u64,
     pub(crate) snapshot: Option<SnapshotMeta>,
     pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: Option<HardState>,
+    /// Whether raft needs a write. It needs none if only the commit index has changed.
     pub(crate) must_sync: bool,
     pub(crate) messages: Vec<OutgoingMessage>,
 }
 
+/// The merged writes of all `Ready`s since the last write started.
 #[derive(Debug, Default)]
 struct PendingWrite {
-    number: u64,
+    /// The number of the latest `Ready`.
+    ready_number: u64,
     snapshot: Option<SnapshotMeta>,
     entries: Vec<LogEntry>,
     must_sync: bool,
@@ -54,7 +58,7 @@ struct PendingWrite {
 #[derive(Debug)]
 struct InFlightWrite {
     token: WriteToken,
-    number: u64,
+    ready_number: u64,
     term: u64,
     installs_snapshot: bool,
     messages: Vec<OutgoingMessage>,
@@ -64,7 +68,7 @@ struct InFlightWrite {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompletedWrite {
     /// All `Ready`s up to this number are durable.
-    pub(crate) number: u64,
+    pub(crate) ready_number: u64,
     pub(crate) installed_snapshot: bool,
 }
 
@@ -82,8 +86,11 @@ impl WriteBatcher {
 
     pub(crate) fn push(&mut self, write: ReadyWrite) {
         let next = &mut self.next;
-        assert!(write.number > next.number, "Ready numbers increase");
-        next.number = write.number;
+        assert!(
+            write.ready_number > next.ready_number,
+            "Ready numbers increase"
+        );
+        next.ready_number = write.ready_number;
         if let Some(snapshot) = write.snapshot {
             // A snapshot replaces everything before it, written or not.
             next.entries.clear();
@@ -112,21 +119,21 @@ impl WriteBatcher {
             return None;
         }
         let PendingWrite {
-            number,
+            ready_number,
             snapshot,
             entries,
             messages,
             ..
         } = std::mem::take(&mut self.next);
 
-        // The numbers increase over the lifetime of the replica.
-        self.next.number = number;
+        // `take` has reset the number, which `push` and `release_if_idle` still need.
+        self.next.ready_number = ready_number;
         self.last_token += 1;
         let token = WriteToken(self.last_token);
         let installs_snapshot = snapshot.is_some();
         self.in_flight = Some(InFlightWrite {
             token,
-            number,
+            ready_number,
             term: self.hard_state.term.0,
             installs_snapshot,
             messages,
@@ -146,7 +153,7 @@ impl WriteBatcher {
             return None;
         }
         self.released.append(&mut self.next.messages);
-        Some(self.next.number)
+        Some(self.next.ready_number)
     }
 
     pub(crate) fn complete(&mut self, token: WriteToken) -> CompletedWrite {
@@ -156,7 +163,7 @@ impl WriteBatcher {
         self.durable_term = in_flight.term;
         self.released.extend(in_flight.messages);
         CompletedWrite {
-            number: in_flight.number,
+            ready_number: in_flight.ready_number,
             installed_snapshot: in_flight.installs_snapshot,
         }
     }
@@ -198,19 +205,19 @@ mod tests {
         }
     }
 
-    fn ready_write(number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
+    fn ready_write(ready_number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
         let entries: Vec<_> = entries
             .iter()
             .map(|(index, term)| entry(*index, *term))
             .collect();
         let messages = vec![OutgoingMessage {
-            to: ReplicaId(number),
+            to: ReplicaId(ready_number),
             bytes: Vec::new(),
             snapshot: None,
         }];
         let must_sync = !entries.is_empty();
         ReadyWrite {
-            number,
+            ready_number,
             entries,
             must_sync,
             messages,
@@ -236,12 +243,12 @@ mod tests {
         writes.push(ready_write(4, &[(4, 2), (5, 2)]));
         assert_eq!(writes.start_write(), None, "a write is in flight");
         assert!(released(&mut writes).is_empty(), "nothing is durable yet");
-        assert_eq!(writes.complete(first.token).number, 1);
+        assert_eq!(writes.complete(first.token).ready_number, 1);
         assert_eq!(released(&mut writes), [1]);
 
         let second = writes.start_write().unwrap();
         assert_eq!(second.entries, [entry(3, 1), entry(4, 2), entry(5, 2)]);
-        assert_eq!(writes.complete(second.token).number, 4);
+        assert_eq!(writes.complete(second.token).ready_number, 4);
         assert_eq!(released(&mut writes), [2, 3, 4]);
     }
 
@@ -271,7 +278,7 @@ mod tests {
             ..Default::default()
         };
         writes.push(ReadyWrite {
-            number: 2,
+            ready_number: 2,
             snapshot: Some(meta.clone()),
             must_sync: true,
             ..ReadyWrite::default()
@@ -288,13 +295,13 @@ mod tests {
     #[test]
     fn a_term_is_durable_with_the_write_that_holds_it_and_not_before() {
         let mut writes = WriteBatcher::new(HardState::default());
-        let vote = |number, term| {
+        let vote = |ready_number, term| {
             let hard_state = Some(HardState {
                 term: Term(term),
                 ..HardState::default()
             });
             ReadyWrite {
-                number,
+                ready_number,
                 hard_state,
                 must_sync: true,
                 ..ReadyWrite::default()

@@ -67,27 +67,18 @@ pub fn write(
         graph,
         entries,
     } = run_log;
-    install(
-        history,
-        &record.run_id.clone(),
-        record.generation,
-        |staging, put| {
-            // First, because reading the entries of a download is what fetches its logs.
-            let segments = write_segments(entries, put)?;
-            let logs = match extras.logs {
-                Some(logs) => link_logs(logs, &staging.join(LOGS_DIR))?,
-                None => Vec::new(),
-            };
-            finish(
-                ArchiveManifest {
-                    logs,
-                    ..manifest(record, extras.pipeline, segments)
-                },
-                &graph,
-                put,
-            )
-        },
-    )
+    let run = record.run_id.clone();
+    install(history, &run, record.generation, |staging, put| {
+        // The segments must come before the logs: if the run is being downloaded, its log files
+        // arrive only while its entries are read.
+        let segments = write_segments(entries, put)?;
+        let mut manifest = new_manifest(record, extras.pipeline, segments);
+        if let Some(logs) = extras.logs {
+            manifest.logs = link_logs(logs, &staging.join(LOGS_DIR))?;
+        }
+        put_graph_and_manifest(&graph, &manifest, put)?;
+        Ok(manifest)
+    })
 }
 
 /// Copies an archive into a directory, with the same guarantees as [`write`].
@@ -118,13 +109,27 @@ fn install(
     }
 
     let staging = run_directory.join(format!(".{generation}.new"));
+    let manifest = stage(&staging, fill)?;
+
+    // Read the archive back before publishing it: it is about to become the only copy of the run.
+    Archive::open_verified(&staging)?;
+    fs::rename(&staging, &target).map_err(|error| Error::storage("create", &target, &error))?;
+    files::sync_all(&[run_directory, history.runs_dir()])?;
+    Ok(manifest)
+}
+
+/// Creates the staging directory, lets `fill` produce the files, and makes them durable.
+fn stage(
+    staging: &Path,
+    fill: impl FnOnce(&Path, &mut PutFile<'_>) -> Result<ArchiveManifest, Error>,
+) -> Result<ArchiveManifest, Error> {
     // An earlier writer may have crashed and left a partial archive here.
     if staging.exists() {
-        fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
+        fs::remove_dir_all(staging).map_err(|e| Error::storage("remove", staging, &e))?;
     }
     files::create_dir_all(&staging.join(SEGMENTS_DIR))?;
-    let mut written = vec![staging.join(SEGMENTS_DIR), staging.clone()];
-    let manifest = fill(&staging, &mut |name, bytes| {
+    let mut written = vec![staging.join(SEGMENTS_DIR), staging.to_owned()];
+    let manifest = fill(staging, &mut |name, bytes| {
         let path = staging.join(name);
         if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
             files::create_dir_all(parent)?;
@@ -138,11 +143,6 @@ fn install(
         Ok(())
     })?;
     files::sync_all(&written)?;
-
-    // Read the archive back before publishing it: it is about to become the only copy of the run.
-    Archive::open_verified(&staging)?;
-    fs::rename(&staging, &target).map_err(|error| Error::storage("create", &target, &error))?;
-    files::sync_all(&[run_directory, history.runs_dir()])?;
     Ok(manifest)
 }
 
@@ -164,10 +164,12 @@ pub fn encode(
     put: &mut PutFile<'_>,
 ) -> Result<ArchiveManifest, Error> {
     let segments = write_segments(entries, put)?;
-    finish(manifest(record, pipeline, segments), graph, put)
+    let manifest = new_manifest(record, pipeline, segments);
+    put_graph_and_manifest(graph, &manifest, put)?;
+    Ok(manifest)
 }
 
-fn manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> ArchiveManifest {
+fn new_manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> ArchiveManifest {
     let pipeline = pipeline.to_owned();
     let binary_version = env!("CARGO_PKG_VERSION").to_owned();
     ArchiveManifest {
@@ -179,17 +181,16 @@ fn manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> Ar
     }
 }
 
-fn finish(
-    manifest: ArchiveManifest,
+fn put_graph_and_manifest(
     graph: &[u8],
+    manifest: &ArchiveManifest,
     put: &mut PutFile<'_>,
-) -> Result<ArchiveManifest, Error> {
+) -> Result<(), Error> {
     put(
         GRAPH_FILE,
         &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph),
     )?;
-    put(MANIFEST_FILE, &seal_manifest(&manifest))?;
-    Ok(manifest)
+    put(MANIFEST_FILE, &seal_manifest(manifest))
 }
 
 /// Whether an archive can have a file at this path. None of these names can be executed or imported.
@@ -211,7 +212,8 @@ fn segment_file(segment: &SegmentInfo) -> String {
     format!("{SEGMENTS_DIR}/{}", segment.digest)
 }
 
-/// Writes entries as segments, equal frames folded into one; holds one segment in memory.
+/// Writes entries as segments, with only one segment in memory at a time. Frames that repeat, such
+/// as equal items of a map, are folded into one entry.
 fn write_segments(
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
     put: &mut PutFile<'_>,
@@ -219,35 +221,35 @@ fn write_segments(
     let mut folder = FrameFolder::default();
     let mut folded = Vec::new();
     let mut writer = SegmentWriter::default();
-    let mut names = Vec::new();
+    let mut segments = Vec::new();
 
     for entry in entries {
         folder.push(entry?, &mut folded);
         for entry in folded.drain(..) {
-            put_segment(writer.push(&entry), &mut names, put)?;
+            put_if_complete(writer.push(&entry), &mut segments, put)?;
         }
     }
 
     folder.finish(&mut folded);
     for entry in folded {
-        put_segment(writer.push(&entry), &mut names, put)?;
+        put_if_complete(writer.push(&entry), &mut segments, put)?;
     }
-    put_segment(writer.finish(), &mut names, put)?;
-    Ok(names)
+    put_if_complete(writer.finish(), &mut segments, put)?;
+    Ok(segments)
 }
 
-/// Stores the segment that a writer has completed, if any, and adds it to `names`.
-fn put_segment(
-    full: Option<(SegmentInfo, Vec<u8>)>,
-    names: &mut Vec<SegmentInfo>,
+/// Stores the segment that a writer has completed, if any, and adds it to `segments`.
+fn put_if_complete(
+    completed: Option<(SegmentInfo, Vec<u8>)>,
+    segments: &mut Vec<SegmentInfo>,
     put: &mut PutFile<'_>,
 ) -> Result<(), Error> {
-    let Some((name, bytes)) = full else {
+    let Some((segment, bytes)) = completed else {
         return Ok(());
     };
-    put(&segment_file(&name), &bytes)?;
-    names.push(name);
-    if names.len() > ARCHIVE_SEGMENTS_MAX {
+    put(&segment_file(&segment), &bytes)?;
+    segments.push(segment);
+    if segments.len() > ARCHIVE_SEGMENTS_MAX {
         let limit = ARCHIVE_SEGMENTS_MAX;
         return Err(Error::new(
             Code::Storage,
@@ -288,12 +290,12 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// A readable archive. Every byte is verified before use.
+/// A readable archive. Its manifest, graph and segments are verified when they are decoded.
 #[derive(Clone)]
 pub struct Archive {
     pub manifest: ArchiveManifest,
     contents: Contents,
-    /// Has the earlier generations.
+    /// The history in which the earlier generations of the run are found.
     history: Option<Arc<dyn RunHistory>>,
 }
 
@@ -344,7 +346,7 @@ impl ArchiveFiles {
         decode: impl FnOnce(&[u8]) -> Result<T, ArchiveDecodeError>,
     ) -> Result<T, Error> {
         decode(&self.read(name)?).map_err(|error| match self {
-            ArchiveFiles::Directory(dir) => damaged(&dir.join(name), &error),
+            ArchiveFiles::Directory(dir) => unreadable_file_error(&dir.join(name), &error),
             ArchiveFiles::Packed(packed) => {
                 (packed.on_damage)();
                 decode_error(&packed.name, &error)
@@ -413,7 +415,7 @@ impl Archive {
             .collect()
     }
 
-    /// Opens an archive that was copied to `dir`, every byte verified.
+    /// Opens an archive that was copied to `dir`, and checks at once that it is complete and intact.
     pub fn open_verified(dir: &Path) -> Result<Archive, Error> {
         let archive = Archive::open_at(dir.to_owned())?;
         archive.verify()?;
@@ -571,7 +573,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Verifies every file of a directory.
+    /// Verifies the graph and the segments of a directory, and checks that its log files exist.
     fn verify(&self) -> Result<(), Error> {
         self.graph()?;
         self.verify_segments()?;
@@ -586,13 +588,13 @@ impl Archive {
     }
 }
 
-fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
+fn unreadable_file_error(path: &Path, error: &ArchiveDecodeError) -> Error {
     if *error == ArchiveDecodeError::Envelope(envelope::EnvelopeError::Prerelease) {
         return prerelease::error("the archived run").at(path.display().to_string());
     }
     let error = decode_error(&path.display().to_string(), error);
 
-    // The run's directory is the parent of the generation's.
+    // The path is below `runs/RUN/GENERATION`, and the generation is a number.
     let is_generation = |ancestor: &&Path| {
         ancestor
             .file_name()

@@ -38,8 +38,8 @@ impl ArchivedRuns {
         ArchivedRuns { archive, logs }
     }
 
-    /// The latest earlier generation that has a step which the newest one lacks: a retry can have
-    /// different items and branches.
+    /// If this generation has no step at `path`, returns the latest earlier one that does. A retry
+    /// can have different items and branches, so a step may have disappeared.
     fn earlier_generation_with(&self, path: &str) -> Result<Option<Archive>, Error> {
         let is_first = self.archive.manifest.record.generation == 0;
         if is_first || has_step(&self.archive, path)? {
@@ -76,34 +76,9 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn progress(&self, _run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
-        // Progress has one row for each top-level step. The run log lists a composite before its
-        // contents, so a nested entry such as `each.3.fit` counts towards the last row.
-        let mut steps: Vec<StepProgress> = Vec::new();
-        for entry in self.archive.entries() {
-            match entry? {
-                RunLogEntry::Node(node) if !node.path.contains('.') => {
-                    steps.push(step_progress(&node))
-                }
-                RunLogEntry::Node(node) => {
-                    if let Some(step) = steps.last_mut() {
-                        step.counts.add(node.status, 1);
-                    }
-                }
-                RunLogEntry::Frame(frame) => {
-                    let is_direct_child = frame.path.matches('.').count() == 1;
-                    if is_direct_child && let Some(step) = steps.last_mut() {
-                        count_frames(step, frame.status, 1);
-                    }
-                }
-                RunLogEntry::Repeated(folded) => {
-                    if let Some(step) = steps.last_mut() {
-                        count_folded(step, &folded);
-                    }
-                }
-            }
-        }
-
+        let steps = top_level_progress(&self.archive)?;
         let (mut steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
+        // Only the graph tells maps from other composites. Avoid decoding it if there are none.
         if steps.iter().any(|step| step.frame_count > 0) {
             let graph = self.archive.run_log()?.decode_graph()?;
             for step in steps.iter_mut() {
@@ -239,6 +214,34 @@ fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
     Ok(false)
 }
 
+/// Returns one row for each top-level step. The run log lists a composite before its contents, so a
+/// nested entry such as `each.3.fit` counts towards the last row.
+fn top_level_progress(archive: &Archive) -> Result<Vec<StepProgress>, Error> {
+    let mut steps: Vec<StepProgress> = Vec::new();
+    for entry in archive.entries() {
+        match entry? {
+            RunLogEntry::Node(node) if !node.path.contains('.') => steps.push(step_progress(&node)),
+            RunLogEntry::Node(node) => {
+                if let Some(step) = steps.last_mut() {
+                    step.counts.add(node.status, 1);
+                }
+            }
+            RunLogEntry::Frame(frame) => {
+                let is_direct_child = frame.path.matches('.').count() == 1;
+                if is_direct_child && let Some(step) = steps.last_mut() {
+                    count_frames(step, frame.status, 1);
+                }
+            }
+            RunLogEntry::Repeated(folded) => {
+                if let Some(step) = steps.last_mut() {
+                    count_folded(step, &folded);
+                }
+            }
+        }
+    }
+    Ok(steps)
+}
+
 fn step_progress(node: &NodeRecord) -> StepProgress {
     let first = node.attempts.first();
     let last = node.attempts.last();
@@ -261,8 +264,10 @@ fn step_progress(node: &NodeRecord) -> StepProgress {
 }
 
 fn count_frames(step: &mut StepProgress, status: NodeStatus, count: u32) {
-    // The frame of a reducer follows the items, and is not one of them.
-    let count = count.min(step.frame_count - step.succeeded_frame_count - step.failed_frame_count);
+    // A map's reducer has a frame after those of the items, which `frame_count` does not include.
+    // The cap keeps that frame from being counted as one more item.
+    let uncounted = step.frame_count - step.succeeded_frame_count - step.failed_frame_count;
+    let count = count.min(uncounted);
     match status {
         NodeStatus::Succeeded => step.succeeded_frame_count += count,
         NodeStatus::Failed => step.failed_frame_count += count,
@@ -271,7 +276,8 @@ fn count_frames(step: &mut StepProgress, status: NodeStatus, count: u32) {
 }
 
 fn count_folded(step: &mut StepProgress, folded: &RepeatedFrames) {
-    if !folded.composite.contains('.') {
+    let is_top_level = !folded.composite.contains('.');
+    if is_top_level {
         count_frames(step, folded.status, folded.count);
     }
     for node in &folded.nodes {

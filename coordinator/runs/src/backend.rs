@@ -38,7 +38,8 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         self.history()
     }
 
-    /// Calls `call` with the run where it is now, and again if the run moved meanwhile.
+    /// Calls `call` with access to the run, whether it is live or archived. The call is repeated if
+    /// the run has moved meanwhile, for example into its archive.
     fn with_run<T>(
         &self,
         run: &RunId,
@@ -60,10 +61,11 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         self.live()
     }
 
-    /// Adds what only the backend knows to a page of runs, and reports what the list lacks.
+    /// Adds what only the backend knows to a page of runs, and reports the archives that are missing
+    /// from the page because they cannot be read.
     fn annotate_list(&self, _runs: &mut [RunSummary], _unreadable: &[UnreadableArchive]) {}
 
-    /// When each of these live runs becomes late, if ever. Runs that cannot be read are left out.
+    /// The deadline of each of these live runs, if any. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
         let mut deadlines = HashMap::new();
         for run in runs {
@@ -82,7 +84,7 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         Ok(deadlines)
     }
 
-    /// Writes a run to the log, and returns when it is durable.
+    /// Writes a run to the Raft log, and returns when it is durable.
     fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error>;
 
     /// Takes over a run whose process has died. Returns None if the run is not interrupted.
@@ -121,12 +123,12 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         Evaluator::for_request(&Namespace::DEFAULT)
     }
 
-    /// The workers of a cluster.
+    /// The workers of a cluster. None for a directory.
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
         Ok(None)
     }
 
-    /// Adds what the backend knows about a run that has not ended, but its log does not have.
+    /// Completes the run log of a run that has not ended with facts that only the backend knows.
     fn annotate(&self, run_log: RunLog) -> Result<RunLog, Error> {
         Ok(run_log)
     }

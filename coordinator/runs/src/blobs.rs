@@ -97,8 +97,8 @@ pub fn follow_snapshots(
     Ok(())
 }
 
-/// Follows the outputs and the inputs of a step. The inputs of a kept step may be in no other
-/// record, because their producer has run again since.
+/// Follows the outputs and the inputs of a step. If a retry has kept this step but run its producer
+/// again, the old inputs are in no other record.
 fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
     for attempt in &node.attempts {
@@ -107,7 +107,8 @@ fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(),
     Ok(())
 }
 
-/// Copies the blobs that `follow` reaches into a store. `fetch` copies some from their origin.
+/// Copies the blobs that `follow` reaches into a store. `fetch` must copy the blobs that it is
+/// given from their origin into that store.
 pub fn download(
     into: &BlobStore,
     fetch: &dyn Fn(&[Digest]) -> Result<(), Error>,
@@ -128,6 +129,14 @@ pub fn download(
         }
         fetch(&missing)?;
     };
+    download_packed_files(into, fetch, &uses)
+}
+
+fn download_packed_files(
+    into: &BlobStore,
+    fetch: &dyn Fn(&[Digest]) -> Result<(), Error>,
+    uses: &BlobUses,
+) -> Result<(), Error> {
     let fetch_if_present = |packs: &[Digest]| match fetch(packs) {
         Ok(()) => Ok(true),
         Err(error) if error.code == Code::NotFound => Ok(false),

@@ -48,6 +48,8 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
         next.replaced_snapshots.push(replaced);
     }
 
+    // If the new generation names no commit for its snapshot, an earlier generation with the same
+    // snapshot may have recorded one.
     let identity = next
         .identity_of(snapshot)
         .or_else(|| last.identity_of(Some(snapshot?)))
@@ -117,7 +119,8 @@ pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
 }
 
 /// Gives each step of a new run the snapshot in which it last ran according to `run_log`. Returns
-/// false if all steps get the last snapshot.
+/// false, and leaves `next` unchanged, if all steps ran in the last snapshot or too many need a
+/// pin.
 pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, Error> {
     let recorded = run_log.record.context;
     let last = recorded.snapshot();
@@ -175,8 +178,10 @@ fn group_steps(
         .collect();
 
     for_each_step(entries, |step| {
-        if step.frame_count == 0 {
-            // A result from `--use-cached` has no attempts, so it lands in the first group.
+        let contains_steps = step.frame_count > 0;
+        if !contains_steps {
+            // `replaced` is in chronological order. A result from `--use-cached` has no attempts,
+            // and `None` sorts before every time, so it lands in the first group.
             let started_at = step.attempts.last().map(|attempt| attempt.started_at);
             let index = replaced.partition_point(|entry| entry.until < started_at);
             groups[index].paths.push(step.path);
@@ -186,7 +191,7 @@ fn group_steps(
     Ok(groups)
 }
 
-/// Every snapshot that attempts of a run had, the latest first.
+/// Every snapshot that attempts of a run had, each once, starting with the run's current one.
 pub fn all_snapshots(context: &RunContext) -> Vec<Digest> {
     let replaced = context
         .replaced_snapshots

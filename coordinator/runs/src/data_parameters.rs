@@ -37,19 +37,20 @@ pub fn check(
             .with_help("submit the run with the command line or the Python API"));
     }
 
-    // `apply` rejects a malformed graph with a better message.
+    // A malformed graph passes here, because the state machine rejects it with a better message.
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|parameter| parameter.kind.is_data())
     {
         let value = only_value(submission, name).filter(|value| kind.accepts(value));
         let name = sanitize(name);
         let kind = kind.as_str();
-        let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
+        let upload_help =
+            format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
         let Some(reference) = value.and_then(DataRef::from_value) else {
             let message = format!("parameter {name} must refer to a stored {kind}");
             return Err(Error::new(Code::Usage, message)
                 .with_detail("a coordinator does not read paths or list buckets for a submitter")
-                .with_help(upload)
+                .with_help(upload_help)
                 .with_help("through the API, pass the value that an earlier run has recorded"));
         };
 
@@ -61,7 +62,7 @@ pub fn check(
             let message = format!("the data of parameter {name} is not in the catalog");
             return Err(Error::new(Code::FilesMissing, message)
                 .with_detail("it was never uploaded here, or has been deleted since")
-                .with_help(upload));
+                .with_help(upload_help));
         }
     }
     Ok(())

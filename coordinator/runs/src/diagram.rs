@@ -18,7 +18,8 @@ use crate::steps::RunScan;
 
 const CACHED_LAYOUTS_MAX: usize = 16;
 
-/// The newest layouts. A large one takes seconds, and is requested after each change of its run.
+/// The newest layouts. Laying out a large graph takes seconds, and the UI asks again whenever the
+/// run changes.
 static LAYOUTS: Mutex<VecDeque<CachedLayout>> = Mutex::new(VecDeque::new());
 
 struct CachedLayout {
@@ -39,11 +40,11 @@ pub fn lay_out(
     )?;
     let states = StepStates::with_times(&diagram, run.record, run.entries)?;
     let unknown = ShapeState::default();
-    let node = |shape: &Shape| node(shape, states.get(&shape.path).unwrap_or(&unknown));
+    let to_node = |shape: &Shape| node(shape, states.get(&shape.path).unwrap_or(&unknown));
     Ok(v1::GetDiagramResponse {
         width: diagram.width as f32,
         height: diagram.height as f32,
-        nodes: diagram.shapes.iter().map(node).collect(),
+        nodes: diagram.shapes.iter().map(to_node).collect(),
         edges: diagram.lines.iter().map(edge).collect(),
     })
 }

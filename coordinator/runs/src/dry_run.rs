@@ -32,7 +32,8 @@ pub struct StepForecast {
     unknown: u64,
     /// The reasons for the first miss.
     reasons: Vec<String>,
-    /// Why the first unknown instance could not be looked up, if its turn had come.
+    /// The first reason why an instance could not be looked up in the cache. None if the dry run
+    /// did not get as far as a lookup.
     obstacle: Option<String>,
 }
 
@@ -161,7 +162,7 @@ pub fn initial_scope(submission: &Submission) -> Scope {
     }
 }
 
-fn depends_on_states(condition: &Condition) -> bool {
+fn depends_on_other_steps(condition: &Condition) -> bool {
     condition.finalizer.is_some() || !condition.referenced_steps.is_empty()
 }
 
@@ -174,7 +175,7 @@ fn false_conditions(
     let decidable = graph
         .conditions
         .iter()
-        .filter(|condition| !depends_on_states(condition));
+        .filter(|condition| !depends_on_other_steps(condition));
     let expressions: BTreeSet<&String> = decidable
         .filter_map(|condition| condition.when.as_ref())
         .collect();
@@ -200,7 +201,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
     for condition in &graph.conditions {
         let reason = match &condition.when {
             None => "`enabled: false`",
-            Some(when) if !depends_on_states(condition) && false_conditions.contains(when) => {
+            Some(when) if !depends_on_other_steps(condition) && false_conditions.contains(when) => {
                 "`when` is false, unless an earlier step changes the parameters"
             }
             Some(_) => continue,
@@ -210,9 +211,9 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
 
     let mut skipped = BTreeMap::new();
     // A skip spreads to the steps that need the skipped one, and to the steps inside it.
-    while let Some((number, node, reason)) = pending.pop() {
-        let section = graph.section(number);
-        let path = graph.path(number, node, &[]);
+    while let Some((section_no, node, reason)) = pending.pop() {
+        let section = graph.section(section_no);
+        let path = graph.path(section_no, node, &[]);
         if skipped.insert(path, reason).is_some() {
             continue;
         }
@@ -220,9 +221,11 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
         let name = section.name(node);
         for (kind, next) in section.edges(node).iter() {
             // A finalizer, or a step whose condition looks at other steps, may run anyway.
-            let is_independent = graph.condition(number, next).is_some_and(depends_on_states);
-            if kind == EdgeKind::Needs && !is_independent {
-                pending.push((number, next, format!("depends on {name}")));
+            let may_run_anyway = graph
+                .condition(section_no, next)
+                .is_some_and(depends_on_other_steps);
+            if kind == EdgeKind::Needs && !may_run_anyway {
+                pending.push((section_no, next, format!("depends on {name}")));
             }
         }
 

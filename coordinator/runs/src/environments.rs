@@ -10,7 +10,8 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
-use dagmar_common::record::{NodeRecord, RunRecord, Submission};
+use dagmar_common::record::{NodeRecord, Submission};
+use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 
 use crate::archive::Archive;
@@ -20,7 +21,6 @@ use crate::steps::for_each_step;
 /// The environment of a step's last attempt; None if it was not recorded.
 pub fn of_step(
     blobs: &dyn BlobSource,
-    _record: &RunRecord,
     step: &NodeRecord,
 ) -> Result<Option<HostEnvironment>, Error> {
     let blob = HostEnvironment::named_in(&step.outputs);
@@ -54,6 +54,13 @@ pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> 
     Ok(())
 }
 
+/// The recorded environment of one step. A later use compares greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EnvironmentUse {
+    started_at: Option<WallTime>,
+    blob: Digest,
+}
+
 /// For each task of a graph, the versions with which it last ran. A task that never ran gets the
 /// versions of another task with the same `python`.
 fn recorded_pins(
@@ -63,9 +70,9 @@ fn recorded_pins(
 ) -> Result<Vec<Option<PythonPin>>, Error> {
     let run_log = archive.run_log()?;
     let original = images::unpinned(run_log.decode_graph()?);
-    let mut by_blob = BTreeMap::<Digest, Option<PythonPin>>::new();
-    let mut by_task = BTreeMap::<&Task, _>::new();
-    let mut by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
+    let mut pin_by_blob = BTreeMap::<Digest, Option<PythonPin>>::new();
+    let mut latest_by_task = BTreeMap::<&Task, EnvironmentUse>::new();
+    let mut blob_by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
     for_each_step(run_log.entries, |step| {
         let recorded = original
             .task_at(&step.path)
@@ -73,30 +80,32 @@ fn recorded_pins(
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
-        if let btree_map::Entry::Vacant(new) = by_blob.entry(blob) {
+        if let btree_map::Entry::Vacant(new) = pin_by_blob.entry(blob) {
             new.insert(read_pin(blobs, blob)?);
         }
 
         // The step may have failed to build its environment.
-        if by_blob[&blob].is_none() {
+        if pin_by_blob[&blob].is_none() {
             return Ok(());
         }
-        by_definition.insert(recorded, blob);
+        blob_by_definition.insert(recorded, blob);
         let task = graph
             .task_at(&step.path)
             .filter(|task| definition(task).as_ref() == Some(recorded));
         if let Some(task) = task {
-            let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
-            let latest = by_task.entry(task).or_insert(attempt);
-            *latest = attempt.max(*latest);
+            let started_at = step.attempts.last().map(|attempt| attempt.started_at);
+            let used = EnvironmentUse { started_at, blob };
+            let latest = latest_by_task.entry(task).or_insert(used);
+            *latest = used.max(*latest);
         }
         Ok(())
     })?;
+
     let pin_of = |task: &Task| {
-        let own = by_task.get(task).map(|(_, blob)| blob);
-        let shared = by_definition.get(&definition(task)?);
+        let own = latest_by_task.get(task).map(|latest| &latest.blob);
+        let shared = blob_by_definition.get(&definition(task)?);
         let blob = own.or(shared)?;
-        by_blob.get(blob)?.clone()
+        pin_by_blob.get(blob)?.clone()
     };
     Ok(graph.tasks.iter().map(pin_of).collect())
 }

@@ -31,14 +31,14 @@ pub fn why(
         reasons.push(Explanation::new("", message));
     }
 
-    let mut item = None;
+    let mut last_frame = None;
     let mut omitted = 0_u64;
     for entry in entries {
         unfold(entry?, &mut |entry| {
             let node = match entry {
                 RunLogEntry::Node(node) => node,
                 RunLogEntry::Frame(frame) => {
-                    item = Some(frame);
+                    last_frame = Some(frame);
                     return Ok(());
                 }
                 RunLogEntry::Repeated(_) => return Ok(()),
@@ -47,18 +47,20 @@ pub fn why(
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || (has_failed && is_inside(&node.path, path)),
-                None => has_failed || is_marked(&node),
+                None => has_failed || is_marked_successful(&node),
             };
-            if is_selected && reasons.len() >= REASONS_MAX {
-                omitted += 1;
+            if !is_selected {
                 return Ok(());
             }
 
-            if is_selected {
-                let item = item
+            if reasons.len() < REASONS_MAX {
+                // In the run log, a frame precedes the steps in it.
+                let item = last_frame
                     .as_ref()
-                    .filter(|item| is_inside(&node.path, &item.path));
+                    .filter(|frame| is_inside(&node.path, &frame.path));
                 reasons.push(explain_node(&node, item));
+            } else {
+                omitted += 1;
             }
             Ok::<(), Error>(())
         })?;
@@ -70,7 +72,7 @@ pub fn why(
     Ok(reasons)
 }
 
-fn is_marked(node: &NodeRecord) -> bool {
+fn is_marked_successful(node: &NodeRecord) -> bool {
     !node.reason.is_empty() && SuccessMark::find(&node.outputs).is_some()
 }
 
@@ -79,14 +81,14 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     // shares its number with the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
-        NodeStatus::Succeeded if is_marked(node) => node.reason.to_string(),
+        NodeStatus::Succeeded if is_marked_successful(node) => node.reason.to_string(),
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
         NodeStatus::Succeeded if !node.reason.is_empty() && node.approval.is_none() => {
             format!("succeeded: {}", node.reason)
         }
         NodeStatus::Succeeded => "succeeded".to_owned(),
+        NodeStatus::Failed if !node.reason.is_empty() => format!("failed: {}", node.reason),
         NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
-            _ if !node.reason.is_empty() => format!("failed: {}", node.reason),
             Some(reason) => format!("failed: {}", display::exit_reason(reason)),
             None => "failed".to_owned(),
         },

@@ -76,7 +76,7 @@ fn describe(failure: ListedFailure, graph: &Graph, index: &StepIndex<'_>) -> v1:
     };
 
     let is_item = |frame: &&FrameRecord| has_kind(frame.composite(), StepKind::Map);
-    let item = frames.iter().map(|(frame, _)| frame).rfind(is_item);
+    let item = frames.iter().map(|outer| &outer.frame).rfind(is_item);
     let reason = failure_reason(&node);
     let child_run_id = match child_run::named_in(&node.reason) {
         Some(child) if has_kind(&node.path, StepKind::Run) => child.to_string(),

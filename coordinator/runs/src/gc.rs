@@ -58,22 +58,9 @@ pub(crate) fn collect(
 
     let cutoff = minus(needed_since, extra_grace);
     let old = backend.blobs_older_than(clock::system(cutoff))?;
-    let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    let garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    let garbage = Vec::from_iter(without_unlogged_trees(backend, garbage)?);
 
-    // Also keep the trees that no run log references, such as the files of failed attempts.
-    if !garbage.is_empty() {
-        let mut mark = |used: BlobUse| {
-            for blob in used.candidates() {
-                garbage.remove(&blob);
-            }
-        };
-        let mut references = References::new(backend, &mut mark);
-        for tree in backend.unlogged_trees()? {
-            references.tree(tree.root)?;
-        }
-    }
-
-    let garbage = Vec::from_iter(garbage);
     let mut sizes = backend.blob_sizes(&garbage)?;
     if !request.dry_run {
         let deleted: HashSet<Digest> = sweep(backend, &garbage, cutoff)?.into_iter().collect();
@@ -85,6 +72,26 @@ pub(crate) fn collect(
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
         added_grace_period: Some(duration(extra_grace)),
     })
+}
+
+/// Spares the blobs of the trees that are kept although no run log references them, such as the
+/// files of failed attempts.
+fn without_unlogged_trees(
+    backend: &impl RunBackend,
+    mut garbage: HashSet<Digest>,
+) -> Result<HashSet<Digest>, Error> {
+    if !garbage.is_empty() {
+        let mut mark = |used: BlobUse| {
+            for blob in used.candidates() {
+                garbage.remove(&blob);
+            }
+        };
+        let mut references = References::new(backend, &mut mark);
+        for tree in backend.unlogged_trees()? {
+            references.tree(tree.root)?;
+        }
+    }
+    Ok(garbage)
 }
 
 /// Describes the runs that exist but are not listed because they cannot be read.
@@ -149,6 +156,8 @@ pub fn unreferenced(
     let mut mark = |used: BlobUse| unmarked.mark(used.candidates());
     // Runs share most of their listings, and a single `References` reads each listing only once.
     let mut references = References::new(backend, &mut mark);
+    // Snapshots and traces record some files only by hash, and `mark` is not called for those. An
+    // import may have stored them nevertheless, so they are collected and marked separately.
     references.collect_hash_only();
 
     let live_runs = live.into_iter().map(|run| Ok(RootRun::Live(run.run_id)));

@@ -13,10 +13,11 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeRecord;
+use dagmar_common::time::WallTime;
 
 use crate::steps::for_each_step;
 
-/// The digests of the images that one machine has.
+/// The digests of the images on one machine, by names such as `python:3.12`.
 pub type ImagesByName = BTreeMap<String, Vec<String>>;
 
 /// The images whose names have moved on the client since an earlier submission to a cluster. Only
@@ -50,36 +51,47 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
         return Ok(graph);
     }
 
-    let mut last = BTreeMap::<&Task, _>::new();
-    for_each_image(run_log.entries, |step, digest| {
-        let is_selected = only_step.is_none_or(|path| *path == *step.path);
-        if is_selected && let Some(task) = graph.task_at(&step.path) {
-            let started = step.attempts.last().map(|attempt| attempt.started_at);
-            if last
-                .get(task)
-                .is_none_or(|(latest_start, _)| *latest_start < started)
-            {
-                last.insert(task, (started, digest));
-            }
-        }
-    })?;
-    let digests: Vec<_> = graph
-        .tasks
-        .iter()
-        .map(|task| last.get(task).cloned())
-        .collect();
+    let digests = latest_images(&graph, run_log.entries, only_step)?;
     for (task, digest) in graph.tasks.iter_mut().zip(digests) {
-        if let Some((_, digest)) = digest {
-            task.environment
-                .env
-                .push((PINNED_IMAGE_VARIABLE.to_owned(), digest));
+        let variables = &mut task.environment.env;
+        if let Some(digest) = digest {
+            variables.push((PINNED_IMAGE_VARIABLE.to_owned(), digest));
         }
-        task.environment.env.sort();
+        variables.sort();
     }
     Ok(graph)
 }
 
-/// The graph as its pipeline describes it.
+struct ImageUse {
+    started_at: Option<WallTime>,
+    digest: String,
+}
+
+/// For each task of a graph, the digest of the image of its step that started last.
+fn latest_images(
+    graph: &Graph,
+    entries: RunLogEntries,
+    only_step: Option<&str>,
+) -> Result<Vec<Option<String>>, Error> {
+    let mut latest = BTreeMap::<&Task, ImageUse>::new();
+    for_each_image(entries, |step, digest| {
+        let is_selected = only_step.is_none_or(|path| *path == *step.path);
+        if is_selected && let Some(task) = graph.task_at(&step.path) {
+            let started_at = step.attempts.last().map(|attempt| attempt.started_at);
+            if latest
+                .get(task)
+                .is_none_or(|known| known.started_at < started_at)
+            {
+                latest.insert(task, ImageUse { started_at, digest });
+            }
+        }
+    })?;
+
+    let uses = graph.tasks.iter().map(|task| latest.get(task));
+    Ok(uses.map(|used| Some(used?.digest.clone())).collect())
+}
+
+/// The graph as its pipeline describes it, without the pins of images and of Python packages.
 pub fn unpinned(mut graph: Graph) -> Graph {
     for task in &mut graph.tasks {
         task.environment

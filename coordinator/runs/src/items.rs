@@ -127,10 +127,12 @@ impl ItemCollector<'_> {
     fn enter_frame(&mut self, frame: FrameRecord) {
         if frame.composite() == self.path {
             self.finish_item();
-            if let Some(counts) = &mut self.frames
-                && counts.add(frame.status, 1) > 0
-            {
-                self.item = Some(Item::new(frame.clone()));
+            if let Some(counts) = &mut self.frames {
+                // The frame of a map's reducer is not counted, and gets no row.
+                let counted = counts.add(frame.status, 1);
+                if counted > 0 {
+                    self.item = Some(Item::new(frame.clone()));
+                }
             }
         }
         self.arguments.enter(frame);
@@ -152,10 +154,8 @@ impl ItemCollector<'_> {
         let logs = (self.logs_read <= LOGS_READ_MAX).then_some(self.logs);
         item.add_task(node, logs);
 
-        // Ignore the arguments of steps in a nested map or loop, such as `each.3.folds.0.fit`. They
-        // vary within this item.
-        let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
-        if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
+        // The arguments of such a step vary within this item, so they cannot label its row.
+        if !is_in_nested_map_or_loop(&node.path, &item.frame.path) {
             let task = self.graph.task(task);
             let arguments = self.arguments.of(&node.path, task, node.deciding_attempt());
             item.arguments.extend(arguments);
@@ -169,6 +169,14 @@ impl ItemCollector<'_> {
     }
 }
 
+/// Whether a numbered frame lies between a frame and a step inside it, as `folds.0` does between
+/// `each.3` and `each.3.folds.0.fit`.
+fn is_in_nested_map_or_loop(step: &str, frame: &str) -> bool {
+    // The rest, `.folds.0.fit`, starts with a dot, so the keys of frames are at even positions.
+    let mut frame_keys = step[frame.len()..].split('.').step_by(2);
+    frame_keys.any(|key| key.parse::<u32>().is_ok())
+}
+
 /// A frame, and what its steps have contributed so far.
 struct Item {
     frame: FrameRecord,
@@ -179,7 +187,8 @@ struct Item {
     step_count: u64,
     /// The path and the error of the first failed step.
     failure: Option<(Arc<str>, String)>,
-    /// None until it has a task that was not skipped.
+    /// Whether all its tasks were cache hits, ignoring skipped ones. None until there is such a
+    /// task.
     is_cached: Option<bool>,
 }
 
@@ -232,6 +241,7 @@ impl Item {
 
     fn into_message(self, arguments: &[String], metrics: &[String]) -> v1::Item {
         let duration = self.duration().map(duration);
+        // The row names the step that failed, or else the item's only step.
         let (step, error) = match (self.failure, self.last_step) {
             (Some(failure), _) => failure,
             (None, Some(step)) if self.step_count == 1 => (step, String::new()),
@@ -385,6 +395,7 @@ impl<'a> Table<'a> {
             if !self.metrics.contains(name) {
                 self.metrics.insert(name.clone());
             }
+            // Keep the names that come first in the alphabet, whichever items have them.
             if self.metrics.len() > METRIC_NAMES_MAX {
                 self.metrics.pop_last();
             }

@@ -50,7 +50,8 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
     backend.start(RunLaunch { submission, import }, mode)
 }
 
-/// A client can claim any result, so an approval with restricted approvers has to ask again.
+/// Whether a result that a client has sent may be kept. The client could have forged it, so an
+/// approval with restricted approvers has to ask again.
 fn is_transferable(graph: &Graph, step: &NodeRecord) -> bool {
     let Some(last) = graph
         .resolve_path(&step.path)

@@ -18,19 +18,20 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     // Live runs first, so that a run that ends in between is found twice instead of missed.
     let live = backend.live()?;
     let history = backend.available_history()?;
-    let read = |run: &RunSummary| parameters(backend, &*history, run);
+    let parameters_of = |run: &RunSummary| parameters(backend, &*history, run);
     let filter = ParameterFilter::new(&query.parameters);
-    let has_parameters = |run: &RunSummary| filter.matches(&ParameterHashes::of(&read(run)));
+    let matches_parameters =
+        |run: &RunSummary| filter.matches(&ParameterHashes::of(&parameters_of(run)));
     let (mut page, unreadable) = query_index(&*history, |indexed| {
         Ok((
-            paging::page(live.clone(), &indexed.index, query, has_parameters)?,
+            paging::page(live.clone(), &indexed.index, query, matches_parameters)?,
             indexed.unreadable,
         ))
     })?;
 
     if query.include_parameters {
         for run in &page.runs {
-            let values = read(run)
+            let values = parameters_of(run)
                 .into_iter()
                 .filter(|(name, _)| !parameter::is_hidden(name))
                 .take(PARAMETERS_MAX)

@@ -18,10 +18,11 @@ use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntr
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 
-/// Fragments that wait for a slow reader; beyond that the reading thread blocks.
+/// Fragments that wait for a slow client; beyond that the reading thread blocks.
 pub const FRAGMENTS_MAX: usize = 16;
 
-/// A source of task output: the segments of a worker in this process, or workers elsewhere.
+/// A source of task output: the segments of a worker in this process, or workers elsewhere. It also
+/// reports the reasons for waiting that only workers know.
 pub trait LogReader: Send + Sync + 'static {
     /// Reads the output and the metrics of an ended attempt until `visit` returns false.
     fn read(
@@ -58,8 +59,8 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
-    /// Why workers cannot work at the moment, such as `cannot start steps: …`. None is the worker
-    /// in this process.
+    /// Why workers cannot work at the moment, such as `cannot start steps: …`. The id is None for
+    /// the worker in this process.
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
         Vec::new()
     }
@@ -113,7 +114,7 @@ pub fn stream_stored(
     let failures = fragments.clone();
     spawn_thread("logs", move || {
         if let Err(error) = isolated(move || send_stored(entries, &*logs, &query, &fragments)) {
-            // The reader may have gone away.
+            // The client may have gone away.
             let _ = failures.send(Err(error));
         }
     })?;
@@ -128,10 +129,10 @@ fn send_stored(
 ) -> Result<(), Error> {
     let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
     let mut first_error = None;
-    let mut has_reader = true;
+    let mut has_client = true;
 
     for entry in entries {
-        if !has_reader {
+        if !has_client {
             return Ok(());
         }
         unfold::<Error>(entry?, &mut |entry| {
@@ -140,7 +141,7 @@ fn send_stored(
             };
             for attempt in selected_attempts(query, &node) {
                 match send_attempt(logs, query, &node.path, attempt, query.offset, &mut send) {
-                    Ok(is_connected) => has_reader &= is_connected,
+                    Ok(is_connected) => has_client &= is_connected,
                     // Continue, so that one damaged log does not hide the output of other steps.
                     Err(error) => {
                         first_error.get_or_insert(error);
@@ -176,19 +177,20 @@ pub fn selected_attempts<'a>(
 }
 
 /// Sends the stored output after the first `from` bytes, and an end marker. Returns false if the
-/// reader has disconnected.
+/// client has disconnected.
 pub fn send_attempt(
     logs: &dyn LogReader,
     query: &LogQuery,
     path: &Arc<str>,
     attempt: &AttemptRecord,
-    mut from: u64,
+    from: u64,
     send: &mut dyn FnMut(LogFragment) -> bool,
 ) -> Result<bool, Error> {
     let Some(location) = attempt.log else {
         return Ok(true);
     };
     let mut is_connected = true;
+    let mut left_to_skip = from;
     let mut omitted = 0;
     logs.read(&location, &mut |text| {
         // Metrics are not output, so they do not count towards the offset `from`.
@@ -201,12 +203,18 @@ pub fn send_attempt(
             return is_connected;
         }
         omitted += text.omitted_bytes;
-        let skipped = from.min(text.bytes.len() as u64);
-        from -= skipped;
-        let rest = text.skip(skipped as usize);
-        is_connected = rest.is_none_or(|rest| send(fragment(path, attempt, rest.to_vec())));
+        let skipped = left_to_skip.min(text.bytes.len() as u64);
+        left_to_skip -= skipped;
+        is_connected = match text.skip(skipped as usize) {
+            Some(rest) => send(fragment(path, attempt, rest.to_vec())),
+            None => true,
+        };
         is_connected
     })?;
+    if !is_connected {
+        return Ok(false);
+    }
+
     let is_truncated = attempt.status == AttemptStatus::Lost || location.is_truncated();
     let end = LogEnd {
         // Gaps within the output are reported by their fragments, and must not count twice.
@@ -220,11 +228,10 @@ pub fn send_attempt(
         bytes: Vec::new(),
     };
     let last = fragment(path, attempt, empty);
-    Ok(is_connected
-        && send(LogFragment {
-            end: Some(end),
-            ..last
-        }))
+    Ok(send(LogFragment {
+        end: Some(end),
+        ..last
+    }))
 }
 
 pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {

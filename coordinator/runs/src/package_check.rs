@@ -3,6 +3,9 @@
 //! These are requirements files, `uv.lock`, or the PEP 723 header of a script. The worker reads
 //! them before the step starts, so they are in no trace. Retry and reproduce need this separate
 //! check to notice that a step would get other packages.
+//!
+//! A *list* is a file that declares packages. A *source* is a file of a local package, which a list
+//! names by its path. Both are compared between the step's snapshot and that of the new submission.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -35,19 +38,19 @@ pub(crate) struct PackageCheck<'a> {
     run: &'a RecordedRun<'a>,
     earlier_snapshots: Snapshots<'a>,
     /// The snapshot of the submission.
-    snapshot: Option<&'a Tree>,
+    new_snapshot: Option<&'a Tree>,
     /// None on a cluster.
     working_tree: Option<&'a Path>,
     files: HashMap<EnvironmentKey, Rc<EnvironmentFiles>>,
-    /// By the hash of a script: that of its header.
-    headers: HashMap<Digest, Digest>,
+    /// From the hash of a script to the hash of its PEP 723 header.
+    header_hashes: HashMap<Digest, Digest>,
 }
 
 /// What steps with the same [`EnvironmentFiles`] have in common.
 #[derive(PartialEq, Eq, Hash)]
 struct EnvironmentKey {
-    /// The file that `python` names.
-    named: Option<PathBuf>,
+    /// The requirements file, lockfile or script that the step's `python` key names.
+    root_list: Option<PathBuf>,
     packages: Vec<String>,
     base: PathBuf,
     earlier_snapshot: Option<Digest>,
@@ -57,28 +60,29 @@ struct EnvironmentKey {
 struct EnvironmentFiles {
     /// The files that declare the packages.
     lists: BTreeSet<PathBuf>,
-    /// The files of the packages that were copied from a path. A trace has only their copies.
+    /// The files that the snapshots have of local packages. Installing copies them into the
+    /// environment, so a trace has only the copies.
     sources: BTreeSet<PathBuf>,
     /// The first source that differs between the snapshots.
     changed_source: Option<PathBuf>,
     /// Of the sources that no snapshot has, the one that was touched last.
-    newest_source: Option<PathBuf>,
+    newest_unrecorded_source: Option<PathBuf>,
 }
 
 impl<'a> PackageCheck<'a> {
     pub fn new(
         backend: &'a impl RunBackend,
         run: &'a RecordedRun<'a>,
-        snapshot: Option<&'a Tree>,
+        new_snapshot: Option<&'a Tree>,
     ) -> Self {
         PackageCheck {
             blobs: backend,
             run,
             earlier_snapshots: run.snapshots(),
-            snapshot,
+            new_snapshot,
             working_tree: backend.working_tree().map(|tree| tree.root()),
             files: HashMap::new(),
-            headers: HashMap::new(),
+            header_hashes: HashMap::new(),
         }
     }
 
@@ -89,7 +93,7 @@ impl<'a> PackageCheck<'a> {
         };
         let run = self.run;
         let files = self.files_of(EnvironmentKey {
-            named: package_files::named_by(task),
+            root_list: package_files::named_by(task),
             packages: python.packages.clone(),
             base: PathBuf::from(&task.environment.base_dir),
             earlier_snapshot: run.snapshot_of(step),
@@ -111,19 +115,20 @@ impl<'a> PackageCheck<'a> {
         Ok(reasons)
     }
 
-    /// One reason is enough for packages, which can have thousands of files.
+    /// Returns only the first change to the local packages, which can have thousands of files.
     fn compare_sources(
         &mut self,
         files: &EnvironmentFiles,
         step: &NodeRecord,
     ) -> Result<Option<PlanReason>, Error> {
         if let Some(file) = &files.changed_source {
-            // Even a source with an unchanged script header is modified.
+            // The file is known to differ. `change_of` finds no change if it is a script with the
+            // same header, but in a package its code counts too.
             let change = self.change_of(file, step)?.unwrap_or(FileChange::Modified);
             let path = display_path(file);
             return Ok(Some(PlanReason::FileChanged { path, change }));
         }
-        if let Some(file) = &files.newest_source
+        if let Some(file) = &files.newest_unrecorded_source
             && let Some(change) = self.change_of(file, step)?
         {
             let path = display_path(file);
@@ -142,12 +147,12 @@ impl<'a> PackageCheck<'a> {
             return Ok(Rc::clone(known));
         }
         let mut files = EnvironmentFiles::default();
-        if let Some(named) = &key.named {
-            files.lists = self.list(without_dots(named))?;
+        if let Some(root_list) = &key.root_list {
+            files.lists = self.package_lists(without_dots(root_list))?;
         }
 
         let earlier = self.earlier_snapshots.get(key.earlier_snapshot)?;
-        let snapshots = earlier.as_deref().zip(self.snapshot);
+        let snapshots = earlier.as_deref().zip(self.new_snapshot);
         let mut unrecorded = Vec::new();
         for package in self.copied_packages(&key, &files.lists)? {
             let mut recorded = Vec::new();
@@ -168,7 +173,7 @@ impl<'a> PackageCheck<'a> {
                 .find(|file| hash_in(old, file) != hash_in(new, file));
             files.changed_source = changed.cloned();
         }
-        files.newest_source = unrecorded
+        files.newest_unrecorded_source = unrecorded
             .into_iter()
             .max_by_key(|file| self.touched_at(file));
 
@@ -177,6 +182,7 @@ impl<'a> PackageCheck<'a> {
         Ok(files)
     }
 
+    /// The paths of the local packages that are copied into the environment.
     fn copied_packages(
         &self,
         key: &EnvironmentKey,
@@ -203,7 +209,7 @@ impl<'a> PackageCheck<'a> {
         }
         let mut bytes_read = 0;
         for list in lists {
-            // The lockfile repeats the paths of the files beside it.
+            // `uv.lock` is among the lists, and has every path that its project files name.
             if UV_PROJECT_FILES.iter().any(|name| list.ends_with(name)) {
                 continue;
             }
@@ -218,7 +224,7 @@ impl<'a> PackageCheck<'a> {
     }
 
     fn exists(&self, path: &Path) -> bool {
-        if let Some(tree) = self.snapshot
+        if let Some(tree) = self.new_snapshot
             && let Some(target) = tree.follow_links(path)
             && !tree.below(&target).is_empty()
         {
@@ -227,7 +233,8 @@ impl<'a> PackageCheck<'a> {
         self.touched_at(path).is_some()
     }
 
-    /// The files of a package that is ignored or outside the project. An archive is its own file.
+    /// The files of a package that no snapshot has, because it is ignored or outside the project. A
+    /// package that cannot be listed, such as a wheel, counts as one file.
     fn unrecorded_sources(&self, package: &Path) -> Vec<PathBuf> {
         match self
             .working_tree
@@ -238,14 +245,16 @@ impl<'a> PackageCheck<'a> {
         }
     }
 
-    fn list(&self, named: PathBuf) -> Result<BTreeSet<PathBuf>, Error> {
-        let mut files = BTreeSet::from([named.clone()]);
-        if package_files::is_script(&named) {
-            files.insert(package_files::script_lock(&named));
-        } else if named.ends_with(UV_LOCK) {
-            files.extend(UV_PROJECT_FILES.map(|name| named.with_file_name(name)));
+    /// A list, and those that accompany it: the lockfile of a script, the project files of
+    /// `uv.lock`, or the includes of a requirements file.
+    fn package_lists(&self, root_list: PathBuf) -> Result<BTreeSet<PathBuf>, Error> {
+        let mut files = BTreeSet::from([root_list.clone()]);
+        if package_files::is_script(&root_list) {
+            files.insert(package_files::script_lock(&root_list));
+        } else if root_list.ends_with(UV_LOCK) {
+            files.extend(UV_PROJECT_FILES.map(|name| root_list.with_file_name(name)));
         } else {
-            self.add_includes(named, &mut files)?;
+            self.add_includes(root_list, &mut files)?;
         }
         Ok(files)
     }
@@ -271,7 +280,7 @@ impl<'a> PackageCheck<'a> {
 
     fn change_of(&mut self, file: &Path, step: &NodeRecord) -> Result<Option<FileChange>, Error> {
         let earlier = self.earlier_snapshots.get(self.run.snapshot_of(step))?;
-        let versions = match (earlier.as_deref(), self.snapshot) {
+        let versions = match (earlier.as_deref(), self.new_snapshot) {
             (Some(old), Some(new)) => [old.resolve_file(file), new.resolve_file(file)],
             _ => [None, None],
         };
@@ -291,28 +300,31 @@ impl<'a> PackageCheck<'a> {
 
     /// No snapshot has a file that is ignored or outside the project, so only its time is known.
     fn was_touched_since(&self, file: &Path, time: WallTime) -> bool {
-        self.touched_at(file).is_some_and(|micros| micros > time.0)
+        self.touched_at(file)
+            .is_some_and(|touched_at| touched_at > time)
     }
 
-    fn touched_at(&self, file: &Path) -> Option<i64> {
+    /// When a file in the working tree last changed. None if it does not exist, and on a cluster.
+    fn touched_at(&self, file: &Path) -> Option<WallTime> {
         let metadata = fs::metadata(self.working_tree?.join(file)).ok()?;
-        Some(metadata.ctime() * 1_000_000 + metadata.ctime_nsec() / 1_000)
+        let micros = metadata.ctime() * 1_000_000 + metadata.ctime_nsec() / 1_000;
+        Some(WallTime(micros))
     }
 
-    /// The hash of the whole script if its header cannot be read.
+    /// The hash of a script's header, or of the whole script if the header cannot be read.
     fn header_hash(&mut self, script: &FileContent) -> Result<Digest, Error> {
-        if let Some(known) = self.headers.get(&script.hash) {
+        if let Some(known) = self.header_hashes.get(&script.hash) {
             return Ok(*known);
         }
         let text = self.stored_text(script)?;
         let header = text.as_deref().and_then(script_metadata::extract);
         let hash = header.map_or(script.hash, |header| Digest::of(header.as_bytes()));
-        self.headers.insert(script.hash, hash);
+        self.header_hashes.insert(script.hash, hash);
         Ok(hash)
     }
 
     fn current_text(&self, file: &Path) -> Result<Option<String>, Error> {
-        if let Some(content) = self.snapshot.and_then(|tree| tree.resolve_file(file))
+        if let Some(content) = self.new_snapshot.and_then(|tree| tree.resolve_file(file))
             && let Some(text) = self.stored_text(content)?
         {
             return Ok(Some(text));

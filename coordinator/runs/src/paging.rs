@@ -11,13 +11,14 @@ use dagmar_common::time::WallTime;
 
 use crate::history::index::{RunIndex, SortKey};
 
-/// One page of runs. The token is the place of its last run, so a run that ends between two pages
-/// is on one of them. `has_parameters` applies the query's `parameters` to a live run.
+/// One page of runs. The page token is a `SortKey`, which does not change when a run ends, so a run
+/// that ends between two requests is not missed. `matches_parameters` applies the query's
+/// `parameters` to a live run.
 pub fn page(
     mut live: Vec<RunSummary>,
     index: &RunIndex,
     query: &ListRunsQuery,
-    has_parameters: impl Fn(&RunSummary) -> bool,
+    matches_parameters: impl Fn(&RunSummary) -> bool,
 ) -> Result<RunPage, Error> {
     let before = parse_token(&query.page_token)?;
     let limit = query.limit.max(1);
@@ -40,7 +41,7 @@ pub fn page(
     candidates.sort_by_cached_key(|run| Reverse(SortKey::of(run)));
     let mut matching = candidates.into_iter().filter(|run| {
         // The index has already filtered the ended runs by their parameters.
-        query.parameters.is_empty() || !live_ids.contains(&run.run_id) || has_parameters(run)
+        query.parameters.is_empty() || !live_ids.contains(&run.run_id) || matches_parameters(run)
     });
     let runs: Vec<RunSummary> = matching.by_ref().take(limit).collect();
     let has_more = matching.next().is_some();

@@ -33,7 +33,8 @@ const PACKAGES_OF_MODULES: [(&str, &str); 8] = [
 /// What a traced path belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PathOwner {
-    /// A module of an installed Python package. `inner` is the same in every environment.
+    /// A module of an installed Python package. `inner` is its path below `site-packages`, which is
+    /// the same in every environment.
     Package {
         name: String,
         inner: PathBuf,
@@ -49,17 +50,17 @@ pub(crate) enum PathOwner {
 
 impl PathOwner {
     pub fn of(path: &Path) -> PathOwner {
-        let mut names = path.iter();
-        if names.any(|name| PACKAGE_DIRS.iter().any(|dir| name == *dir)) {
-            let inner = names.as_path().to_owned();
-            return match names.next().map(|name| name.to_string_lossy()) {
+        if let Some(inner) = below_package_dir(path) {
+            return match inner.iter().next().map(|name| name.to_string_lossy()) {
                 // Python reads these whenever it starts.
                 Some(top) if top.ends_with(".pth") => PathOwner::Python,
-                Some(top) if !top.ends_with("-info") => PathOwner::Package {
+                // Metadata is in `NAME.dist-info` or `NAME.egg-info`.
+                Some(top) if top.ends_with("-info") => PathOwner::PackageIndex,
+                Some(top) => PathOwner::Package {
                     name: package_of_module(&top),
-                    inner,
+                    inner: inner.to_owned(),
                 },
-                _ => PathOwner::PackageIndex,
+                None => PathOwner::PackageIndex,
             };
         }
 
@@ -73,6 +74,17 @@ impl PathOwner {
             PathOwner::External
         }
     }
+}
+
+/// The rest of a path after the first of the `PACKAGE_DIRS` in it.
+fn below_package_dir(path: &Path) -> Option<&Path> {
+    let mut names = path.iter();
+    while let Some(name) = names.next() {
+        if PACKAGE_DIRS.iter().any(|dir| name == *dir) {
+            return Some(names.as_path());
+        }
+    }
+    None
 }
 
 fn is_part_of_python(path: &Path) -> bool {

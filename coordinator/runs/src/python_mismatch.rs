@@ -36,6 +36,7 @@ pub fn warning(service: &dyn RunService, run: &RunId) -> Result<Vec<String>, Err
     let lists_missing = !client.includes_tools || run_log.record.status == RunStatus::Failed;
 
     let graph = run_log.decode_graph()?;
+    // The warning names each distinct environment after the first step that ran in it.
     let mut first_steps = BTreeMap::new();
     for_each_step(run_log.entries, |step| {
         if first_steps.len() < ENVIRONMENTS_MAX

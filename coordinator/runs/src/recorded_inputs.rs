@@ -11,7 +11,9 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::artifacts::is_unavailable;
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunRecord};
 use dagmar_common::value::Value;
+use dagmar_storage::BlobSource;
 use dagmar_storage::credential_files::has_credential_name;
+use dagmar_storage::tree::Tree;
 
 /// Recognizes credential files: well-known ones, and those from which pipelines take secrets.
 pub(crate) struct CredentialPaths(Vec<PathBuf>);
@@ -43,7 +45,15 @@ pub(crate) fn if_available<T>(result: Result<T, Error>) -> Result<Option<T>, Err
     }
 }
 
-/// The project as a step saw it; without a step, as the last generation did.
+/// Loads a tree. The result is empty if there is no root, or if its blob is unavailable.
+pub(crate) fn tree_or_empty(blobs: &dyn BlobSource, root: Option<Digest>) -> Result<Tree, Error> {
+    let Some(root) = root else {
+        return Ok(Tree::default());
+    };
+    Ok(if_available(Tree::load_root(blobs, root))?.unwrap_or_default())
+}
+
+/// The snapshot of the project with which a step ran. Without a step, the run's latest snapshot.
 pub(crate) fn snapshot(record: &RunRecord, step: Option<&NodeRecord>) -> Option<Digest> {
     let context = &record.context;
     let own = step.and_then(|step| step.code_snapshot(context, None));
@@ -55,16 +65,17 @@ pub(crate) fn commit<'r>(
     record: &'r RunRecord,
     step: Option<&NodeRecord>,
 ) -> Option<&'r CodeIdentity> {
-    // An attempt can read a file at any time before its end.
+    // The commits are recorded oldest first. An attempt can read a file at any time, so take the
+    // commit that was current at its end.
     let ended = step
         .and_then(|step| step.attempts.last())
         .map(|last| last.started_at.plus(last.duration));
-    let all = &record.context.code_identities;
-    let current = all
+    let commits = &record.context.code_identities;
+    let current = commits
         .iter()
         .rfind(|code| ended.is_none_or(|at| code.since <= at));
     current
-        .or(all.first())
+        .or(commits.first())
         .filter(|code| !code.identifier.is_empty())
 }
 

@@ -5,6 +5,7 @@
 //! that an interrupted removal can be repeated.
 
 use std::collections::{BTreeSet, HashSet};
+use std::mem::take;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
@@ -71,15 +72,19 @@ pub(crate) fn remove(
     }
 
     backend.begin_removal(&runs, &mut footprint)?;
-    let mut deleted = Vec::new();
-    match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
-        Ok(retained) => response.retained_blob_count = retained as u64,
+    let mut deletion = BlobDeletion {
+        remaining: footprint.blobs.clone(),
+        deleted: Vec::new(),
+    };
+    match deletion.run(backend, &runs) {
+        Ok(()) => response.retained_blob_count = deletion.remaining.len() as u64,
         // Remove the runs anyway. Garbage collection deletes their blobs later.
         Err(error) => response
             .warnings
             .push(format!("cannot delete the files of these runs: {error}")),
     }
 
+    let deleted = deletion.deleted;
     response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
     tracing::info!(
@@ -105,59 +110,80 @@ fn add_footprint(
     Ok(())
 }
 
-/// Deletes the candidates that no other run references or is about to reference. Returns the number
-/// that had to be retained although they may be unreferenced.
-fn delete_blobs_of(
-    backend: &impl RunBackend,
-    removed: &BTreeSet<RunId>,
-    mut candidates: HashSet<Digest>,
-    deleted: &mut Vec<Digest>,
-) -> Result<usize, Error> {
-    for _ in 0..SCANS_MAX {
-        let now = clock::wall();
-        let mut submissions = 0;
-        backend.block_submissions(&mut |count| {
-            submissions = count;
-            Ok(())
-        })?;
+/// The progress of deleting the blobs of removed runs.
+struct BlobDeletion {
+    /// The blobs that still exist, and that no other run is known to reference.
+    remaining: HashSet<Digest>,
+    /// Valid even after an error.
+    deleted: Vec<Digest>,
+}
 
-        // Read before the scan: a run that has ended by now has recorded all of its blobs.
-        let live_since = oldest_live_submission(&backend.live_outlines()?);
-        // A worker that finds a blob in a shared store relies on it without recording the use, so
-        // no blob can be deleted while a run is live.
-        if live_since.is_some() && backend.has_shared_store() {
-            break;
+impl BlobDeletion {
+    /// Deletes the blobs that no other run references or is about to reference.
+    fn run(&mut self, backend: &impl RunBackend, removed: &BTreeSet<RunId>) -> Result<(), Error> {
+        for _ in 0..SCANS_MAX {
+            let now = clock::wall();
+            let submissions_before_scan = submission_count(backend)?;
+
+            // Read before the scan: a run that has ended by now has recorded all of its blobs.
+            let live_since = oldest_live_submission(&backend.live_outlines()?);
+            // A worker that finds a blob in a shared store relies on it without recording the use,
+            // so no blob can be deleted while a run is live.
+            if live_since.is_some() && backend.has_shared_store() {
+                break;
+            }
+
+            self.remaining = unreferenced(backend, take(&mut self.remaining), removed)?;
+            let unused_since = live_since.unwrap_or(now);
+            let is_done = self.delete_remaining(backend, unused_since, submissions_before_scan)?;
+            if is_done {
+                break;
+            }
         }
+        Ok(())
+    }
 
-        candidates = unreferenced(backend, candidates, removed)?;
-        // Submissions were not blocked during the scan. A run that has arrived since may reference
-        // a candidate, so scan again if their count has changed.
-        let mut is_stale = false;
-        for batch in Vec::from_iter(candidates.clone()).chunks(BATCH_BLOBS) {
-            backend.block_submissions(&mut |count| {
-                is_stale = count != submissions;
-                if !is_stale {
-                    let unused = backend.delete_unused(batch, live_since.unwrap_or(now))?;
-                    for blob in unused {
-                        if candidates.remove(&blob) {
-                            deleted.push(blob);
-                        }
+    /// Deletes the remaining blobs in batches. Stops and returns false if a run was submitted since
+    /// the scan began, because that run may reference one of them.
+    fn delete_remaining(
+        &mut self,
+        backend: &impl RunBackend,
+        unused_since: WallTime,
+        submissions_before_scan: u64,
+    ) -> Result<bool, Error> {
+        let blobs: Vec<Digest> = self.remaining.iter().copied().collect();
+        for batch in blobs.chunks(BATCH_BLOBS) {
+            let mut is_scan_stale = false;
+            backend.block_submissions(&mut |submissions| {
+                is_scan_stale = submissions != submissions_before_scan;
+                if is_scan_stale {
+                    return Ok(());
+                }
+                for blob in backend.delete_unused(batch, unused_since)? {
+                    if self.remaining.remove(&blob) {
+                        self.deleted.push(blob);
                     }
                 }
                 Ok(())
             })?;
-            if is_stale {
-                break;
+            if is_scan_stale {
+                return Ok(false);
             }
         }
-
-        if !is_stale {
-            break;
-        }
+        Ok(true)
     }
-    Ok(candidates.len())
 }
 
+fn submission_count(backend: &impl RunBackend) -> Result<u64, Error> {
+    let mut submissions = 0;
+    backend.block_submissions(&mut |count| {
+        submissions = count;
+        Ok(())
+    })?;
+    Ok(submissions)
+}
+
+/// The runs that a policy removes.
 fn select(
     backend: &impl RunBackend,
     policy: &v1::RetentionPolicy,
@@ -170,6 +196,42 @@ fn select(
             .with_help("dagmar rm --keep-size 20GB    keeps the newest runs that fit in 20 GB"));
     }
 
+    let newest_first = candidates(backend, policy)?;
+    let kept_by_size = policy
+        .keep_bytes
+        .map(|bytes| count_fitting(backend, &newest_first, bytes))
+        .transpose()?;
+    if kept_by_size == Some(0)
+        && policy.keep_count.is_none()
+        && let Some(newest) = newest_first.first()
+    {
+        let run = &newest.key.run_id;
+        let message =
+            format!("nothing was removed: the newest run, {run}, is larger than --keep-size");
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("all runs would be removed")
+            .with_help(format!("dagmar rm {run}    removes only that run"))
+            .with_help("add --keep 1    keeps the newest run, whatever its size"));
+    }
+
+    let kept_by_count = policy
+        .keep_count
+        .map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+    let before = policy.ended_before.as_ref().map(wall_time);
+    let is_old = |run: &Candidate| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
+    // A run stays if any rule of the policy keeps it.
+    let selected = newest_first
+        .into_iter()
+        .skip(kept_by_size.max(kept_by_count).unwrap_or(0))
+        .filter(is_old);
+    Ok(selected.map(|run| run.key.run_id).collect())
+}
+
+/// The ended runs that match the filters of a policy, newest first.
+fn candidates(
+    backend: &impl RunBackend,
+    policy: &v1::RetentionPolicy,
+) -> Result<Vec<Candidate>, Error> {
     let live = backend.live_outlines()?;
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     let pipeline = policy.pipeline.clone().unwrap_or_default();
@@ -181,40 +243,16 @@ fn select(
     // Runs that have ended but are not archived yet are missing from the index.
     let mut ending = live;
     ending.retain(|run| matches(policy, run));
-    let mut newest_first = Vec::from_iter(ending.iter().map(Candidate::of));
+    let mut found = Vec::from_iter(ending.iter().map(Candidate::of));
     for run in backend.history()?.indexed()?.index.all(query) {
         let run = run?;
         if matches(policy, &run) && !live_ids.contains(&run.run_id) {
-            newest_first.push(Candidate::of(&run));
+            found.push(Candidate::of(&run));
         }
     }
 
-    newest_first.sort_by(|a, b| b.key.cmp(&a.key));
-    let fitting = policy
-        .keep_bytes
-        .map(|bytes| count_fitting(backend, &newest_first, bytes))
-        .transpose()?;
-    if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
-        let run = &newest.key.run_id;
-        let message =
-            format!("nothing was removed: the newest run, {run}, is larger than --keep-size");
-        return Err(Error::new(Code::Usage, message)
-            .with_detail("all runs would be removed")
-            .with_help(format!("dagmar rm {run}    removes only that run"))
-            .with_help("add --keep 1    keeps the newest run, whatever its size"));
-    }
-
-    let keep = policy
-        .keep_count
-        .map(|count| usize::try_from(count).unwrap_or(usize::MAX));
-    let before = policy.ended_before.as_ref().map(wall_time);
-    let is_old = |run: &Candidate| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
-    // A run stays if any rule of the policy keeps it.
-    let selected = newest_first
-        .into_iter()
-        .skip(fitting.max(keep).unwrap_or(0))
-        .filter(is_old);
-    Ok(selected.map(|run| run.key.run_id).collect())
+    found.sort_by(|a, b| b.key.cmp(&a.key));
+    Ok(found)
 }
 
 /// What a policy needs to know of a run. A history can have millions.
@@ -241,19 +279,17 @@ fn count_fitting(
 ) -> Result<usize, Error> {
     let history = backend.history()?;
     let unlogged = UnloggedRoots::load(backend)?;
-    let mut counted = HashSet::new();
+    let mut counted = HashSet::<Digest>::new();
     let mut bytes = 0;
     for (index, run) in runs.iter().map(|run| &run.key.run_id).enumerate() {
-        if !backend.await_archive(run)? {
+        let is_archived = backend.await_archive(run)?;
+        if !is_archived {
             continue;
         }
         let mut footprint = RunFootprint::default();
         add_footprint(backend, &*history, &unlogged, run, &mut footprint)?;
-        let new: Vec<_> = footprint
-            .blobs
-            .into_iter()
-            .filter(|blob| counted.insert(*blob))
-            .collect();
+        let new: Vec<_> = footprint.blobs.difference(&counted).copied().collect();
+        counted.extend(footprint.blobs);
         bytes += backend
             .blob_sizes(&new)?
             .iter()
@@ -261,7 +297,8 @@ fn count_fitting(
             .sum::<u64>();
         bytes += history.bytes_of(run)?;
 
-        // The archives of a directory contain the output; those of a cluster do not.
+        // A local archive contains the output of steps, so `bytes_of` has counted it. A cluster
+        // stores the output separately.
         if Archive::newest(&*history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty())
         {
             bytes += footprint.output_bytes;

@@ -37,7 +37,7 @@ pub trait Retention {
     /// The checkpoints of all runs, and the files of their failed attempts.
     fn unlogged_trees(&self) -> Result<Vec<UnloggedTree>, Error>;
 
-    /// Follows what must be kept although no run log references them: the inputs of schedules,
+    /// Follows the blobs to keep although no run log references them: the inputs of schedules,
     /// and the current checkpoints of all runs except the `removed` ones.
     fn follow_roots(
         &self,
@@ -82,10 +82,10 @@ pub trait Retention {
 
 /// A tree that belongs to a run, although no run log references it.
 pub struct UnloggedTree {
-    /// See [`run_hash`].
+    /// The hash of the run's id; see [`run_hash`].
     pub run: Digest,
     pub root: Digest,
-    /// The name of the marker that records this.
+    /// The name of the marker object in the store that ties the tree to its run.
     pub marker: String,
 }
 
@@ -139,6 +139,16 @@ impl RunFootprint {
         let end = run_log.record.ended_at.unwrap_or(start);
         let (first, last) = self.period.unwrap_or((start, end));
         self.period = Some((first.min(start), last.max(end)));
+
+        self.add_run_blobs(run_log, backend)?;
+        self.add_output(entries)
+    }
+
+    fn add_run_blobs(
+        &mut self,
+        run_log: RunLog,
+        backend: &(impl BlobSource + Retention),
+    ) -> Result<(), Error> {
         let mut hash_only = Vec::new();
         self.add_blobs(backend, |references| {
             // Files that are recorded by hash have blobs only after an import. Do not look for them
@@ -150,12 +160,13 @@ impl RunFootprint {
             hash_only.extend(references.take_hash_only());
             Ok(())
         })?;
-        self.blobs.extend(
-            backend
-                .blob_sizes(&hash_only)?
-                .into_iter()
-                .map(|(blob, _)| blob),
-        );
+        let existing = backend.blob_sizes(&hash_only)?;
+        self.blobs
+            .extend(existing.into_iter().map(|(blob, _)| blob));
+        Ok(())
+    }
+
+    fn add_output(&mut self, entries: RunLogEntries) -> Result<(), Error> {
         for_each_step(entries, |step| {
             for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
                 if self.attempts.insert(log.fence) {
@@ -179,7 +190,7 @@ impl RunFootprint {
         })
     }
 
-    /// After an error it still adds what `follow` has reached, since damaged runs are removed too.
+    /// Adds the blobs that `follow` reaches, even if it then fails: damaged runs are removed too.
     fn add_blobs(
         &mut self,
         backend: &(impl BlobSource + Retention),

@@ -37,13 +37,13 @@ pub(crate) fn stream(
         attempt,
     } = request;
     let run = check_run_id(&run_id)?;
-    let series = v1::GetMetricsRequest {
+    let metrics_request = v1::GetMetricsRequest {
         run_id,
         path,
         include_series: true,
         ..Default::default()
     };
-    let path = parse_step_path(&series.path)?;
+    let path = parse_step_path(&metrics_request.path)?;
     let filter = StepFilter::new(
         (!path.is_empty()).then_some(path),
         (attempt > 0).then_some(attempt),
@@ -56,7 +56,7 @@ pub(crate) fn stream(
             buffer: Vec::new(),
             sender,
         };
-        let read_metrics = || runs.metrics(&series);
+        let read_metrics = || runs.metrics(&metrics_request);
         let result = isolated(|| write(&mut out, run_log, filter, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
         let last = match result {

@@ -3,12 +3,13 @@
 //! A run log is a stream of steps and frames (the items of a map, for example). Equal frames are
 //! stored *folded* into one `Repeated` entry; `for_each_step` and `find_step` unfold them.
 
+use std::collections::HashMap;
+
 use dagmar_api::{RunLog, RunLogEntries, no_such_step};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
-use std::collections::HashMap;
 
 /// A run for one pass over its entries, which come from a run log or directly from the state.
 pub struct RunScan<'a> {
@@ -61,7 +62,8 @@ pub fn find_step(run_log: RunLog, path: &str) -> Result<NodeRecord, Error> {
 /// [`Graph::task_at`] for all steps of a run, without searching the graph for each.
 pub(crate) struct TaskIndex<'g> {
     graph: &'g Graph,
-    /// None where several tasks share a path, as branches do whose names are numbers.
+    /// The tasks by their paths with `*` for each index, such as `each.*.fit`. Branches named `1`
+    /// and `2` get the same pattern. Its entry is then None, and `get` searches the graph.
     by_pattern: HashMap<String, Option<&'g Task>>,
 }
 

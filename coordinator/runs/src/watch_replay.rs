@@ -18,6 +18,8 @@ use dagmar_common::time::WallTime;
 const REPLAY_BYTES_MAX: u64 = 64 << 20;
 /// What an encoded change takes besides its texts.
 const CHANGE_BYTES: u64 = 40;
+/// The time of a change without an ended attempt, until `fill_unknown_times` replaces it.
+const UNKNOWN_TIME: WallTime = WallTime(0);
 
 /// The latest change of each step that changed after a log index, in order. Steps that a retry
 /// keeps count as unchanged. `reserve` is told the encoded size of the replay as it grows.
@@ -29,7 +31,7 @@ pub fn missed_changes(
     reserve: &dyn Fn(u64) -> Result<(), Error>,
 ) -> Result<Vec<StepChange>, Error> {
     let mut changes = Vec::new();
-    let mut enclosing_frame = None;
+    let mut last_frame = None;
     let mut bytes = 0;
 
     // The first log entry of a retry imports all steps that the retry keeps. Start after that
@@ -43,9 +45,9 @@ pub fn missed_changes(
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
             match entry {
-                RunLogEntry::Frame(frame) => enclosing_frame = Some(frame),
+                RunLogEntry::Frame(frame) => last_frame = Some(frame),
                 RunLogEntry::Node(node) if is_selected(&node, detail) => {
-                    let change = latest_change(&node, enclosing_frame.as_ref())
+                    let change = latest_change(&node, last_frame.as_ref())
                         .filter(|change| change.index > after);
                     let Some(change) = change else { return Ok(()) };
                     bytes += encoded_bytes(&change);
@@ -62,15 +64,19 @@ pub fn missed_changes(
     }
 
     changes.sort_by_key(|change| change.index);
-    // Steps without a process have no recorded time, so they get the time of the previous change.
-    let mut previous = run.submitted_at;
-    for change in &mut changes {
-        match change.at {
-            WallTime(0) => change.at = previous,
-            at => previous = at,
-        }
-    }
+    fill_unknown_times(&mut changes, run.submitted_at);
     Ok(changes)
+}
+
+/// Gives each change without a recorded time the time of the previous change.
+fn fill_unknown_times(changes: &mut [StepChange], submitted_at: WallTime) {
+    let mut previous = submitted_at;
+    for change in changes {
+        if change.at == UNKNOWN_TIME {
+            change.at = previous;
+        }
+        previous = change.at;
+    }
 }
 
 fn encoded_bytes(change: &StepChange) -> u64 {
@@ -90,32 +96,31 @@ fn is_selected(node: &NodeRecord, detail: WatchDetail) -> bool {
     // items of a map, only the unsuccessful ones.
     let is_at_root = !node.path.contains('.');
     match detail {
-        WatchDetail::AllChanges => node.status > NodeStatus::Ready,
+        WatchDetail::AllChanges => !matches!(node.status, NodeStatus::Waiting | NodeStatus::Ready),
         WatchDetail::Steps if is_at_root => node.status.has_ended(),
         WatchDetail::Steps => node.status.has_ended() && node.status != NodeStatus::Succeeded,
     }
 }
 
-fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Option<StepChange> {
+fn latest_change(node: &NodeRecord, last_frame: Option<&FrameRecord>) -> Option<StepChange> {
     let last = node.deciding_attempt();
     let ended = last
         .filter(|last| last.status != AttemptStatus::Running)
         .and_then(|last| attempt_end(node, last.number));
     // A failure names the map item that it belongs to. The frame is merely the last one that was
     // read, so check that it is the parent of this step.
-    let is_inside = |frame: &&FrameRecord| {
+    let is_parent = |frame: &&FrameRecord| {
         node.path
             .rsplit_once('.')
             .is_some_and(|(path, _)| path == &*frame.path)
     };
 
     let item = match node.status {
-        NodeStatus::Failed => enclosing_frame.filter(is_inside),
+        NodeStatus::Failed => last_frame.filter(is_parent),
         _ => None,
     };
     Some(StepChange {
-        // Zero means unknown; `missed_changes` replaces it.
-        at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
+        at: ended.as_ref().map_or(UNKNOWN_TIME, |(at, _)| *at),
         path: node.path.clone(),
         status: node.status,
         attempt: node.last_attempt(),

@@ -26,7 +26,7 @@ pub enum SecretLookups {
     Forbidden,
 }
 
-/// The project of a directory, in which steps without a code snapshot run.
+/// The user's project directory. Steps run in it, unless their run has a code snapshot.
 pub trait WorkingTree: LocalWorker {
     fn root(&self) -> &Path;
 
@@ -36,7 +36,8 @@ pub trait WorkingTree: LocalWorker {
     /// Hashes files, and remembers the hashes for later commands.
     fn file_hashes(&self) -> FileHashes;
 
-    /// The salt in this directory's traces; None if it has not traced a step yet.
+    /// The salt with which this project's traces hash variables and credentials. None if no step
+    /// has been traced yet.
     fn salt(&self) -> Option<Salt>;
 
     /// The variables and secrets in a key that the task would now get with other values. Secrets
@@ -62,7 +63,8 @@ pub trait WorkingTree: LocalWorker {
     ) -> Result<(), Error>;
 
     /// Puts the files of kept steps back where these steps wrote them. Changes nothing if
-    /// [`Self::check_restore`] would fail for one of them. The submission gets a snapshot with them.
+    /// [`Self::check_restore`] would fail for one of the files. The submission gets a new snapshot
+    /// that includes the restored files.
     fn restore(
         &self,
         recorded: &RecordedRun<'_>,

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dagmar_common::member::MemberId;
 use dagmar_common::namespace::Namespace;
 
-/// A group holds at most this many times what it leaves free. So even if many groups take all
-/// they can, a group that holds little still finds room.
+/// A group may hold at most this many times the bytes that then remain free: of the last 100 MB, a
+/// new group gets 80 MB. So the budget never runs out entirely, and small requests still find room.
 const HELD_PER_FREE_MAX: usize = 4;
 
 /// Callers that count together, because one person can create any number of them.
@@ -31,6 +31,7 @@ pub enum Holder {
     /// A named worker, or the local token (None). Both act for unrelated namespaces, so they have a
     /// separate limit in each group.
     Machine(Option<String>, Group),
+    /// An anonymous caller.
     Address(Option<IpAddr>),
 }
 
@@ -64,12 +65,14 @@ impl MemoryBudget {
         })
     }
 
-    /// The largest reservation. It fits while another group holds all that it may.
+    /// The largest reservation: 3/8 of the budget. That still fits, within [`HELD_PER_FREE_MAX`],
+    /// while another group holds its full half.
     pub fn reservation_max(&self) -> usize {
         self.capacity.div_ceil(8) * 3
     }
 
-    /// Leaves room for a holder's other calls beside its largest one, and for the rest of its group.
+    /// 13/32 of the budget. This is more than one reservation (12/32), so that the holder can make
+    /// other calls, and less than a group's limit (16/32), so that others in its group can too.
     fn holder_max(&self) -> usize {
         self.capacity / 32 * 13
     }
@@ -92,6 +95,7 @@ impl MemoryBudget {
 pub struct Reservation {
     budget: Arc<MemoryBudget>,
     account: Account,
+    /// The bytes that the ledger has for this reservation. Lock this before the ledger.
     counted: Mutex<usize>,
 }
 

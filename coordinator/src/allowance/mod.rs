@@ -1,10 +1,11 @@
 //! The memory that the current call may take (decision 0097).
 //!
-//! Each call has an [`Allowance`] with a reservation in each of two budgets. *Buffers* are the bytes
-//! that have arrived of incomplete messages. They are counted as they arrive and never waited for,
-//! since an unread stream would block the others of its connection. *Work* is what a complete message
-//! becomes, what its handler loads, and its response. A call waits for it only while it holds none,
-//! so calls cannot wait for each other in a cycle.
+//! Each call has an [`Allowance`] with a reservation in each of two budgets:
+//!
+//! - *Buffers* hold the received bytes of incomplete messages. A call never waits for this budget,
+//!   because a stream that is not read would block the other streams of its connection.
+//! - *Work* covers the decoded message, the data that its handler loads, and the response. A call
+//!   waits for this budget only while it holds none of it, so calls cannot deadlock.
 
 pub(crate) mod budget;
 
@@ -20,7 +21,7 @@ use prost::Message as _;
 
 use self::budget::Reservation;
 
-/// Stored data is in memory as it was read, decoded, converted for a response, and encoded.
+/// Loaded data is in memory up to four times: raw, decoded, converted for a response, and encoded.
 const STORED_COPIES: usize = 4;
 
 /// A call that has waited this long for memory is refused.
@@ -39,8 +40,9 @@ pub(crate) struct Reservations {
     pub buffers: Reservation,
     pub work: Reservation,
     pub message_bytes_max: usize,
-    /// The streams of a worker last as long as it does. What they keep between two messages would
-    /// never be released, so a quota on their number bounds it instead.
+    /// True for a stream that stays open as long as its worker runs. The memory that it keeps
+    /// between messages is not counted, since it would never be released. A quota on the number of
+    /// these streams bounds that memory instead.
     pub is_permanent: bool,
 }
 
@@ -91,14 +93,14 @@ impl Allowance {
             format_bytes(bytes as u64),
             format_bytes(limit as u64)
         );
+        // The limit is 3/8 of the work budget, which is 2/3 of `--request-memory`.
         Err(Error::new(Code::Usage, message)
             .with_detail("one request can take a quarter of the coordinator's `--request-memory`")
             .with_help("pass large data as a `file` parameter, and use a map for similar steps")
             .with_help("raise `--request-memory` on every coordinator"))
     }
 
-    /// Holds at least this much from now on, or fails at once. What the coordinator has accepted
-    /// earlier must stay readable, so an amount above the limit counts as the limit.
+    /// Like [`Self::try_grow_to`], but fails if there is no room.
     pub fn try_hold(&self, bytes: usize) -> Result<(), Error> {
         if self.try_grow_to(bytes) {
             Ok(())
@@ -137,6 +139,8 @@ impl Allowance {
         self.0.work.take()
     }
 
+    /// Grows the work reservation to at least `bytes`. False if there is no room now. An amount
+    /// above the limit counts as the limit, because data that is already stored must stay readable.
     pub fn try_grow_to(&self, bytes: usize) -> bool {
         self.0.work.try_grow_to(bytes.min(self.0.work.bytes_max()))
     }

@@ -27,6 +27,7 @@ pub struct AuditArchiver {
     pub driver: DriverHandle,
     pub segments: AuditSegments,
     pub retention: Option<Span>,
+    /// None for a coordinator without peers, which is always the leader.
     pub roster: Option<Arc<Roster>>,
     pub runtime: Handle,
 }
@@ -87,25 +88,38 @@ impl AuditArchiver {
             )
         })?;
         for chunk in backlog.chunks(SEGMENT_RECORDS) {
-            let (replaced, mut records) = match open.take() {
-                Some(segment) => (Some(segment.name), segment.records),
-                None => (None, Vec::new()),
-            };
-            records.extend(chunk.iter().map(|record| AuditRecord::clone(record)));
-            let name = self.runtime.block_on(self.segments.put(&records))?;
+            *open = self.store_segment(open.take(), chunk)?;
             position += chunk.len() as u64;
-            if let Some(replaced) = replaced
-                && let Err(error) = self.runtime.block_on(self.segments.remove(replaced))
-            {
-                // A write-once store keeps both. Replacing this one too would make a third copy.
-                tracing::debug!("cannot remove a replaced audit segment: {error}");
-            } else if records.len() < SEGMENT_RECORDS {
-                *open = Some(OpenSegment { name, records });
-            }
             self.driver
                 .propose_durably(&Command::AuditStored { position })?;
         }
         Ok(())
+    }
+
+    /// Replaces the open segment, if any, by one that also has the `added` records. Returns the new
+    /// segment if it stays open.
+    fn store_segment(
+        &self,
+        open: Option<OpenSegment>,
+        added: &[Arc<AuditRecord>],
+    ) -> Result<Option<OpenSegment>, Error> {
+        let (replaced, mut records) = match open {
+            Some(segment) => (Some(segment.name), segment.records),
+            None => (None, Vec::new()),
+        };
+        records.extend(added.iter().map(|record| AuditRecord::clone(record)));
+        let name = self.runtime.block_on(self.segments.put(&records))?;
+
+        if let Some(replaced) = replaced
+            && let Err(error) = self.runtime.block_on(self.segments.remove(replaced))
+        {
+            // The store may forbid deletions. Close the new segment, or each further replacement
+            // would leave another copy of its records.
+            tracing::debug!("cannot remove a replaced audit segment: {error}");
+            return Ok(None);
+        }
+        let has_room = records.len() < SEGMENT_RECORDS;
+        Ok(has_room.then_some(OpenSegment { name, records }))
     }
 
     fn expire(&self) -> Result<(), Error> {

@@ -26,7 +26,7 @@ use crate::raft::audit_scope::AuditScope;
 const LOCAL_CALLER: &str = "(local token)";
 const REASON_CHARS_MAX: usize = 256;
 
-/// The record of a request that has just arrived. Without a rule, its path is unknown.
+/// The record of a request that has just arrived. `rule` is None if its path names no method.
 pub fn record_of(rule: Option<&MethodRule>, request: &Extensions) -> AuditRecord {
     let time = clock::wall();
     let address = request
@@ -67,7 +67,7 @@ pub async fn record_error(outbox: &Outbox, mut record: AuditRecord, error: &Erro
             AuditOutcome::Denied,
             shorten(error.message.clone(), REASON_CHARS_MAX),
         ),
-        // Other messages may quote parameters.
+        // Record only the code, because other messages may quote the values of parameters.
         code => (AuditOutcome::Failed, code.reason().to_owned()),
     };
     // A call that committed a change before it failed already has a record with this key. Readers
@@ -132,7 +132,7 @@ async fn read_details(request: Request, record: &mut AuditRecord) -> Option<Requ
         return Some(request);
     };
     let (head, body) = request.into_parts();
-    // `admit_messages` passes on one message of a bounded size.
+    // No limit is needed: the middleware `admit_messages` has already bounded the body.
     let body = to_bytes(body, usize::MAX).await.ok()?;
     record.details = audited.read_grpc(&body)?;
     Some(Request::from_parts(head, body.into()))

@@ -1,5 +1,5 @@
-//! Delivers to the leader the records that have no command to travel with: refusals, and changes
-//! outside the state such as a transfer of leadership.
+//! Delivers audit records to the leader when there is no command to commit them with. That is so
+//! for refusals, and for changes outside the replicated state, such as a transfer of leadership.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,14 +26,15 @@ const DENIED_CALLS: &str = "dagmar_denied_requests_total";
 /// The window of the [`RefusalLimiter`].
 const WINDOW: Duration = Duration::from_secs(10);
 const QUEUED_RECORDS_MAX: usize = 10_000;
-/// Even with the longest details, a batch fits into an entry.
+/// Even with the longest details, a batch fits into one Raft entry.
 const BATCH_RECORDS_MAX: usize = 32;
 /// How long a response waits for its record. The delivery continues afterwards.
 const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sender is dropped once the record is committed.
+/// A record and its completion signal. Nothing is ever sent: the sender is dropped once the record
+/// is committed, which wakes the call that waits on the receiver.
 type Queued = (AuditRecord, oneshot::Sender<()>);
 
 #[derive(Clone)]
@@ -65,7 +66,8 @@ impl Outbox {
     }
 
     pub async fn record_success(&self, record: AuditRecord) {
-        let _ = timeout(RESPONSE_DELAY_MAX, self.enqueue(record).await).await;
+        let committed = self.enqueue(record).await;
+        let _ = timeout(RESPONSE_DELAY_MAX, committed).await;
     }
 
     pub async fn record_refusal(&self, refusal: AuditRecord) {
@@ -99,9 +101,10 @@ impl Outbox {
         }
     }
 
+    /// Waits for room in the queue. The returned receiver resolves when the record is committed.
     async fn enqueue(&self, record: AuditRecord) -> oneshot::Receiver<()> {
         let (pending, committed) = oneshot::channel();
-        // The receiver lives as long as the runtime.
+        // This cannot fail, because `deliver_all` runs as long as the runtime.
         let _ = self.queue.send((record, pending)).await;
         committed
     }

@@ -16,9 +16,11 @@ const ADDRESSES_MAX: usize = 16;
 
 #[derive(Default)]
 pub struct RefusalLimiter {
+    /// How many refusals of each authenticated caller got a record of their own in this window.
     recorded: BTreeMap<String, u32>,
+    /// The summary of the other refusals of each authenticated caller.
     by_caller: BTreeMap<String, AuditRecord>,
-    /// The empty address stands for all further ones.
+    /// The summaries of anonymous refusals. Addresses beyond [`ADDRESSES_MAX`] share the empty key.
     by_address: BTreeMap<String, AuditRecord>,
 }
 
@@ -36,6 +38,7 @@ impl RefusalLimiter {
         None
     }
 
+    /// Adds the refusal to the summary of its caller or address.
     pub fn count(&mut self, refusal: AuditRecord) {
         let addresses = &mut self.by_address;
         let summary = if !refusal.caller.is_empty() {
@@ -50,7 +53,7 @@ impl RefusalLimiter {
             .or_insert(refusal);
     }
 
-    /// Returns the counts, and starts the next window.
+    /// Returns the summaries, and starts the next window.
     pub fn end_window(&mut self) -> Vec<AuditRecord> {
         let RefusalLimiter {
             by_caller,

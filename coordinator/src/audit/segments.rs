@@ -1,5 +1,7 @@
-//! The audit log in the store. It is the union of its segments, so duplicates do no harm, and
-//! neither does a deposed leader or a restored one.
+//! The audit log in the store, as immutable objects called segments.
+//!
+//! Readers merge all segments by the keys of their records. So it does no harm if a record is
+//! stored twice, for example by a deposed leader or by one that was restored from a backup.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -87,7 +89,7 @@ impl<F: Fn(&AuditRecord) -> bool> AuditQuery<F> {
         }
     }
 
-    /// Whether records up to this time can no longer enter the page.
+    /// Whether the page is full of records newer than `time`, so that older ones cannot enter it.
     fn is_complete(&self, page: &AuditPage, time: WallTime) -> bool {
         page.records.len() == self.limit && page.records.keys().all(|key| key.time > time)
     }
@@ -183,7 +185,8 @@ impl AuditSegments {
         Err(Error::new(Code::Busy, "the audit log is being rewritten").with_help("try again"))
     }
 
-    /// The segments with records from this time on, ordered by their newest record.
+    /// The segments with records from this time on, ordered by their newest record. Each name
+    /// starts with the zero-padded time of that record, so the store's order of names does both.
     async fn list_since(&self, time: WallTime) -> Result<Vec<AuditSegmentName>, Error> {
         let names = self
             .0

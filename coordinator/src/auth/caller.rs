@@ -138,8 +138,8 @@ impl Caller {
         }
     }
 
-    /// What `apply` must confirm before it makes a change for this caller. None if no admin can
-    /// take the caller's access away.
+    /// The credential and grants that the state machine checks again when it applies a change,
+    /// since an admin may have revoked them by then. None if the caller has nothing to revoke.
     pub fn authorization(&self) -> Option<Authorization> {
         let Caller::Member(member) = self else {
             return None;

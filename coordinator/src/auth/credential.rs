@@ -5,8 +5,10 @@ use std::fmt;
 use dagmar_common::member::{MemberName, Role, TokenId};
 use dagmar_common::time::WallTime;
 
-/// Its signature is verified, but it may be expired or revoked. The text form contains no secret,
-/// and is trusted only from another coordinator and inside a signed URL.
+/// A credential whose signature has been verified. It may still be expired or revoked.
+///
+/// The text form (`Display` and `parse`) contains no secret, so anybody could write it. It is
+/// trusted only in a call that another coordinator has forwarded, and inside a signed URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     None,

@@ -17,8 +17,11 @@ use crate::refusals::member_error;
 /// The holder of a [`Credential::LocalUrl`]. No member can have this name.
 const LOCAL_URL_HOLDER: &str = "the local user";
 
-/// The start of a certificate's validity is ignored: otherwise a clock that went back would cut
-/// this coordinator off from everybody.
+/// Returns the holder of `credential` with its current roles. Fails if the credential has expired
+/// or been revoked, or if its holder is a user without any role.
+///
+/// A certificate that is not valid yet is accepted: otherwise a clock that went back would cut this
+/// coordinator off from everybody.
 pub fn identify(
     view: &AccessView,
     credential: &Credential,
@@ -38,7 +41,8 @@ pub fn identify(
             return Err(expired_error(*expires_at, now));
         }
         Credential::Certificate { holder, .. } => {
-            // An external CA may have signed a name that could not be revoked.
+            // An external CA can sign any name, but admins can only revoke valid member names. So a
+            // user with any other name is refused.
             if !holder.role.is_for_machines() {
                 check_client_name(&holder.name).map_err(|error| Error {
                     code: Code::Forbidden,
@@ -53,7 +57,7 @@ pub fn identify(
         }
         Credential::ApiToken { id, .. } => {
             let access = view.members.access_of(&Principal::ApiToken(*id));
-            // `Viewer` is a placeholder, which the role from the grants replaces below.
+            // `Viewer` is a placeholder, which `derive_user_roles` replaces below.
             Identity::with_access(
                 access.map_err(member_error)?,
                 Role::Viewer,
@@ -64,29 +68,34 @@ pub fn identify(
 
     // A user's roles may have changed since the credential was issued, so use the current grants.
     if !identity.role.is_for_machines() {
-        let Identity {
-            name,
-            grants,
-            role,
-            role_everywhere,
-            ..
-        } = &mut identity;
-        *role = grants
-            .role_in(namespace)
-            .or(grants.highest_role())
-            .ok_or_else(|| {
-                Error::new(Code::Forbidden, format!("{name} has no role"))
-                    .with_help(format!("dagmar member set {name} ROLE    as an admin"))
-            })?;
-        // `None` sorts first, so one namespace without a role makes the minimum `None`.
-        *role_everywhere = view
-            .namespaces
-            .iter()
-            .map(|namespace| grants.role_in(namespace))
-            .min()
-            .flatten();
+        derive_user_roles(&mut identity, view, namespace)?;
     }
     Ok(Caller::Member(Arc::new(identity)))
+}
+
+/// Sets `role` and `role_everywhere` from the user's grants.
+fn derive_user_roles(
+    user: &mut Identity,
+    view: &AccessView,
+    namespace: &Namespace,
+) -> Result<(), Error> {
+    let name = &user.name;
+    let grants = &user.grants;
+    user.role = grants
+        .role_in(namespace)
+        .or(grants.highest_role())
+        .ok_or_else(|| {
+            Error::new(Code::Forbidden, format!("{name} has no role"))
+                .with_help(format!("dagmar member set {name} ROLE    as an admin"))
+        })?;
+    // `None` sorts first, so one namespace without a role makes the minimum `None`.
+    user.role_everywhere = view
+        .namespaces
+        .iter()
+        .map(|namespace| grants.role_in(namespace))
+        .min()
+        .flatten();
+    Ok(())
 }
 
 /// Who has presented a credential, even an expired or revoked one. The result is only
@@ -98,6 +107,7 @@ pub fn holder_of(view: &AccessView, credential: &Credential) -> Option<Caller> {
         Credential::LocalToken => return Some(Caller::Local),
         Credential::None | Credential::LocalUrl => return None,
     };
+    // Only the name matters. The role is a placeholder, and the caller gets no grants.
     let named = Identity::unlisted(name, Role::Viewer, Credential::None);
     Some(Caller::Member(Arc::new(Identity {
         grants: Grants::default(),

@@ -28,12 +28,14 @@ use crate::raft::handle::{
 };
 use crate::refusals::member_error;
 
-/// The methods that change something block, and work only on the leader.
+/// This coordinator's access to the table of members. The methods that change the table are
+/// blocking, and work only on the leader.
 pub struct Members {
     pub authority: Arc<CertificateAuthority>,
     driver: DriverHandle,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The view has every change that was acknowledged before this time.
+    /// The view has every change that was acknowledged before this time. `None` until the first
+    /// catch-up has finished.
     current_at: watch::Sender<Option<Instant>>,
     catch_up_wanted: Notify,
 }
@@ -84,17 +86,22 @@ impl Members {
 
     /// Waits until the view has every change that has been acknowledged.
     pub async fn catch_up(&self) -> Result<(), Error> {
-        let asked_at = Some(Instant::now());
+        let asked_at = Instant::now();
         let mut current_at = self.current_at.subscribe();
         self.catch_up_wanted.notify_one();
-        let waited = timeout(LEADER_TIMEOUT, current_at.wait_for(|at| *at >= asked_at)).await;
+        let caught_up = current_at.wait_for(|at| at.is_some_and(|at| at >= asked_at));
+        let waited = timeout(LEADER_TIMEOUT, caught_up).await;
         waited.map(drop).map_err(|_| {
             Error::new(Code::Unreachable, "the cluster has no leader yet")
                 .with_help("try again in a moment")
         })
     }
 
-    /// One linearizable read at a time serves all who wait, so refused calls cannot flood the leader.
+    /// Brings the view up to date at startup, and then whenever `catch_up` asks for it.
+    ///
+    /// It sends an empty linearizable read, which the driver runs only once it has applied all
+    /// acknowledged changes. Every refused call asks for a catch-up, so all waiting calls share one
+    /// read at a time. Otherwise they could flood the leader.
     async fn serve_catch_ups(self: Arc<Self>) {
         loop {
             let started_at = Instant::now();
@@ -124,6 +131,7 @@ impl Members {
             .propose_durably(&Command::Member(Box::new(change)))
     }
 
+    /// Creates a join token or an API token, and the member that it is for if that is new.
     pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
         check_new_name(&invitation.name)?;
         let Invitation {
@@ -140,7 +148,7 @@ impl Members {
             Some(_) => self.authority.issue_join_token(role, token),
             None => self.authority.tokens.issue_api_token(role, token),
         };
-        self.issued(token, text)
+        self.issued_token(token, text)
     }
 
     /// Starts a session for an account that its provider has authenticated. The first session
@@ -169,7 +177,7 @@ impl Members {
             grants,
             token,
         })?;
-        self.issued(token, self.authority.tokens.issue_api_token(role, token))
+        self.issued_token(token, self.authority.tokens.issue_api_token(role, token))
     }
 
     /// Ends the caller's session, if it has one.
@@ -180,7 +188,8 @@ impl Members {
         }
     }
 
-    fn issued(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
+    /// Describes a token that has just been committed, and is therefore in the view.
+    fn issued_token(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
         let NewToken { id, expires_at } = token;
         let view = self.view();
         let (_, member) = view.members.valid_token(id).map_err(member_error)?;
@@ -200,7 +209,8 @@ impl Members {
             .verify_join_token(token, clock::wall())?;
         let key = key_id(signing_request)?;
 
-        // The caller is anonymous, so a token that no longer works must not reach the log.
+        // Check the token before proposing the change. The caller is anonymous and has no quota, so
+        // it could otherwise fill the Raft log by repeating a token that no longer works.
         let table = self.driver.read(|state| state.members().clone())?;
         if let Some(holder) = table.holder(token) {
             AuditScope::identify(&holder.name);
@@ -255,8 +265,9 @@ impl Members {
     /// Gives the holder of an external CA's certificate a row, which reserves its name and lets
     /// admins list it. Does not block: if this fails, the holder's next call tries again.
     pub(crate) fn register_if_external(&self, identity: &Identity) {
-        if identity.id.is_none()
-            && identity.credential.is_revocable()
+        // Every revocable credential that this cluster has issued belongs to a row already.
+        let is_unregistered = identity.id.is_none() && identity.credential.is_revocable();
+        if is_unregistered
             && (self.is_leader)()
             && let Ok(new_id) = random_id().map(MemberId)
         {
@@ -275,7 +286,8 @@ impl Members {
     }
 }
 
-/// Callers with the local token are recorded as this process's user, so no member may pass for it.
+/// Rejects invalid and reserved names. The name of this process's user is reserved because the
+/// actions of callers with the local token are recorded under it.
 fn check_new_name(name: &str) -> Result<(), Error> {
     if name.eq_ignore_ascii_case(user::name()) {
         let message = format!("the name {name} is reserved for the user who runs the coordinator");

@@ -47,6 +47,7 @@ pub(crate) fn check(
 pub(crate) fn permits(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> bool {
     let role = match rule.scope {
         Scope::Public => return true,
+        // A worker or a peer has the same role in every scope.
         _ if member.role.is_for_machines() => Some(member.role),
         Scope::Any => member.grants.highest_role(),
         Scope::Namespace => member.grants.role_in(namespace),
@@ -77,7 +78,7 @@ fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespac
             format!(" in {namespace}"),
             format!(" --namespace {namespace}"),
         ),
-        _ => Default::default(),
+        _ => (String::new(), String::new()),
     };
 
     Error::new(

@@ -31,9 +31,11 @@ pub struct ArtifactGrant {
     pub selector: Option<v1::ArtifactSelector>,
     #[prost(string, tag = "2")]
     pub sha256: String,
+    /// Whether the browser should display the file instead of saving it.
     #[prost(bool, tag = "3")]
     pub inline: bool,
-    /// The [`Credential`](crate::auth::credential::Credential) with which the download is made.
+    /// The [`Credential`](crate::auth::credential::Credential) of whoever asked for the URL, as
+    /// text. The download is authorized as if it had presented that credential.
     #[prost(string, tag = "4")]
     pub creator: String,
     /// A [`WallTime`].
@@ -68,7 +70,7 @@ impl UrlSigner {
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, &signed_bytes(&grant, name)));
         format!(
             "{}{signature}/{grant}/{}",
-            &PREFIX[1..],
+            PREFIX.trim_start_matches('/'),
             percent_encode(name, ESCAPED)
         )
     }

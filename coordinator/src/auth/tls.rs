@@ -57,17 +57,16 @@ pub fn acceptor(
         roots.add_parsable_certificates(chain.into_iter().skip(1));
     }
 
-    let inner = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| to_error(&error))?;
-    let current = Mutex::new(None);
-    let resolver_provider = provider.clone();
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| to_error(&error))?;
     let own = OwnCertificate {
         authority,
         external_path,
-        provider: resolver_provider,
-        current,
+        provider: provider.clone(),
+        current: Mutex::new(None),
     };
 
     // Fail at startup rather than on the first connection.
@@ -75,7 +74,7 @@ pub fn acceptor(
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| to_error(&error))?
-        .with_client_cert_verifier(Arc::new(IgnoreValidityPeriod(inner)));
+        .with_client_cert_verifier(Arc::new(IgnoreValidityPeriod(client_verifier)));
     let mut config = config.with_cert_resolver(Arc::new(CertificateResolver { own, public }));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
@@ -170,8 +169,9 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        // The middleware checks only the leaf's expiry, so only the leaf may move the time. While
-        // it is valid, its CAs must be valid now.
+        // If the leaf is outside its validity period, verify the chain as of the nearest time
+        // within that period. The auth middleware refuses an expired leaf later. It does not look
+        // at the CAs, so the chain of a valid leaf must be verified as of now.
         let valid_at = match CertificateClaims::from_der(certificate) {
             Some(leaf) if now > unix_time(leaf.not_after) => unix_time(leaf.not_after),
             Some(leaf) if now < unix_time(leaf.not_before) => unix_time(leaf.not_before),

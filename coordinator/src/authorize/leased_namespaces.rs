@@ -36,23 +36,29 @@ async fn check(
     worker: WorkerId,
     namespace: &Namespace,
 ) -> Result<(), Error> {
-    // A follower may not have applied the grant yet, so only a linearizable read can refuse.
-    for driver in [&driver.monotonic(), driver] {
-        let namespace = namespace.clone();
-        let has_lease = driver.read_async(move |state| {
-            let worker = state.worker_no(state.scoped_worker_id(worker));
-            worker.is_some_and(|worker| state.has_lease_in(worker, &namespace))
-        });
-        let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
-        if timeout(LEADER_TIMEOUT, has_lease)
-            .await
-            .map_err(no_leader)??
-        {
-            return Ok(());
-        }
+    // Try the cheap read of this coordinator's own state first. A follower may not have applied the
+    // lease yet, so confirm with a linearizable read before refusing.
+    let local = driver.monotonic();
+    if has_lease(&local, worker, namespace).await? || has_lease(driver, worker, namespace).await? {
+        return Ok(());
     }
     Err(Error::new(
         Code::Forbidden,
         format!("this worker has no lease in namespace {namespace}"),
     ))
+}
+
+async fn has_lease(
+    driver: &DriverHandle,
+    worker: WorkerId,
+    namespace: &Namespace,
+) -> Result<bool, Error> {
+    let namespace = namespace.clone();
+    let read = driver.read_async(move |state| {
+        let number = state.worker_no(state.scoped_worker_id(worker));
+        number.is_some_and(|number| state.has_lease_in(number, &namespace))
+    });
+    let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
+    let answer = timeout(LEADER_TIMEOUT, read).await.map_err(no_leader)?;
+    Ok(answer?)
 }

@@ -64,7 +64,7 @@ const OTHER_PATHS: &[MethodRule] = &[
         path: "/readyz",
         ..PUBLIC
     },
-    // Labels name pipelines and pools.
+    // The labels of metrics name the pipelines and pools of all namespaces.
     MethodRule {
         path: METRICS,
         scope: Scope::EveryNamespace,
@@ -80,7 +80,7 @@ pub(super) fn rule_of(path: &str) -> Option<&'static MethodRule> {
         .or_else(|| web::is_static_asset(path).then_some(&PUBLIC))
 }
 
-/// Whether this is how an operator finds out why a coordinator has no leader.
+/// Whether operators need the method to find out why a coordinator has no leader.
 pub(super) fn is_diagnostic(rule: &MethodRule) -> bool {
     [GET_HEALTH, METRICS].contains(&rule.path)
 }

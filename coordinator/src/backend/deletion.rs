@@ -28,7 +28,7 @@ use crate::pipelines::template;
 use crate::worker_logs::tombstones::Tombstone;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The runs that are expired, or whose removals are applied, at a time.
+/// The most runs that `expire_runs` and `apply_removals` handle in one batch.
 const BATCH_RUNS: u32 = 10_000;
 
 impl BlobSource for ClusterBackend {
@@ -130,7 +130,8 @@ impl Retention for ClusterBackend {
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
         for run in runs {
-            if !self.await_archive(run)? {
+            let is_archived = self.await_archive(run)?;
+            if !is_archived {
                 self.discard_quarantined(run, footprint)?;
             }
         }
@@ -148,12 +149,12 @@ impl Retention for ClusterBackend {
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
-        let (earliest, _) = footprint.period.unwrap_or_default();
+        let (first_submitted_at, _) = footprint.period.unwrap_or_default();
         let tombstone = Tombstone {
             namespace: self.live.namespace.clone(),
             attempts: footprint.attempts,
             blobs: deleted.iter().copied().collect(),
-            since: clock::minus_max_skew(earliest),
+            since: clock::minus_max_skew(first_submitted_at),
         };
 
         self.blobs.forget_unlogged_trees(runs)?;
@@ -190,9 +191,15 @@ impl ClusterBackend {
     /// workers do the same. Repeating this is harmless.
     pub(crate) fn apply_removals(&self) -> Result<(), Error> {
         let index = self.history.index();
-        while let removals @ [_, ..] = &index.pending_removals(BATCH_RUNS)?[..] {
+        loop {
+            let removals = index.pending_removals(BATCH_RUNS)?;
+            if removals.is_empty() {
+                return Ok(());
+            }
+
             let mut has_purged = false;
-            for removal in removals {
+            for removal in &removals {
+                // Only the first run of a `dagmar rm` carries the tombstone. Expired runs have none.
                 let details = self.history.read_body(removal)?;
                 let text = details.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
                 if let Some(tombstone) = text.as_deref().and_then(Tombstone::decode) {
@@ -207,10 +214,9 @@ impl ClusterBackend {
                 // The Raft log may still hold the parameters and results of the removed runs.
                 self.live.handle.compact_log()?;
             }
-            index.set_applied(removals)?;
+            index.set_applied(&removals)?;
             index.erase_deleted_rows()?;
         }
-        Ok(())
     }
 
     /// Removes the runs that ended before `horizon`, and returns their number. Their blobs are left
@@ -224,7 +230,8 @@ impl ClusterBackend {
                 .runs()
                 .ended_before(horizon, BATCH_RUNS)?;
 
-            // A run that is being retried has archives, too.
+            // Keep the runs that are live again: while a run is retried, the index still lists the
+            // archive of its previous generation.
             let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
                 expired
                     .into_iter()
@@ -237,14 +244,16 @@ impl ClusterBackend {
             }
 
             self.blobs.forget_unlogged_trees(&runs)?;
-            self.history.remove(&runs, &[])?;
+            let no_tombstone = &[];
+            self.history.remove(&runs, no_tombstone)?;
             count += runs.len();
         }
         self.apply_removals()?;
         Ok(count)
     }
 
-    /// The time, at most `horizon`, before which the history has all output of this namespace.
+    /// The time, at most `horizon`, before which the history has all output of this namespace. That
+    /// is the earliest submission of a run that is live, or whose archived output is incomplete.
     pub(crate) fn output_archived_until(&self, horizon: WallTime) -> Result<WallTime, Error> {
         // Live runs first, so that one that ends in between is found twice rather than missed.
         let live = self.live.list()?.into_iter().map(|run| run.submitted_at);
@@ -255,13 +264,16 @@ impl ClusterBackend {
 
     /// Deletes old unreferenced blobs, and returns their number.
     pub(crate) fn expire_blobs(&self, now: WallTime) -> Result<usize, Error> {
-        // One coordinator is enough, and a quarantined run must not be read.
+        // Only the leader collects garbage. Finding the references means reading every run, so
+        // nothing is collected while a run is quarantined: reading it could crash this process.
         if !self.history.is_leader() || self.live.handle.quarantine().affects(&self.live.namespace)
         {
             return Ok(0);
         }
+        self.blobs.remove_abandoned_uploads()?;
         let old = self.blobs.expired(now)?.into_iter().collect();
-        let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
+        let removed_runs = BTreeSet::new();
+        let garbage = Vec::from_iter(gc::unreferenced(self, old, &removed_runs)?);
         let cutoff = WallTime(
             now.0
                 .saturating_sub_unsigned(Span::from(BLOB_RETENTION).0)
@@ -270,6 +282,8 @@ impl ClusterBackend {
         gc::sweep(self, &garbage, cutoff).map(|deleted| deleted.len())
     }
 
+    /// Deletes this coordinator's copies of the blobs and the output, and keeps the tombstone for
+    /// the workers.
     fn purge(&self, tombstone: &Tombstone) -> Result<(), Error> {
         self.blobs
             .remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
@@ -280,6 +294,7 @@ impl ClusterBackend {
 
     /// Takes an ended run out of the state without archiving it.
     fn discard_quarantined(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
+        // `footprint.add` goes over the entries twice, and a run log streams them only once.
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
         // Remove the run from the state before iterating over its entries, so that it is gone even
         // if they crash this process.
@@ -288,6 +303,7 @@ impl ClusterBackend {
             .live
             .scoped()
             .read(move |state| state.find_run(&id).map(|run| run.number()))?;
+        // This declares the run archived, which makes the state drop it.
         self.history.commit(Vec::from_iter(number))?;
         let added = run_logs.and_then(|(run_log, second_pass)| {
             isolated(|| footprint.add(run_log, second_pass.entries, self))

@@ -1,7 +1,7 @@
 //! Starts the runs that steps of `type: run` ask for.
 //!
-//! The state machine accepts one submission for each request, so this thread may repeat itself, and
-//! so may the next leader's.
+//! Submitting a child twice is harmless, whether after an error or after a change of leader: the
+//! state machine accepts only one submission for each request.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +28,7 @@ pub trait ChildStarter: Send + Sync {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error>;
 }
 
-/// A step, by its run and its row.
+/// A step of `type: run` that waits for its child to start.
 #[derive(Clone, Copy)]
 struct Step {
     run: RunNo,
@@ -57,17 +57,9 @@ impl ChildRuns {
     }
 
     pub fn enqueue(&mut self, request: &DecisionRequest) -> io::Result<()> {
-        let queue = match &mut self.queue {
+        let queue = match &self.queue {
             Some(queue) => queue,
-            empty => {
-                let (sender, steps) = unbounded();
-                let launcher = self.launcher.clone();
-                let work = move || launcher.serve(&steps).unwrap_or_default();
-                std::thread::Builder::new()
-                    .name("child runs".to_owned())
-                    .spawn(work)?;
-                empty.insert(sender)
-            }
+            None => self.queue.insert(self.launcher.clone().start_thread()?),
         };
 
         // The thread ends only with the driver.
@@ -79,8 +71,28 @@ impl ChildRuns {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum StartOutcome {
+    /// The child has started, the step has failed, or the step no longer needs a child.
+    Settled,
+    TryAgain,
+}
+
 impl ChildLauncher {
+    fn start_thread(self) -> io::Result<Sender<Step>> {
+        let (sender, steps) = unbounded();
+        let work = move || {
+            // The only error is that the driver has stopped, which leaves nothing to do.
+            let _ = self.serve(&steps);
+        };
+        std::thread::Builder::new()
+            .name("child runs".to_owned())
+            .spawn(work)?;
+        Ok(sender)
+    }
+
     fn serve(&self, steps: &Receiver<Step>) -> Result<(), DriverStopped> {
+        // All retries have the same delay, so the front of the queue is due first.
         let mut retries: VecDeque<(Instant, Step)> = VecDeque::new();
         loop {
             let next = match retries.front() {
@@ -94,15 +106,15 @@ impl ChildLauncher {
             };
 
             if let Some(step) = step
-                && !self.try_start(step)?
+                && self.try_start(step)? == StartOutcome::TryAgain
             {
                 retries.push_back((Instant::now() + RETRY_DELAY, step));
             }
         }
     }
 
-    /// Starts the child or fails the step. False if that has to be tried again.
-    fn try_start(&self, Step { run, node }: Step) -> Result<bool, DriverStopped> {
+    /// Starts the child or fails the step.
+    fn try_start(&self, Step { run, node }: Step) -> Result<StartOutcome, DriverStopped> {
         // The step may have been stopped, paused or served by another leader meanwhile.
         let request = self
             .driver
@@ -113,20 +125,20 @@ impl ChildLauncher {
             ..
         }) = request
         else {
-            return Ok(true);
+            return Ok(StartOutcome::Settled);
         };
 
         let pipeline = child.pipeline.clone();
         let reason = match &self.starter {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
             Some(starter) => match isolate(|| starter.start_child(*child)) {
-                Ok(Ok(_)) => return Ok(true),
+                Ok(Ok(_)) => return Ok(StartOutcome::Settled),
                 // Fail instead of retrying: the namespace may be full of runs that wait for this
                 // child, which would be a deadlock.
                 Ok(Err(error)) if error.code == Code::NamespaceFull => error.message,
                 Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");
-                    return Ok(false);
+                    return Ok(StartOutcome::TryAgain);
                 }
                 Ok(Err(error)) => error.message.to_string(),
                 Err(panicked) => panicked.to_string(),
@@ -141,6 +153,9 @@ impl ChildLauncher {
             ticket,
             decision,
         })?;
-        Ok(reply != Reply::Dropped)
+        Ok(match reply {
+            Reply::Dropped => StartOutcome::TryAgain,
+            _ => StartOutcome::Settled,
+        })
     }
 }

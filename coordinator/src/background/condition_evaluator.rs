@@ -1,9 +1,9 @@
-//! The leader's decisions: it has the evaluator compute conditions, generated sections and the items
-//! of maps, and proposes the results.
+//! Computes what the state machine cannot compute itself: conditions, generated sections and the
+//! items of maps. The leader has the evaluator answer each such request, and proposes the result as
+//! a *decision*.
 //!
-//! A namespace has two threads. The first tries every request in the evaluator's quick lane, and
-//! conditions in batches. It passes whatever gets no result there to the second, which takes one
-//! request at a time and waits as long as necessary. In both, runs take turns.
+//! A namespace has two threads, so that an expensive request does not delay the cheap ones: see
+//! `Lane`. In both threads, the runs take turns.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -28,7 +28,7 @@ use crate::live_runs::{StageOutcome, stage};
 use crate::raft::handle::{DriverStopped, NamespaceHandle};
 use crate::refusals::refusal_error;
 
-/// The conditions of one run that share a job.
+/// The most conditions, all of one run, that go to the evaluator in one job.
 const BATCH_CONDITIONS_MAX: usize = MAP_FRAMES_OPEN_MIN as usize;
 /// Results are collected for this long while there is more to do, so that they share a log entry.
 const COLLECTION_TIME: Duration = Duration::from_millis(100);
@@ -36,7 +36,27 @@ const COLLECTION_TIME: Duration = Duration::from_millis(100);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The decision for a list or a section that tells the node to use the copy that its run already
+/// has. If the run has no copy, the node asks again.
+const REUSE_OR_ASK_AGAIN: NodeDecision = NodeDecision::True;
+
 type Request = Box<DecisionRequest>;
+
+/// Which of the two threads of a namespace this is.
+enum Lane {
+    /// Gets every request first, and tries it within the limits of the evaluator's quick lane.
+    /// Evaluates conditions in batches. Requests that get no result go to `slow_queue`.
+    Quick { slow_queue: Sender<Request> },
+    /// Takes one request at a time, and waits as long as necessary.
+    Slow,
+}
+
+/// Equal for the requests of a run that give the same list or section.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ContentKey {
+    run: RunNo,
+    digest: Digest,
+}
 
 /// The queue of a namespace. Its threads start lazily, because few runs need a decision.
 pub struct Decisions {
@@ -62,8 +82,8 @@ impl Decisions {
         let queue = match &self.queue {
             Some(queue) => queue,
             None => {
-                let slow_queue = self.start_thread(None)?;
-                let queue = self.start_thread(Some(slow_queue))?;
+                let slow_queue = self.start_thread(Lane::Slow)?;
+                let queue = self.start_thread(Lane::Quick { slow_queue })?;
                 self.queue.insert(queue)
             }
         };
@@ -73,17 +93,20 @@ impl Decisions {
         Ok(())
     }
 
-    fn start_thread(&self, slow_queue: Option<Sender<Request>>) -> io::Result<Sender<Request>> {
+    fn start_thread(&self, lane: Lane) -> io::Result<Sender<Request>> {
         let (sender, requests) = unbounded();
         let mut thread = DecisionThread {
             driver: self.driver.clone(),
             blobs: self.blobs.clone(),
-            slow_queue,
+            lane,
             backlog: Backlog::default(),
             commands: Vec::new(),
-            sent: HashSet::new(),
+            sent_content: HashSet::new(),
         };
-        let work = move || thread.serve(&requests).unwrap_or_default();
+        let work = move || {
+            // The only error is that the driver has stopped, which leaves nothing to do.
+            let _ = thread.serve(&requests);
+        };
         std::thread::Builder::new()
             .name("decisions".to_owned())
             .spawn(work)?;
@@ -94,6 +117,7 @@ impl Decisions {
 /// The requests that wait, by run.
 #[derive(Default)]
 struct Backlog {
+    /// No queue in this map is empty.
     by_run: BTreeMap<RunNo, VecDeque<Request>>,
     /// The run that had the last turn.
     last_run: Option<RunNo>,
@@ -109,6 +133,7 @@ impl Backlog {
 
     /// From the run whose turn it is: up to `conditions_max` conditions, or one other request.
     fn next_batch(&mut self, conditions_max: usize) -> Option<Vec<DecisionRequest>> {
+        // The turn goes to the run with the next higher number, and then back to the lowest.
         let next = self
             .last_run
             .and_then(|last| self.by_run.range(last..).find(|(run, _)| **run != last));
@@ -131,17 +156,19 @@ impl Backlog {
     /// Drops the requests of steps that were cancelled, or that another leader has decided.
     fn prune(&mut self, driver: &NamespaceHandle) -> Result<(), DriverStopped> {
         let key = |request: &Request| (request.run, request.node, request.ticket);
-        let mut needed: BTreeSet<_> = self.by_run.values().flatten().map(key).collect();
-        let needed = driver.cluster().monotonic().read(move |state| {
-            needed.retain(|(run, node, ticket)| state.awaits_decision(*run, *node, *ticket));
-            needed
+        let mut keys: BTreeSet<_> = self.by_run.values().flatten().map(key).collect();
+        let mut needed = driver.cluster().monotonic().read(move |state| {
+            keys.retain(|(run, node, ticket)| state.awaits_decision(*run, *node, *ticket));
+            keys
         })?;
-        self.by_run.retain(|_, queue| {
-            // A new term asks again for what is still waiting here.
-            let mut seen = BTreeSet::new();
-            queue.retain(|request| needed.contains(&key(request)) && seen.insert(key(request)));
-            !queue.is_empty()
-        });
+
+        for request in std::mem::take(&mut self.by_run).into_values().flatten() {
+            // A new Raft term repeats the requests that still wait here. Removing the key keeps
+            // only the first copy of each.
+            if needed.remove(&key(&request)) {
+                self.push(request);
+            }
+        }
         Ok(())
     }
 }
@@ -149,13 +176,13 @@ impl Backlog {
 struct DecisionThread {
     driver: NamespaceHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
-    /// The queue of the second thread; None in that thread itself.
-    slow_queue: Option<Sender<Request>>,
+    lane: Lane,
     backlog: Backlog,
     /// The results that are not proposed yet.
     commands: Vec<Command>,
-    /// The lists and sections that are ahead of the next result in the log.
-    sent: HashSet<(RunNo, Digest)>,
+    /// The lists and sections that the current round of `decide_and_propose` has proposed or put
+    /// into `commands`. Later decisions follow them in the log, and so can refer to them.
+    sent_content: HashSet<ContentKey>,
 }
 
 impl DecisionThread {
@@ -178,10 +205,9 @@ impl DecisionThread {
     }
 
     fn decide_and_propose(&mut self) -> Result<(), DriverStopped> {
-        let conditions_max = if self.slow_queue.is_some() {
-            BATCH_CONDITIONS_MAX
-        } else {
-            1
+        let conditions_max = match self.lane {
+            Lane::Quick { .. } => BATCH_CONDITIONS_MAX,
+            Lane::Slow => 1,
         };
 
         let started_at = Instant::now();
@@ -191,7 +217,7 @@ impl DecisionThread {
             self.decide(batch)?;
         }
 
-        self.sent.clear();
+        self.sent_content.clear();
         if !self.commands.is_empty() {
             self.driver
                 .cluster()
@@ -200,19 +226,19 @@ impl DecisionThread {
         Ok(())
     }
 
+    /// `batch` is one request of any kind, or several conditions. It is never empty.
     fn decide(&mut self, batch: Vec<DecisionRequest>) -> Result<(), DriverStopped> {
         let first = &batch[0];
         // The items of an outer map often need the same list or section, which is sent only once.
-        // `True` tells the node to use that copy. If the copy is missing, the node asks again.
         let content = content_key(first);
-        if content.is_some_and(|content| self.sent.contains(&content)) {
-            self.commands.push(decided(first, NodeDecision::True));
+        if content.is_some_and(|content| self.sent_content.contains(&content)) {
+            self.commands.push(decided(first, REUSE_OR_ASK_AGAIN));
             return Ok(());
         }
 
-        let evaluator = match self.slow_queue {
-            Some(_) => Evaluator::quick_lane_only(self.driver.namespace()),
-            None => Evaluator::for_background(self.driver.namespace()),
+        let evaluator = match self.lane {
+            Lane::Quick { .. } => Evaluator::quick_lane_only(self.driver.namespace()),
+            Lane::Slow => Evaluator::for_background(self.driver.namespace()),
         };
         match evaluate_batch(&batch, &evaluator, &*self.blobs) {
             Ok(decisions) => {
@@ -221,6 +247,8 @@ impl DecisionThread {
                 }
             }
             Err(error) => {
+                // Other evaluators may be waiting for this one to be dropped, and `postpone` may
+                // sleep.
                 drop(evaluator);
                 self.postpone(batch, &error);
             }
@@ -228,10 +256,11 @@ impl DecisionThread {
         Ok(())
     }
 
-    /// Keeps requests that have no result, through no fault of their steps.
+    /// Has requests tried again whose error cannot be blamed on one step. The quick thread passes
+    /// them to the slow one, and the slow thread retries them after a delay.
     fn postpone(&mut self, batch: Vec<DecisionRequest>, error: &Error) {
         let requests = batch.into_iter().map(Box::new);
-        if let Some(slow_queue) = &self.slow_queue {
+        if let Lane::Quick { slow_queue } = &self.lane {
             for request in requests {
                 // That thread ends only with the driver.
                 let _ = slow_queue.send(request);
@@ -247,12 +276,13 @@ impl DecisionThread {
         std::thread::sleep(RETRY_DELAY);
     }
 
-    /// Stages the content of a decision, if it has any, and proposes the decision now or later.
+    /// Adds a decision to `commands`. A list or a section that is too large for one command is
+    /// first *staged*, that is, written to the log in chunks. Its decision is proposed at once.
     fn record(
         &mut self,
         request: &DecisionRequest,
         decision: NodeDecision,
-        content: Option<(RunNo, Digest)>,
+        content: Option<ContentKey>,
     ) -> Result<(), DriverStopped> {
         let (part, bytes) = match decision {
             NodeDecision::Items(Payload::Inline(list)) => (StagedPart::List, list),
@@ -265,9 +295,8 @@ impl DecisionThread {
 
         let payload = match stage(&self.driver, part, &bytes)? {
             StageOutcome::Ready(payload) => payload,
-            // `True` without content makes the node ask again, as in `decide`.
             StageOutcome::ChunkLost => {
-                self.commands.push(decided(request, NodeDecision::True));
+                self.commands.push(decided(request, REUSE_OR_ASK_AGAIN));
                 return Ok(());
             }
             StageOutcome::Refused(refusal) => {
@@ -277,7 +306,7 @@ impl DecisionThread {
                 return Ok(());
             }
         };
-        self.sent.extend(content);
+        self.sent_content.extend(content);
 
         let is_staged = matches!(payload, Payload::Staged(_));
         let decision = match part {
@@ -301,14 +330,16 @@ fn is_condition(request: &DecisionRequest) -> bool {
     matches!(request.kind, DecisionKind::Condition { .. })
 }
 
-/// Equal for the requests of a run that give the same list or section.
-fn content_key(request: &DecisionRequest) -> Option<(RunNo, Digest)> {
+fn content_key(request: &DecisionRequest) -> Option<ContentKey> {
     let digest = match &request.kind {
         DecisionKind::Items(items) => items.digest(),
         DecisionKind::Section { value, .. } => Digest::of(value.raw_json().as_bytes()),
         _ => return None,
     };
-    Some((request.run, digest))
+    Some(ContentKey {
+        run: request.run,
+        digest,
+    })
 }
 
 fn decided(request: &DecisionRequest, decision: NodeDecision) -> Command {
@@ -376,7 +407,7 @@ fn evaluate_batch(
         }
     };
     match result {
-        Err(error) if batch.len() == 1 => Ok(vec![failure(error)?]),
+        Err(error) if batch.len() == 1 => Ok(vec![fail_unless_transient(error)?]),
         result => result,
     }
 }
@@ -426,14 +457,14 @@ fn evaluate_conditions(
             Ok(ConditionResult::True) => Ok(NodeDecision::True),
             Ok(ConditionResult::False) => Ok(NodeDecision::False),
             Ok(ConditionResult::Blocked) => Ok(NodeDecision::Blocked),
-            Err(error) => failure(error),
+            Err(error) => fail_unless_transient(error),
         })
         .collect()
 }
 
-/// The decision that fails a step, unless the error is transient. A request without a decision
-/// would go to the next leader, and cost as much there.
-fn failure(error: Error) -> Result<NodeDecision, Error> {
+/// Turns a permanent error into the decision that fails the step, and passes a transient one on.
+/// Without that decision, every later leader would repeat the evaluation that failed.
+fn fail_unless_transient(error: Error) -> Result<NodeDecision, Error> {
     if error.code.is_transient() {
         return Err(error);
     }

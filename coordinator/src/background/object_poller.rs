@@ -51,6 +51,7 @@ struct PollStatus {
 #[derive(Default)]
 struct BucketQueue {
     waiting: VecDeque<QueuedPoll>,
+    /// The threads that are working off `waiting`; at most `THREADS_PER_BUCKET_MAX`.
     threads: usize,
 }
 
@@ -77,13 +78,17 @@ impl ObjectPoller {
         Ok(ObjectPoller(poller))
     }
 
-    /// Lists the prefix of a version that is about to become current, for its `Activation`. Fails
-    /// if the prefix is not allowed or cannot be listed. Blocks; call it outside an async runtime.
+    /// Records which objects exist when a version of a pipeline becomes current, so that they do
+    /// not start runs. `None` if the version watches no prefix.
+    ///
+    /// Fails if the prefix is not allowed or cannot be listed. Blocks; call it outside an async
+    /// runtime.
     pub fn baseline(&self, settings: &PipelineSettings) -> Result<Option<ObjectWatch>, Error> {
         let Some(pattern) = ObjectPattern::of(settings)? else {
             return Ok(None);
         };
         let watch = ObjectWatch::starting_at(clock::wall());
+        // The watch ignores old objects by their time, so it needs only the ids of recent ones.
         let recent = |object: ListedObject| Some(id_of(&object)).filter(|id| watch.is_new(*id));
         let listed = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent);
         let namespace = self.0.driver.namespace();
@@ -153,7 +158,8 @@ impl Poller {
         Ok(())
     }
 
-    /// Takes the next poll of a bucket. If there is none, the calling thread must end.
+    /// Takes the next poll of a bucket. If there is none, the calling thread is no longer counted,
+    /// and must end. Both happen under one lock, so `tick` never relies on a thread that is ending.
     fn next_poll(&self, bucket: &str) -> Option<QueuedPoll> {
         let mut polls = self.lock();
         let queue = polls.buckets.get_mut(bucket)?;
@@ -165,31 +171,13 @@ impl Poller {
     }
 
     fn drain(&self, bucket: &str) {
-        while let Some(QueuedPoll {
-            pipeline: name,
-            url,
-        }) = self.next_poll(bucket)
-        {
-            let error = isolated(|| self.poll(&name)).err().map(|error| {
-                [vec![error.message], error.details, error.help]
-                    .concat()
-                    .join("; ")
-            });
-            let mut polls = self.lock();
-            let status = polls
-                .pipelines
-                .get_mut(&name)
-                .filter(|status| status.url == url);
-            // The trigger was removed or changed during the poll, so the result is obsolete.
-            let Some(status) = status else { continue };
-            if let (Some(error), None) = (&error, &status.error) {
-                tracing::warn!(pipeline = &*name, "cannot poll for new objects: {error}");
-            }
-            status.is_pending = false;
-            status.error = error;
+        while let Some(queued) = self.next_poll(bucket) {
+            let error = isolated(|| self.poll(&queued.pipeline)).err().map(one_line);
+            self.lock().finish(&queued, error);
         }
     }
 
+    /// Lists the prefix of a pipeline, and proposes as many new objects as it has room for.
     fn poll(&self, name: &Arc<str>) -> Result<(), Error> {
         if !self.is_leader() {
             return Ok(());
@@ -261,13 +249,38 @@ impl Polls {
             self.pipelines.insert(name, status);
         }
     }
+
+    /// Records the result of a poll. Of several failures in a row, only the first is logged.
+    fn finish(&mut self, poll: &QueuedPoll, error: Option<String>) {
+        let status = self.pipelines.get_mut(&poll.pipeline);
+        let Some(status) = status.filter(|status| status.url == poll.url) else {
+            // The trigger was removed or changed during the poll, so the result is obsolete.
+            return;
+        };
+        if let Some(error) = &error
+            && status.error.is_none()
+        {
+            tracing::warn!(
+                pipeline = &*poll.pipeline,
+                "cannot poll for new objects: {error}"
+            );
+        }
+        status.is_pending = false;
+        status.error = error;
+    }
+}
+
+fn one_line(error: Error) -> String {
+    [vec![error.message], error.details, error.help]
+        .concat()
+        .join("; ")
 }
 
 fn id_of(object: &ListedObject) -> ObjectId {
     ObjectId::new(&object.path, &object.version, object.modified)
 }
 
-/// The scheme with the bucket, or with the first directory of a path.
+/// The key of a URL's queue: `s3:data` for `s3://data/in/`, and `file:mnt` for `file:///mnt/in/`.
 fn bucket_of(url: &str) -> String {
     url.split('/')
         .filter(|part| !part.is_empty())

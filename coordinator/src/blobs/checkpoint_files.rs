@@ -1,6 +1,7 @@
 //! Files that no run log references: checkpoints, and the files of failed attempts.
 //!
-//! Markers name them: in the shared store, where the next leader finds them, or else beside the
+//! Each such tree of files has a *marker*: a file whose name holds the run and the root of the
+//! tree. Markers are in the shared store, where the next leader finds them, or else beside the
 //! blobs. Call all of this outside the async runtime.
 
 use std::collections::BTreeSet;
@@ -24,7 +25,9 @@ impl ClusterBlobs {
         Ok(CheckpointMarker::parse_all(&names))
     }
 
-    /// Commits the checkpoints of a transferred run. Those from this cluster's own leases win.
+    /// Takes the checkpoints out of the submission of a transferred run, and commits them. Their
+    /// version is below that of any lease, so they never replace a checkpoint that a worker of this
+    /// cluster has written.
     pub fn import_checkpoints(&self, submission: &mut Submission) -> Result<(), Error> {
         let run = run_hash(&submission.run);
         let Some(transfer) = &mut submission.context.transfer else {
@@ -46,7 +49,8 @@ impl ClusterBlobs {
         Ok(())
     }
 
-    /// The trees of all runs. Few runs have any, so this is cheaper than a request for each run.
+    /// The checkpoints and the files of failed attempts, of all runs. Few runs have any, so listing
+    /// all is cheaper than a request for each run.
     pub fn unlogged_trees(&self) -> Result<Vec<UnloggedTree>, Error> {
         let mut trees = Vec::from_iter(self.checkpoints()?.iter().map(UnloggedTree::from));
         let names = self.list_markers(FAILED_FILES_DIR)?;
@@ -77,23 +81,23 @@ fn parse_failed_files(name: &str) -> Option<UnloggedTree> {
 
 impl CheckpointStore for ClusterBlobs {
     fn list_markers(&self, directory: &str) -> Result<Vec<String>, Error> {
-        match self.shared_store() {
+        match self.durable_shared_store() {
             Some(store) => self.runtime.block_on(store.list_after(directory, "")),
-            None => self.store.list_markers(directory),
+            None => self.local.list_markers(directory),
         }
     }
 
     fn add_marker(&self, name: &str) -> Result<(), Error> {
-        match self.shared_store() {
+        match self.durable_shared_store() {
             Some(store) => self.runtime.block_on(store.put_marker(name)),
-            None => self.store.add_marker(name),
+            None => self.local.add_marker(name),
         }
     }
 
     fn remove_marker(&self, name: &str) -> Result<(), Error> {
-        match self.shared_store() {
+        match self.durable_shared_store() {
             Some(store) => self.runtime.block_on(store.remove_marker(name)),
-            None => self.store.remove_marker(name),
+            None => self.local.remove_marker(name),
         }
     }
 
@@ -101,6 +105,6 @@ impl CheckpointStore for ClusterBlobs {
         if let Some(shared) = &self.shared {
             self.runtime.block_on(shared.store.remove(blobs))?;
         }
-        self.store.remove(blobs)
+        self.local.remove(blobs)
     }
 }

@@ -21,17 +21,28 @@ use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::ClusterBlobs;
 
-/// Longer than a client takes between querying for missing blobs and submitting, and than a scan
-/// for garbage.
+/// How long deletions and renewals are remembered. This must exceed both the time from a client's
+/// query for missing blobs to its submission, and the duration of a scan for garbage.
 const RECENT_REMOVAL_WINDOW: Duration = Duration::from_secs(3 * 3600);
 
 #[derive(Default)]
 pub struct DeletionLock {
-    /// Counts started runs. The lock is fair: a run waits for at most one batch of deletions.
+    /// Starting runs share this lock, and a deletion holds it exclusively. It is fair, so a run
+    /// waits for at most one batch of deletions.
+    ///
+    /// The counter tells a deletion whether any run has started since it scanned for references. It
+    /// is atomic because runs increment it under the shared lock.
     started_runs: RwLock<AtomicU64>,
-    removed: Mutex<Vec<(Instant, Vec<Digest>)>>,
-    /// When submissions last relied on blobs of a shared store, which cannot renew them.
+    removed: Mutex<Vec<Removal>>,
+    /// When a submission last relied on each blob of a shared store. The local store records the
+    /// last use of a blob itself, but a shared store cannot.
     renewed: Mutex<HashMap<Digest, WallTime>>,
+}
+
+/// Blobs that were deleted together.
+struct Removal {
+    at: Instant,
+    blobs: Vec<Digest>,
 }
 
 /// Held while a run starts. No `rm` deletes a blob meanwhile.
@@ -43,17 +54,23 @@ impl ClusterBlobs {
     pub fn lock_for_run_start(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         let guard = self.deletion_lock.started_runs.blocking_read();
         guard.fetch_add(1, Ordering::Relaxed);
-        data_parameters::check(submission, self, &|blobs| self.renew_or_miss(blobs))?;
-        // Without recent deletions, there is no need to walk the code snapshot.
-        if self.recently_removed().is_empty() {
-            return Ok(guard);
+        data_parameters::check(submission, self, &|blobs| {
+            self.renew_and_find_missing(blobs)
+        })?;
+        if self.has_recent_removals() {
+            self.check_none_removed(submission)?;
         }
+        Ok(guard)
+    }
 
+    /// Fails if the submission needs a blob that was deleted recently. Walks its code snapshot.
+    fn check_none_removed(&self, submission: &Submission) -> Result<(), Error> {
         let mut uses = BlobUses::collect(self, |uses| blobs::follow_submission(uses, submission))?;
-        let mut referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
-        let mut maybe_removed = HashSet::new();
-        for (_, blobs) in self.recently_removed().iter() {
-            maybe_removed.extend(blobs.iter().filter_map(|blob| referenced.take(blob)));
+        let referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
+        let mut maybe_removed: HashSet<Digest> = HashSet::new();
+        for removal in self.recently_removed().iter() {
+            let blobs = removal.blobs.iter().copied();
+            maybe_removed.extend(blobs.filter(|blob| referenced.contains(blob)));
         }
 
         // The client may have uploaded the deleted blobs again, so ask the store about those.
@@ -62,7 +79,7 @@ impl ClusterBlobs {
             .unsatisfied(&|blobs| self.find_missing(blobs))?
             .is_empty()
         {
-            return Ok(guard);
+            return Ok(());
         }
         Err(Error::new(
             Code::FilesMissing,
@@ -86,12 +103,11 @@ impl ClusterBlobs {
         Ok(sizes.into_iter().map(|(blob, _)| blob).collect())
     }
 
-    /// Returns the blobs that are not stored. The others count as just used.
-    pub(super) fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        let mut missing = blobs.to_vec();
+    /// Marks the stored blobs as just used, which keeps garbage collection from deleting them.
+    /// Returns the blobs that are not stored.
+    pub(super) fn renew_and_find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         if !self.is_shared() {
-            missing.retain(|blob| !self.store.renew(*blob));
-            return Ok(missing);
+            return Ok(self.renew_and_find_missing_locally(blobs));
         }
 
         let stored = self.find_stored(blobs)?;
@@ -99,8 +115,21 @@ impl ClusterBlobs {
         let mut renewed = self.renewed();
         renewed.retain(|_, at| u128::from(now.since(*at).0) < RECENT_REMOVAL_WINDOW.as_micros());
         renewed.extend(stored.iter().map(|blob| (*blob, now)));
+        let mut missing = blobs.to_vec();
         missing.retain(|blob| !stored.contains(blob));
         Ok(missing)
+    }
+
+    /// Like `renew_and_find_missing`, but looks only in this coordinator's own directory.
+    pub(crate) fn renew_and_find_missing_locally(&self, blobs: &[Digest]) -> Vec<Digest> {
+        let mut missing = Vec::new();
+        for &blob in blobs {
+            let exists = self.local.renew(blob);
+            if !exists {
+                missing.push(blob);
+            }
+        }
+        missing
     }
 
     pub(super) fn renewed(&self) -> MutexGuard<'_, HashMap<Digest, WallTime>> {
@@ -118,14 +147,27 @@ impl ClusterBlobs {
         (guard, started_runs)
     }
 
-    /// Recently deleted blobs that a client may still believe to exist, with their deletion times.
-    pub(crate) fn recently_removed(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
+    pub(super) fn record_removal(&self, blobs: &[Digest]) {
+        self.recently_removed().push(Removal {
+            at: Instant::now(),
+            blobs: blobs.to_vec(),
+        });
+    }
+
+    pub(crate) fn has_recent_removals(&self) -> bool {
+        !self.recently_removed().is_empty()
+    }
+
+    /// The deletions that a client may not know about yet. Older ones are forgotten here.
+    fn recently_removed(&self) -> MutexGuard<'_, Vec<Removal>> {
         let mut removed = self
             .deletion_lock
             .removed
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < RECENT_REMOVAL_WINDOW);
+        removed.retain(|removal| {
+            !removal.blobs.is_empty() && removal.at.elapsed() < RECENT_REMOVAL_WINDOW
+        });
         removed
     }
 }

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -27,21 +27,22 @@ use tokio::runtime::Handle;
 pub(crate) use self::deletion_lock::RunStartGuard;
 use crate::allowance;
 
-/// A store that all hosts of the cluster use.
+/// The store of `--store`, with the id by which hosts verify that they all reach the same one.
 #[derive(Clone, Debug)]
 pub struct NamedStore {
     pub store: SharedStore,
     /// The identity recorded in the store.
     pub id: String,
-    /// The limit of this coordinator's cache of it.
+    /// The size limit of this coordinator's local copies of the store's blobs.
     pub cache_bytes_max: u64,
 }
 
 #[derive(Clone)]
 pub struct ClusterBlobs {
-    store: Arc<BlobStore>,
+    local: Arc<BlobStore>,
     shared: Option<NamedStore>,
-    /// For callers on other threads.
+    /// Runs the shared store's requests for the blocking methods, which therefore must be called
+    /// outside the async runtime.
     runtime: Handle,
     deletion_lock: Arc<deletion_lock::DeletionLock>,
 }
@@ -52,7 +53,7 @@ impl ClusterBlobs {
         shared: Option<NamedStore>,
         runtime: &Handle,
     ) -> Result<ClusterBlobs, Error> {
-        let store = match &shared {
+        let local = match &shared {
             Some(shared) => {
                 migrate_to_shared_store(directory, shared, runtime)?;
                 BlobStore::open_cache(directory, shared.cache_bytes_max)?
@@ -60,7 +61,7 @@ impl ClusterBlobs {
             None => BlobStore::open(directory)?,
         };
         Ok(ClusterBlobs {
-            store: Arc::new(store),
+            local: Arc::new(local),
             shared,
             runtime: runtime.clone(),
             deletion_lock: Arc::default(),
@@ -69,10 +70,10 @@ impl ClusterBlobs {
 
     /// This coordinator's own directory.
     pub(crate) fn local_store(&self) -> &Arc<BlobStore> {
-        &self.store
+        &self.local
     }
 
-    /// The store of `--store`, even if it is private to this coordinator.
+    /// The store of `--store`, even if it is `memory:`, which only this process can use.
     pub(crate) fn named_store(&self) -> Option<&NamedStore> {
         self.shared.as_ref()
     }
@@ -91,7 +92,7 @@ impl ClusterBlobs {
     /// Stores blobs that this coordinator has made. Call it outside the async runtime.
     pub fn store_own(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
         let Some(shared) = &self.shared else {
-            return upload::into_store(&self.store, &|_| {}, write);
+            return upload::into_store(&self.local, &|_| {}, write);
         };
         // The coordinator's own store is a cache, which could evict them before they are sent.
         let temp = files::private_temp_dir()?;
@@ -107,18 +108,21 @@ impl ClusterBlobs {
         self.with_local(blob, BlobStore::read)
     }
 
-    /// Reads the local copy of a blob, and fetches it again if it is evicted or corrupt. Reporting
-    /// a listing as lost by mistake would let garbage collection delete the blobs that it names.
+    /// Calls `read` on the local copy of a blob. If the copy is missing or corrupt, fetches the
+    /// blob from the shared store and tries again.
+    ///
+    /// Garbage collection relies on this: if the listing of a directory were reported as lost by
+    /// mistake, the files that it names would count as unreferenced and be deleted.
     fn with_local<T>(
         &self,
         blob: Digest,
         read: impl Fn(&BlobStore, Digest) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        match (read(&self.store, blob), &self.shared) {
+        match (read(&self.local, blob), &self.shared) {
             (Err(error), Some(shared)) if matches!(error.code, Code::NotFound | Code::Damaged) => {
                 self.runtime
-                    .block_on(shared.store.fetch(&self.store, &[blob]))?;
-                read(&self.store, blob)
+                    .block_on(shared.store.fetch(&self.local, &[blob]))?;
+                read(&self.local, blob)
             }
             (result, _) => result,
         }
@@ -126,9 +130,12 @@ impl ClusterBlobs {
 
     /// The blobs unused for [`BLOB_RETENTION`]. Call it outside the async runtime.
     pub fn expired(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
-        let cutoff = clock::system(now) - BLOB_RETENTION;
-        partial_blobs::remove_expired(&self.store)?;
-        self.older_than(cutoff)
+        self.older_than(clock::system(now) - BLOB_RETENTION)
+    }
+
+    /// Deletes the partial files of uploads that were never continued.
+    pub fn remove_abandoned_uploads(&self) -> Result<(), Error> {
+        partial_blobs::remove_expired(&self.local)
     }
 
     pub fn is_shared(&self) -> bool {
@@ -139,7 +146,7 @@ impl ClusterBlobs {
     pub fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.sizes(blobs)),
-            None => Ok(self.store.sizes(blobs)),
+            None => Ok(self.local.sizes(blobs)),
         }
     }
 
@@ -147,19 +154,21 @@ impl ClusterBlobs {
     pub fn older_than(&self, cutoff: SystemTime) -> Result<Vec<Digest>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.older_than(cutoff)),
-            None => self.store.older_than(cutoff),
+            None => self.local.older_than(cutoff),
         }
     }
 
     /// Deletes blobs permanently. Call it outside the async runtime.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        self.recently_removed()
-            .push((Instant::now(), blobs.to_vec()));
+        self.record_removal(blobs);
         self.free_blobs(blobs)
     }
 
-    /// Filters out the blobs that were stored or queried since `time`: a run about to be submitted
-    /// already relies on them. Of a shared store, only the data of submissions is tracked.
+    /// Returns those of `blobs` that nobody has used since `time`. A run that is about to be
+    /// submitted may rely on the others.
+    ///
+    /// The local store counts uploading a blob and asking for it as uses. With a shared store, the
+    /// only known use is that a submission has named the blob as data.
     pub fn unused_since(
         &self,
         time: WallTime,
@@ -168,7 +177,7 @@ impl ClusterBlobs {
         let is_unused = |blob: &Digest| {
             let last_used = match self.shared {
                 Some(_) => self.renewed().get(blob).copied().map(clock::system),
-                None => self.store.last_used(*blob),
+                None => self.local.last_used(*blob),
             };
             last_used.is_none_or(|at| at <= clock::system(time))
         };
@@ -178,14 +187,15 @@ impl ClusterBlobs {
     /// Removes local copies of the shared store's blobs.
     pub fn remove_local_copies(&self, blobs: &[Digest]) -> Result<(), Error> {
         if self.shared.is_some() {
-            self.store.remove(blobs)
+            self.local.remove(blobs)
         } else {
             Ok(())
         }
     }
 
-    /// The shared store, if other coordinators use it, too.
-    fn shared_store(&self) -> Option<&SharedStore> {
+    /// The shared store, unless it is `memory:`. Cache entries and markers are kept in this store
+    /// if there is one, and otherwise beside the local blobs.
+    fn durable_shared_store(&self) -> Option<&SharedStore> {
         self.shared
             .as_ref()
             .map(|shared| &shared.store)
@@ -203,7 +213,7 @@ impl BlobSource for ClusterBlobs {
         let file = self.open_file(blob)?;
         let metadata = file
             .metadata()
-            .map_err(|error| Error::storage("read", &self.store.path(blob), &error))?;
+            .map_err(|error| Error::storage("read", &self.local.path(blob), &error))?;
         allowance::before_loading(metadata.len())?;
         Ok(file)
     }
@@ -213,7 +223,7 @@ impl BlobSource for ClusterBlobs {
     }
 
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
-        match (self.store.read_part(blob, range.clone()), &self.shared) {
+        match (self.local.read_part(blob, range.clone()), &self.shared) {
             (Err(_), Some(shared)) => self.runtime.block_on(shared.store.read_part(blob, range)),
             (result, _) => result,
         }
@@ -226,13 +236,13 @@ impl BlobSource for ClusterBlobs {
         let missing: Vec<Digest> = blobs
             .iter()
             .copied()
-            .filter(|blob| !self.store.contains(*blob))
+            .filter(|blob| !self.local.contains(*blob))
             .collect();
         if missing.is_empty() {
             Ok(())
         } else {
             self.runtime
-                .block_on(shared.store.fetch(&self.store, &missing))
+                .block_on(shared.store.fetch(&self.local, &missing))
         }
     }
 }
@@ -244,6 +254,7 @@ fn migrate_to_shared_store(
     shared: &NamedStore,
     runtime: &Handle,
 ) -> Result<(), Error> {
+    // The marker holds the id of the store to which the blobs have already been uploaded.
     let marker = directory.with_extension("shared");
     if shared.store.is_private()
         || files::read_if_exists(&marker)?.as_deref() == Some(shared.id.as_bytes())
@@ -304,11 +315,11 @@ pub(crate) mod tests {
         };
         let blobs = ClusterBlobs::open(&dir.join("blobs"), Some(shared), runtime).unwrap();
         let blob = Digest::of(b"content");
-        let mut writer = blobs.store.writer().unwrap();
+        let mut writer = blobs.local.writer().unwrap();
         writer.append(blob, b"content", true).unwrap();
         writer.commit().unwrap();
         runtime
-            .block_on(store.upload(&blobs.store, &[blob]))
+            .block_on(store.upload(&blobs.local, &[blob]))
             .unwrap();
         (blobs, blob)
     }
@@ -320,7 +331,7 @@ pub(crate) mod tests {
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         let cutoff = WallTime(clock::wall().0 - 1);
         assert_eq!(blobs.unused_since(cutoff, [blob]), [blob]);
-        assert_eq!(blobs.renew_or_miss(&[blob]).unwrap(), []);
+        assert_eq!(blobs.renew_and_find_missing(&[blob]).unwrap(), []);
         assert_eq!(blobs.unused_since(cutoff, [blob]), []);
     }
 
@@ -330,13 +341,13 @@ pub(crate) mod tests {
         let dir = TempDir::new().unwrap();
         let blobs = ClusterBlobs::open(&dir.path().join("blobs"), None, runtime.handle()).unwrap();
         let blob = Digest::of(b"content");
-        let mut writer = blobs.store.writer().unwrap();
+        let mut writer = blobs.local.writer().unwrap();
         writer.append(blob, b"content", true).unwrap();
         writer.commit().unwrap();
         let ended = clock::wall();
         assert_eq!(blobs.unused_since(ended, [blob]), [blob]);
         // A run about to be submitted is told that the file exists.
-        assert!(blobs.store.renew(blob));
+        assert!(blobs.local.renew(blob));
         assert_eq!(blobs.unused_since(ended, [blob]), []);
     }
 }

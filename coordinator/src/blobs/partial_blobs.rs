@@ -30,11 +30,10 @@ pub fn offset(store: &BlobStore, uploader: &str, blob: Digest) -> u64 {
 }
 
 pub fn remove_expired(store: &BlobStore) -> Result<(), Error> {
-    for entry in fs::read_dir(directory(store))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let Ok(entries) = fs::read_dir(directory(store)) else {
+        return Ok(());
+    };
+    for entry in entries.flatten() {
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > RETENTION)) {
             files::remove_if_exists(&entry.path())?;
@@ -106,7 +105,9 @@ impl<'a> PartialBlob<'a> {
         let mut writer = self.store.writer()?;
         let adopted = writer.adopt_file(content, &self.path);
 
-        // Before the commit: a stored blob must never have a name through which it is written.
+        // `adopt_file` may have made a hard link. Remove the partial file's name before the commit,
+        // or a later upload could open that name and change the stored blob. The file is removed
+        // even if adopting it has failed.
         files::remove_if_exists(&self.path)?;
         let (actual, _) = adopted?;
         if actual != self.blob {
@@ -132,7 +133,8 @@ fn lock_and_truncate(path: &Path, offset: u64) -> io::Result<Option<File>> {
         locked => locked?,
     }
 
-    // The last holder of the lock may have turned this file into a blob.
+    // Between the `open` and the lock, another upload may have committed this file as a blob. Then
+    // `path` no longer names it, and it must not be changed.
     let metadata = file.metadata()?;
     let is_partial = fs::metadata(path).is_ok_and(|named| named.ino() == metadata.ino());
     if !is_partial || metadata.len() < offset {

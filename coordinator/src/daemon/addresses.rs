@@ -8,7 +8,11 @@ use dagmar_common::error::{Code, Error, describe_io_error};
 
 use super::CoordinatorArguments;
 
-/// Listens on the address, and also on loopback, where local clients look for the coordinator.
+/// Reserved for documentation (RFC 5737), so only the default route leads to it.
+const REMOTE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+
+/// Listens on the address, and also on loopback, where local clients look for the coordinator. The
+/// returned address has the port that the kernel chose, if port 0 was requested.
 pub(super) fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
     let first = bind(address)?;
     let address = first
@@ -49,10 +53,14 @@ pub(super) fn external_address(
     if let Some(advertised) = advertised {
         return Some(advertised.to_string());
     }
+    if address.ip().is_loopback() {
+        return None;
+    }
     if !address.ip().is_unspecified() {
-        return (!address.ip().is_loopback()).then(|| address.to_string());
+        return Some(address.to_string());
     }
 
+    // The daemon listens on all interfaces, so guess the one that other machines use.
     let host = default_route_source()
         .map(|address| address.ip().to_string())
         .unwrap_or_else(|_| {
@@ -68,7 +76,7 @@ pub(super) fn external_address(
 fn default_route_source() -> io::Result<SocketAddr> {
     // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
+    socket.connect((REMOTE_ADDRESS, DEFAULT_PORT))?;
     socket.local_addr()
 }
 

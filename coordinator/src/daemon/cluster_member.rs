@@ -22,7 +22,7 @@ use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::open::{OpenLog, SINGLE_REPLICA, random_u128};
+use crate::raft::open::{OpenError, OpenLog, SINGLE_REPLICA, random_u128};
 use crate::raft::peers::{
     FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster, is_leader,
     maintain_membership, read_storage_id, replica_id_of, storage_id,
@@ -43,7 +43,8 @@ pub struct ClusterMember {
 }
 
 impl ClusterMember {
-    /// Opens the log, and finds the other coordinators if there are any.
+    /// Opens the log, and starts to contact the other coordinators. A coordinator without
+    /// `--members` gets only its log, and no `ClusterMember`.
     pub fn start(
         data_dir: &Path,
         arguments: &CoordinatorArguments,
@@ -54,17 +55,17 @@ impl ClusterMember {
     ) -> Result<(Option<ClusterMember>, InitialLog), Error> {
         recovery::reconcile_with_store(store.as_ref(), data_dir, runtime)?;
         if !arguments.members.is_empty() {
-            let (members, initial_log) =
+            let (member, initial_log) =
                 ClusterMember::open(data_dir, arguments, store, authority, driver, runtime)?;
-            return Ok((Some(members), initial_log));
+            return Ok((Some(member), initial_log));
         }
 
         recovery::protect_backups(store.as_ref(), data_dir, runtime)?;
         let log = open_log(data_dir)?;
-        let members = log.recovered.base.membership.voters.len();
+        let voters = log.recovered.base.membership.voters.len();
         // Without its peers, this coordinator could never win an election.
-        if members > 1 {
-            let message = format!("this log belongs to a cluster of {members} coordinators");
+        if voters > 1 {
+            let message = format!("this log belongs to a cluster of {voters} coordinators");
             return Err(Error::new(Code::Usage, message)
                 .at(data_dir.display().to_string())
                 .with_help(
@@ -83,7 +84,7 @@ impl ClusterMember {
         driver: &DriverHandle,
         runtime: &Runtime,
     ) -> Result<(ClusterMember, InitialLog), Error> {
-        let log = data_dir.join("log");
+        let log_dir = data_dir.join("log");
         let instance_id =
             random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let authority = authority.clone();
@@ -98,14 +99,14 @@ impl ClusterMember {
             ..
         } = arguments;
         let new_roster =
-            |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
+            |own_id| Arc::new(Roster::new(instance_id, own_id, *level, addresses.clone()));
         // An empty directory may belong to a new cluster, or replace a lost disk in an existing
         // one. Only the peers can tell, so no log is created yet.
-        let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log) {
-            let storage = storage_id(&log)?;
+        let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log_dir) {
+            let storage = storage_id(&log_dir)?;
             let roster = new_roster(replica_id_of(storage));
             let joining = JoiningMember {
-                log_dir: log.clone(),
+                log_dir: log_dir.clone(),
                 storage,
                 addresses: addresses.clone(),
                 roster: roster.clone(),
@@ -115,15 +116,13 @@ impl ClusterMember {
             };
             (roster, InitialLog::Joining(joining))
         } else {
-            let log = OpenLog::open(&log).map_err(|error| {
-                if let Some(cause) = FailureCause::of_log(&error) {
-                    // A coordinator that started alone has no file with its id.
-                    let storage = read_storage_id(&log).ok().flatten();
-                    let replica = storage.map_or(SINGLE_REPLICA, replica_id_of);
-                    network.report_failure(addresses, replica, cause);
+            let log = match OpenLog::open(&log_dir) {
+                Ok(log) => log,
+                Err(error) => {
+                    report_log_failure(&network, addresses, &log_dir, &error);
+                    return Err(log_error(data_dir, &error));
                 }
-                log_error(data_dir, &error)
-            })?;
+            };
             let roster = new_roster(log.owner.replica);
             roster.set_cluster(log.owner.cluster);
             (roster, InitialLog::Open(Box::new(log)))
@@ -133,13 +132,13 @@ impl ClusterMember {
         runtime.spawn(maintain_membership(
             roster.clone(),
             driver.clone(),
-            log.clone(),
+            log_dir.clone(),
         ));
         Ok((
             ClusterMember {
                 roster,
                 network,
-                log_dir: log,
+                log_dir,
                 is_stopping,
             },
             initial_log,
@@ -162,8 +161,8 @@ impl ClusterMember {
         advertised: Option<&Address>,
     ) -> Router {
         let roster = self.roster.clone();
-        let log = self.log_dir.clone();
-        let service = PeerGrpc::server(roster, driver.clone(), log, advertised.cloned());
+        let log_dir = self.log_dir.clone();
+        let service = PeerGrpc::server(roster, driver.clone(), log_dir, advertised.cloned());
         let routes = routes.add_service(service).into_axum_router();
         Forwarder {
             roster: self.roster.clone(),
@@ -173,7 +172,7 @@ impl ClusterMember {
     }
 
     /// Cancels an empty coordinator's search for its cluster.
-    pub fn stop(&self) {
+    pub fn cancel_joining(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
@@ -207,6 +206,18 @@ impl ClusterMember {
     }
 }
 
+/// Tells the peers that this coordinator exits because it cannot open its log.
+fn report_log_failure(network: &PeerNetwork, peers: &[Address], log_dir: &Path, error: &OpenError) {
+    let Some(cause) = FailureCause::of_log(error) else {
+        return;
+    };
+    // The log cannot tell the replica id now, so derive it from the file with the storage id. A
+    // coordinator that started alone has no such file.
+    let storage = read_storage_id(log_dir).ok().flatten();
+    let replica = storage.map_or(SINGLE_REPLICA, replica_id_of);
+    network.report_failure(peers, replica, cause);
+}
+
 /// Stores backups while this coordinator leads.
 /// Without a roster it is the only one, and always leads.
 pub fn start_backups(
@@ -231,8 +242,8 @@ pub fn start_backups(
     Ok(backups)
 }
 
-/// Builds the member list for `coordinator join`. The new member is last, so it never bootstraps a
-/// cluster.
+/// Returns the arguments, with `members` filled in for `coordinator join`. Only the first address
+/// of that list may create a new cluster, so the joining coordinator comes last.
 pub fn resolve_member_list(
     arguments: &CoordinatorArguments,
 ) -> Result<CoordinatorArguments, Error> {

@@ -7,13 +7,10 @@ use std::path::{Path, PathBuf};
 use dagmar_common::error::{Code, Error};
 use dagmar_storage::ignore_if_empty;
 
-use super::{CoordinatorArguments, cluster_member};
 use crate::auth::authority::CertificateAuthority;
 
 /// Creates the private data directory, and returns its canonical path.
-pub(super) fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
-    cluster_member::check_arguments(arguments)?;
-    let data_dir = &arguments.data;
+pub(super) fn prepare_data_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     let created = DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -26,16 +23,13 @@ pub(super) fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathB
         .map_err(|error| Error::storage("resolve", data_dir, &error))
 }
 
-/// Makes an existing directory private. Refuses if it contains unrelated files.
+/// Makes an existing directory private. Refuses if it has files but no certificate authority: it is
+/// then not a coordinator's directory, and other users may need it.
 fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
     let to_error = |error| Error::storage("set the permissions of", data_dir, &error);
-    if fs::metadata(data_dir)
-        .map_err(to_error)?
-        .permissions()
-        .mode()
-        & 0o077
-        == 0
-    {
+    let metadata = fs::metadata(data_dir).map_err(to_error)?;
+    let is_private = metadata.permissions().mode() & 0o077 == 0;
+    if is_private {
         return Ok(());
     }
 

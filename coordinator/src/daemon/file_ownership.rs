@@ -25,7 +25,7 @@ const BEFORE_FIRST_START: [&str; 4] = [".gitignore", "lost+found", "token", CERT
 pub struct DataOwner {
     ids: OwnerIds,
     /// The data directory, or the topmost directory that is created for it.
-    root: PathBuf,
+    top_dir: PathBuf,
 }
 
 struct OwnerIds {
@@ -34,10 +34,12 @@ struct OwnerIds {
 }
 
 impl DataOwner {
-    /// Finds the owner before the data directory is created; None if files stay as they are.
+    /// Finds the user who should own the files; `None` if they stay as they are. Call it before the
+    /// data directory is created.
     ///
-    /// That is the directory's owner. A new directory of root, which `init` or `restore` prepares
-    /// for a service, goes to the owner of its parent, or else to the service user.
+    /// If the directory belongs to a user other than root, that user is the owner. Otherwise files
+    /// change hands only when `init` or `restore` prepares a new directory for a service. It goes
+    /// to the owner of its parent or, if that is root, to the service user.
     pub fn find(arguments: &CoordinatorArguments) -> Option<DataOwner> {
         if !geteuid().is_root() {
             return None;
@@ -47,7 +49,7 @@ impl DataOwner {
             .canonicalize()
             .or_else(|_| std::path::absolute(data_dir))
             .ok()?;
-        let root = data_dir
+        let top_dir = data_dir
             .ancestors()
             .take_while(|path| !path.exists())
             .last()
@@ -60,29 +62,33 @@ impl DataOwner {
             _ => false,
         };
 
-        let ids = match owner_of(&data_dir) {
+        let ids = match non_root_owner(&data_dir) {
             Some(ids) => ids,
-            None if is_new => root.parent().and_then(owner_of).or_else(service_user)?,
+            None if is_new => top_dir
+                .parent()
+                .and_then(non_root_owner)
+                .or_else(service_user)?,
             None => return None,
         };
         Some(DataOwner {
             ids,
-            root: root.to_owned(),
+            top_dir: top_dir.to_owned(),
         })
     }
 
     /// Gives the owner everything in the directory that belongs to root.
     pub fn chown_files(&self) -> Result<(), Error> {
-        self.chown_recursive(CWD, &self.root).map_err(|error| {
+        self.chown_recursive(CWD, &self.top_dir).map_err(|error| {
             let user = self.ids.user.as_raw();
-            let root = self.root.display();
-            Error::storage("change the owner of", &self.root, &error.into())
-                .with_help(format!("chown -R {user} {root}"))
+            let top_dir = self.top_dir.display();
+            Error::storage("change the owner of", &self.top_dir, &error.into())
+                .with_help(format!("chown -R {user} {top_dir}"))
         })
     }
 
-    /// The owner can change the directory meanwhile, so this works on open files, and follows
-    /// neither symbolic links nor hard links to files elsewhere.
+    /// The owner can modify the directory meanwhile, and could plant a link to one of root's files
+    /// elsewhere in order to be given that file. So this works on open descriptors, follows no
+    /// symbolic link, and skips files with several hard links.
     fn chown_recursive(&self, parent: BorrowedFd<'_>, name: &Path) -> Result<(), Errno> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let entry = match openat(parent, name, flags, Mode::empty()) {
@@ -124,15 +130,16 @@ fn is_unused(data_dir: &Path, backup: Option<&OsStr>) -> bool {
         let mut expected = authority::FILES.iter().chain(&BEFORE_FIRST_START);
         expected.any(|allowed| name == **allowed) || backup == Some(&*name)
     };
-    fs::read_dir(data_dir)
-        .into_iter()
-        .flatten()
+    let Ok(entries) = fs::read_dir(data_dir) else {
+        return true;
+    };
+    entries
         .flatten()
         .all(|entry| is_expected(entry.file_name()))
 }
 
 /// None for root, and for a path that does not exist.
-fn owner_of(path: &Path) -> Option<OwnerIds> {
+fn non_root_owner(path: &Path) -> Option<OwnerIds> {
     let metadata = fs::metadata(path)
         .ok()
         .filter(|metadata| metadata.uid() != 0)?;

@@ -14,12 +14,9 @@ const CGROUP_LIMITS: [(&str, &str); 2] = [
 
 pub(super) fn default_state_limit() -> u64 {
     let own_limits = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
-    state_limit_for(
-        own_limits
-            .into_iter()
-            .flatten()
-            .fold(host_memory(Path::new("/")), u64::min),
-    )
+    let host = host_memory(Path::new("/"));
+    let usable = own_limits.into_iter().flatten().fold(host, u64::min);
+    state_limit_for(usable)
 }
 
 fn state_limit_for(memory: u64) -> u64 {

@@ -73,7 +73,7 @@ use crate::{Coordinator, CoordinatorConfig, InitialLog, web};
 
 /// The file with the listen address: the only way to learn a port that the kernel chose.
 const ADDRESS_FILE: &str = "address";
-/// The file with the URL and name of the shared store that was used last.
+/// The file with the URL and id of the shared store that was used last.
 const STORE_FILE: &str = "store";
 /// How often the daemon checks that its driver is still running.
 const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,10 +94,12 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     dagmar_daemon::raise_open_file_limit();
     install_crypto_provider();
     let arguments = &cluster_member::resolve_member_list(arguments)?;
+    // Refuse the data of a pre-release build, which the log's watermark file reveals.
     let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
     prerelease::check_directory(&arguments.data, [watermark])?;
     let owner = file_ownership::DataOwner::find(arguments);
-    let data_dir = prepare_data_dir(arguments)?;
+    cluster_member::check_arguments(arguments)?;
+    let data_dir = prepare_data_dir(&arguments.data)?;
     let result = dispatch(arguments, &data_dir);
     // Change the owner even after a failure, since a failed command leaves files too.
     let chowned = owner.map_or(Ok(()), |owner| owner.chown_files());
@@ -152,7 +154,8 @@ fn run_daemon(
     let (daemon, initial_log) =
         Daemon::open(arguments, data_dir, &authority, address, &driver, runtime)?;
 
-    // Start the driver. Its tasks wait in a channel for the namespaces, which need the driver.
+    // Start the driver. The namespaces carry out its tasks, but can only start once it runs, so the
+    // tasks wait in a channel until then.
     let (transport, leases) = worker_streams(driver.clone());
     let run_sinks = daemon.run_sinks();
     let (task_sender, tasks) = crossbeam_channel::unbounded();
@@ -180,12 +183,12 @@ fn run_daemon(
     let routes = daemon.routes(services, &local_token)?;
     let tls = tls::acceptor(data_dir, authority.clone(), public_certificate)?;
 
-    let members = daemon.members.as_ref();
-    report_ready(address, data_dir, members.is_none());
+    let cluster_member = daemon.cluster_member.as_ref();
+    report_ready(address, data_dir, cluster_member.is_none());
     let served = runtime.block_on(async {
         let accepted = connections::accept(listeners, &tls, driver.access())
             .map_err(|error| listen_error(address, &error))?;
-        serve(routes, accepted, &coordinator, members).await
+        serve(routes, accepted, &coordinator, cluster_member).await
     });
     shut_down(coordinator)?;
     served
@@ -201,7 +204,7 @@ struct Daemon<'a> {
     runtime: &'a Runtime,
     store: Option<NamedStore>,
     /// None for a coordinator without peers.
-    members: Option<ClusterMember>,
+    cluster_member: Option<ClusterMember>,
     recorder: Recorder,
     output: Arc<WorkerLogs>,
     backups: Option<Arc<Backups>>,
@@ -229,7 +232,7 @@ impl<'a> Daemon<'a> {
     ) -> Result<(Self, InitialLog), Error> {
         let store = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
         let shared = store.as_ref().map(|named| named.store.clone());
-        let (members, initial_log) =
+        let (cluster_member, initial_log) =
             ClusterMember::start(data_dir, arguments, shared, authority, driver, runtime)?;
         files::replace(
             &data_dir.join(ADDRESS_FILE),
@@ -238,7 +241,7 @@ impl<'a> Daemon<'a> {
         let recorder = Recorder::install()?;
         let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
 
-        let roster = members.as_ref().map(|members| members.roster.clone());
+        let roster = cluster_member.as_ref().map(|member| member.roster.clone());
         let durable = store.as_ref().filter(|named| !named.store.is_private());
         let backups = durable
             .map(|named| {
@@ -262,7 +265,7 @@ impl<'a> Daemon<'a> {
             driver,
             runtime,
             store,
-            members,
+            cluster_member,
             recorder,
             output,
             backups,
@@ -272,7 +275,9 @@ impl<'a> Daemon<'a> {
     }
 
     fn roster(&self) -> Option<Arc<Roster>> {
-        self.members.as_ref().map(|members| members.roster.clone())
+        self.cluster_member
+            .as_ref()
+            .map(|member| member.roster.clone())
     }
 
     fn run_sinks(&self) -> RunSinks {
@@ -292,7 +297,7 @@ impl<'a> Daemon<'a> {
         let arguments = self.arguments;
         CoordinatorConfig {
             initial_log,
-            peers: self.members.as_ref().map(ClusterMember::peer_config),
+            peers: self.cluster_member.as_ref().map(ClusterMember::peer_config),
             election_timeout: Some(arguments.elect_after),
             local_worker: None,
             lost_after: arguments.lost_after,
@@ -352,18 +357,19 @@ impl<'a> Daemon<'a> {
         let Daemon {
             arguments, driver, ..
         } = *self;
-        let members = self.members.as_ref();
-        let peers = members.map(|members| PeerAccess {
-            roster: members.roster.clone(),
-            network: members.network.clone(),
+        let cluster_member = self.cluster_member.as_ref();
+        let peers = cluster_member.map(|member| PeerAccess {
+            roster: member.roster.clone(),
+            network: member.network.clone(),
         });
         let audit = Outbox::start(driver.clone(), peers.clone(), self.runtime.handle());
 
         let cluster = self.authority.cluster();
-        let status = ClusterGrpc::server(driver, cluster, self.data_dir, peers, monitor.clone());
+        let cluster_service =
+            ClusterGrpc::server(driver, cluster, self.data_dir, peers, monitor.clone());
         let advertised = arguments.advertise.as_ref();
         let external = external_address(advertised, self.address);
-        let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
+        let ui_source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
         let routes = namespace_routes::routes(&namespaces)
             .add_service(WorkerGrpc::server(
                 leases,
@@ -372,7 +378,7 @@ impl<'a> Daemon<'a> {
             ))
             .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
             .add_service(WorkerAdminGrpc::server(live))
-            .add_service(status)
+            .add_service(cluster_service)
             .add_service(LoginGrpc::server(
                 identity_providers,
                 member_registry.clone(),
@@ -382,7 +388,7 @@ impl<'a> Daemon<'a> {
                 self.audit_segments.clone(),
             ))
             .add_service(AccessGrpc::server(member_registry.clone(), external));
-        let routes = router(routes, members, driver, advertised, audit.clone())?;
+        let routes = grpc_router(routes, cluster_member, driver, advertised, audit.clone())?;
 
         let request_memory = arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT);
         let authorizer = Authorizer::new(
@@ -391,24 +397,26 @@ impl<'a> Daemon<'a> {
             arguments.stall_timeout,
         )
         .with_request_memory(request_memory);
-        let routes = web::add_routes(routes, source, self.authority.tokens.url_signer.clone());
+        let routes = web::add_routes(routes, ui_source, self.authority.tokens.url_signer.clone());
         Ok(authorizer.wrap(routes.merge(monitor.routes()), audit))
     }
 }
 
-/// Adds the public methods, and for one of several coordinators the methods of its peers.
-fn router(
+/// Adds reflection, health checks and the methods for peers, and wraps the services in their
+/// middleware. A call passes through it in this order: metrics, forwarding to the leader (only with
+/// peers), the audit log, and the restriction of workers to their leases' namespaces.
+fn grpc_router(
     routes: Routes,
-    members: Option<&ClusterMember>,
+    cluster_member: Option<&ClusterMember>,
     driver: &DriverHandle,
     advertised: Option<&Address>,
     audit: Outbox,
 ) -> Result<axum::Router, Error> {
     let methods = add_reflection_and_health(routes)?.into_axum_router();
     let methods = audit::calls::record_calls(restrict_workers(methods, driver.clone()), audit);
-    Ok(monitoring::rpc::measure(match members {
+    Ok(monitoring::rpc::measure(match cluster_member {
         None => methods,
-        Some(members) => members.add_routes(methods.into(), driver, advertised),
+        Some(cluster_member) => cluster_member.add_routes(methods.into(), driver, advertised),
     }))
 }
 
@@ -421,15 +429,17 @@ fn start_audit_archiver(
     roster: Option<Arc<Roster>>,
     runtime: &Runtime,
 ) -> Result<AuditSegments, Error> {
-    let mut segments = AuditSegments(SharedStore::open(&format!(
-        "file://{}",
-        data_dir.display()
-    ))?);
-    if let Some(shared) = shared {
-        // Bring along the records from before this coordinator was given `--store`.
-        let local = std::mem::replace(&mut segments, AuditSegments(shared.store.clone()));
-        runtime.block_on(segments.take_over(&local))?;
-    }
+    let local_url = format!("file://{}", data_dir.display());
+    let local = AuditSegments(SharedStore::open(&local_url)?);
+    let segments = match shared {
+        Some(shared) => {
+            let segments = AuditSegments(shared.store.clone());
+            // Bring along the records from before this coordinator was given `--store`.
+            runtime.block_on(segments.take_over(&local))?;
+            segments
+        }
+        None => local,
+    };
 
     let archiver = AuditArchiver {
         driver: driver.clone(),
@@ -467,13 +477,15 @@ async fn serve(
     routes: Routes,
     accepted: ReceiverStream<io::Result<AcceptedConnection>>,
     coordinator: &Coordinator,
-    members: Option<&ClusterMember>,
+    cluster_member: Option<&ClusterMember>,
 ) -> Result<(), Error> {
     let shutdown = async {
         shutdown_signal().await;
-        if let Some(members) = members {
+        if let Some(cluster_member) = cluster_member {
             // Transfer before the server stops: the other coordinators need its responses.
-            members.transfer_leadership(coordinator.handle()).await;
+            cluster_member
+                .transfer_leadership(coordinator.handle())
+                .await;
         }
     };
     let served = tokio::select! {
@@ -483,8 +495,8 @@ async fn serve(
         () = shutdown => Ok(()),
         () = driver_exit(coordinator) => Ok(()),
     };
-    if let Some(members) = members {
-        members.stop();
+    if let Some(cluster_member) = cluster_member {
+        cluster_member.cancel_joining();
     }
     served
 }
@@ -497,8 +509,7 @@ fn driver_failure_error(reason: String) -> Error {
         )
 }
 
-/// Opens and probes the shared store, if there is one. A store that was used before may be
-/// unavailable: steps then wait for it, and everything else works.
+/// Opens and probes the shared store, if there is one.
 async fn open_store(
     arguments: &CoordinatorArguments,
     cluster: &str,
@@ -510,36 +521,51 @@ async fn open_store(
     let store = SharedStore::open(url)?;
     let record_path = data_dir.join(STORE_FILE);
     let recorded = fs::read_to_string(&record_path).unwrap_or_default();
-    let previous = recorded
-        .split_once('\n')
-        .filter(|(recorded_url, _)| *recorded_url == url && !store.is_private());
+    // A store in memory is a new one at every start, although its URL is the same.
+    let known_id = match recorded.split_once('\n') {
+        Some((recorded_url, id)) if recorded_url == url && !store.is_private() => Some(id),
+        _ => None,
+    };
 
-    // Only a store that is new to this coordinator gets a name.
-    let probed = store.probe(previous.is_none().then_some(cluster)).await;
-    let name = match (probed, previous) {
-        (Ok(name), None) => {
-            crate::raft::backup::check_format(&store).await?;
-            files::replace(&record_path, format!("{url}\n{name}").as_bytes())?;
-            name
-        }
-        (Ok(name), Some((_, previous))) if name == previous => name,
-        (Ok(_), Some(_)) => return Err(store_mismatch_error(url, &record_path)),
-        (Err(error), Some((_, name))) => {
-            tracing::error!(
-                "{error}; steps that need files will wait until the store is available"
-            );
-            name.to_owned()
-        }
-        (Err(error), None) => return Err(error),
+    let id = if let Some(known_id) = known_id {
+        check_known_store(&store, url, known_id, &record_path).await?;
+        known_id.to_owned()
+    } else {
+        // A store that has no id yet gets that of the cluster.
+        let id = store.probe(Some(cluster)).await?;
+        crate::raft::backup::check_format(&store).await?;
+        files::replace(&record_path, format!("{url}\n{id}").as_bytes())?;
+        id
     };
 
     tracing::info!(store = url, "using shared store");
     let cache_bytes_max = arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT);
     Ok(Some(NamedStore {
         store,
-        id: name,
+        id,
         cache_bytes_max,
     }))
+}
+
+/// Fails if a store that was used before now has another id. It may be unavailable: steps then wait
+/// for it, and everything else works.
+async fn check_known_store(
+    store: &SharedStore,
+    url: &str,
+    known_id: &str,
+    record_path: &Path,
+) -> Result<(), Error> {
+    // Offer no id, or an empty mount point would take it and pass for the known store.
+    match store.probe(None).await {
+        Ok(id) if id == known_id => Ok(()),
+        Ok(_) => Err(store_mismatch_error(url, record_path)),
+        Err(error) => {
+            tracing::error!(
+                "{error}; steps that need files will wait until the store is available"
+            );
+            Ok(())
+        }
+    }
 }
 
 /// The error for a different store at the same URL, typically an empty mount point.

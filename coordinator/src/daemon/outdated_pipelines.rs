@@ -13,7 +13,8 @@ use tokio::runtime::Runtime;
 use crate::pipelines::template;
 use crate::restore::RestoredPipeline;
 
-/// Where the versions of pipelines are, which a backup does not hold.
+/// Where to read the deployed versions of pipelines. They are blobs, of which a backup holds only
+/// the digests.
 pub enum Versions<'a> {
     DataDir(&'a Path),
     Store(&'a SharedStore, &'a Runtime),

@@ -29,9 +29,11 @@ use crate::restore::{self, FinishedRuns, HistoryPositions, RestoreSummary};
 
 /// The temporary name of a downloaded backup in the data directory.
 const DOWNLOADED_BACKUP_FILE: &str = "backup";
-/// Marks a new log that has not been compared with the ended runs of a store yet. It has the
-/// position of each history in the backup, as lines of `NAMESPACE POSITION`.
+/// Exists while a restored log has yet to be reconciled. It records how far the history of each
+/// namespace had got in the restored state, as lines of `NAMESPACE POSITION`.
 const RECONCILE_MARKER_FILE: &str = "restored";
+const LOCK_ATTEMPTS_MAX: u32 = 100;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Refuses to create a new CA for an old state: nobody could authenticate any more.
 pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
@@ -60,10 +62,10 @@ fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
     let directory =
         File::open(data_dir).map_err(|error| Error::storage("lock", data_dir, &error))?;
     // A daemon that was killed a moment ago may not be gone yet.
-    for _ in 0..100 {
+    for _ in 0..LOCK_ATTEMPTS_MAX {
         match directory.try_lock() {
             Ok(()) => return Ok(directory),
-            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY_DELAY),
             Err(TryLockError::Error(error)) => {
                 return Err(Error::storage("lock", data_dir, &error));
             }
@@ -80,8 +82,8 @@ fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
 
 /// Creates a new cluster from a backup in a file or a store.
 pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
-    let log = data_dir.join("log");
-    if !LocalLogStore::is_uninitialized(&log) {
+    let log_dir = data_dir.join("log");
+    if !LocalLogStore::is_uninitialized(&log_dir) {
         return Err(
             Error::new(Code::Usage, "this coordinator already has a log")
                 .at(data_dir.display().to_string())
@@ -90,29 +92,36 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     }
 
     let _lock = exclude_daemons(data_dir)?;
-    let (restored, created_at) = if source.contains("://") {
-        let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
-        let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;
-        let store = SharedStore::open(source)?;
-        let created_at = runtime.block_on(download_newest_backup(&store, source, &file))?;
-        let restored = restore::from_backup(
-            &file,
-            &log,
-            &finished_runs(&store, &runtime, Default::default()),
-        )?;
-
-        // The new log has the contents, so a leftover file only wastes space.
-        let _ = std::fs::remove_file(&file);
-        Versions::Store(&store, &runtime).warn_about_outdated(&restored.pipelines);
-        (restored, Some(created_at))
+    if source.contains("://") {
+        restore_from_store(source, data_dir, &log_dir)
     } else {
-        let restored = restore::from_backup(Path::new(source), &log, &FinishedRuns::default())?;
-        defer_reconciliation(data_dir, &restored)?;
-        Versions::DataDir(data_dir).warn_about_outdated(&restored.pipelines);
-        (restored, None)
-    };
-    let since = created_at.map_or("after the backup was taken".to_owned(), format_after);
-    print_summary(&restored, &format!("only changes made {since} are lost"))
+        restore_from_file(Path::new(source), data_dir, &log_dir)
+    }
+}
+
+/// Restores the newest backup of a store, and reconciles it with that store's history at once.
+fn restore_from_store(url: &str, data_dir: &Path, log_dir: &Path) -> Result<(), Error> {
+    let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
+    let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;
+    let store = SharedStore::open(url)?;
+    let created_at = runtime.block_on(download_newest_backup(&store, url, &file))?;
+    // No positions are needed, because the state in the backup has its own.
+    let finished = finished_runs(&store, &runtime, HistoryPositions::default());
+    let restored = restore::from_backup(&file, log_dir, &finished)?;
+
+    // The new log has the contents, so a leftover file only wastes space.
+    let _ = std::fs::remove_file(&file);
+    Versions::Store(&store, &runtime).warn_about_outdated(&restored.pipelines);
+    let lost = format!("only changes made {} are lost", format_after(created_at));
+    print_summary(&restored, &lost)
+}
+
+fn restore_from_file(file: &Path, data_dir: &Path, log_dir: &Path) -> Result<(), Error> {
+    let restored = restore::from_backup(file, log_dir, &FinishedRuns::default())?;
+    defer_reconciliation(data_dir, &restored)?;
+    Versions::DataDir(data_dir).warn_about_outdated(&restored.pipelines);
+    let lost = "only changes made after the backup was taken are lost";
+    print_summary(&restored, lost)
 }
 
 /// Returns the time at which the backup was taken.
@@ -136,10 +145,10 @@ fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions
     }
 }
 
-/// Defers the comparison to the first start, which has the store's URL and credentials.
+/// Defers reconciliation to the first start, which has the store's URL and credentials.
 fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
     let mut positions = restored.history_positions.clone();
-    // An earlier restore may still await its comparison, so start from the older position.
+    // An earlier restore may still await reconciliation, so start from the older position.
     for (namespace, earlier) in deferred_positions(data_dir)?.unwrap_or_default() {
         positions
             .entry(namespace)
@@ -152,6 +161,7 @@ fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<()
     files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), text.as_bytes())
 }
 
+/// `None` if no reconciliation is pending.
 fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error> {
     let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
     Ok(bytes.map(|bytes| {
@@ -170,26 +180,27 @@ fn parse_position(line: &str) -> Option<(Namespace, HistoryPosition)> {
     ))
 }
 
-/// At the first start of a log that was made without its store, ends the runs that the store knows
-/// to have ended.
+/// Performs the reconciliation that `restore` or `recover` has deferred, if any: ends the runs that
+/// the store's history shows to have ended.
 pub fn reconcile_with_store(
     store: Option<&SharedStore>,
     data_dir: &Path,
     runtime: &Runtime,
 ) -> Result<(), Error> {
     let marker = data_dir.join(RECONCILE_MARKER_FILE);
-    let log = data_dir.join("log");
-    restore::refuse_interrupted(&log)?;
+    let log_dir = data_dir.join("log");
+    restore::refuse_interrupted(&log_dir)?;
     let Some(since) = deferred_positions(data_dir)? else {
         return Ok(());
     };
 
     if let Some(store) = store
-        && !LocalLogStore::is_uninitialized(&log)
+        && !LocalLogStore::is_uninitialized(&log_dir)
     {
+        // Rewrite the log in the same way as `recover`, this time with the finished runs.
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
         let restored =
-            restore::from_survivor(&log, &old_log, &finished_runs(store, runtime, since))?;
+            restore::from_survivor(&log_dir, &old_log, &finished_runs(store, runtime, since))?;
         tracing::info!(
             live_runs = restored.live_runs,
             "reconciled the backup with the archived runs in the store"
@@ -227,7 +238,7 @@ fn no_backup_error(store: &str) -> Error {
 
 /// Creates a new cluster from the log of a surviving coordinator.
 pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
-    let log = data_dir.join("log");
+    let log_dir = data_dir.join("log");
     if !force {
         return Err(Error::new(
             Code::Usage,
@@ -240,14 +251,16 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
     }
 
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
-    let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
+    let restored = restore::from_survivor(&log_dir, &old_log, &FinishedRuns::default())?;
     defer_reconciliation(data_dir, &restored)?;
-    let until = restored
+    let since = restored
         .last_time
         .map_or("after its last entry".to_owned(), format_after);
-    let lost =
-        format!("changes made by the other coordinators {until} may be lost; the old log is in");
-    print_summary(&restored, &format!("{lost} {}", old_log.display()))
+    let lost = format!(
+        "changes made by the other coordinators {since} may be lost; the old log is in {}",
+        old_log.display()
+    );
+    print_summary(&restored, &lost)
 }
 
 fn format_after(time: WallTime) -> String {

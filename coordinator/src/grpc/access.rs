@@ -31,6 +31,8 @@ use crate::refusals::malformed_error;
 /// Small, because these requests can be unauthenticated.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const TOKEN_USES_MAX: u32 = 10_000;
+/// The namespace of a `RoleGrant` that applies everywhere.
+const WHOLE_CLUSTER: &str = "";
 
 pub struct AccessGrpc {
     members: Arc<Members>,
@@ -120,12 +122,12 @@ impl AccessService for AccessGrpc {
             .await
             .map_err(|error| to_status(&error))?;
         self.serve(request, |members, caller, _| {
-            let members = list(
+            let summaries = list(
                 &members.view().members,
                 &caller.administrator(),
                 clock::wall(),
             );
-            Ok(v1::ListIdentitiesResponse { members })
+            Ok(v1::ListIdentitiesResponse { members: summaries })
         })
         .await
     }
@@ -197,32 +199,13 @@ impl AccessService for AccessGrpc {
 
 fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invitation, Error> {
     let role = role_from_wire(request.role).map_err(malformed_error)?;
-    let usage = |message: &str, help: &str| Err(Error::new(Code::Usage, message).with_help(help));
     let new_id = MemberId(random_id()?);
-    let name = match role {
-        Role::Peer => {
-            let help = "copy authority.pem and authority.key into its data directory";
-            return usage("a coordinator cannot join with a token", help);
-        }
-        Role::Worker if request.api_token => {
-            let help = "dagmar token create worker    without --for";
-            return usage(
-                "workers need a certificate and cannot use an API token",
-                help,
-            );
-        }
-        Role::Worker if request.name.is_empty() => format!("workers-{new_id}"),
-        Role::Worker => request.name,
-        _ if request.name.is_empty() => {
-            let help = format!("dagmar token create {role} --name NAME");
-            return usage("the new member needs a name", &help);
-        }
-        _ if request.allowed_labels.is_some() => {
-            return usage("only workers have labels", "omit --label and --no-labels");
-        }
-        _ => request.name,
+    check_request_suits_role(&request, role)?;
+    let name = if role == Role::Worker && request.name.is_empty() {
+        format!("workers-{new_id}")
+    } else {
+        request.name
     };
-
     let lifetime = token_lifetime(request.api_token, request.ttl.as_ref().map(span));
 
     let labels = request
@@ -241,6 +224,29 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
     })
 }
 
+fn check_request_suits_role(request: &v1::CreateTokenRequest, role: Role) -> Result<(), Error> {
+    let usage = |message: &str, help: &str| Err(Error::new(Code::Usage, message).with_help(help));
+    match role {
+        Role::Peer => usage(
+            "a coordinator cannot join with a token",
+            "copy authority.pem and authority.key into its data directory",
+        ),
+        Role::Worker if request.api_token => usage(
+            "workers need a certificate and cannot use an API token",
+            "dagmar token create worker    without --for",
+        ),
+        Role::Worker => Ok(()),
+        _ if request.name.is_empty() => usage(
+            "the new member needs a name",
+            &format!("dagmar token create {role} --name NAME"),
+        ),
+        _ if request.allowed_labels.is_some() => {
+            usage("only workers have labels", "omit --label and --no-labels")
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The requested lifetime or the default, shortened to the maximum for this kind of token.
 fn token_lifetime(is_api_token: bool, requested: Option<Span>) -> Span {
     let (default_hours, max_hours) = if is_api_token {
@@ -253,11 +259,16 @@ fn token_lifetime(is_api_token: bool, requested: Option<Span>) -> Span {
         .min(Span::from_secs(max_hours * 3_600))
 }
 
-fn scope(role: Option<Role>, names: &[String], all: bool) -> Result<NamespaceSet, Error> {
-    match (names, all, role) {
-        ([], true, _) => Ok(NamespaceSet::All),
-        ([], false, Some(role)) => Ok(role.default_scope()),
-        ([_, ..], false, _) => NamespaceSet::from_field(names),
+/// The namespaces in which `role` is granted. `None` takes a role away, which has no default scope.
+fn scope(
+    role: Option<Role>,
+    names: &[String],
+    all_namespaces: bool,
+) -> Result<NamespaceSet, Error> {
+    match (names, role) {
+        ([], _) if all_namespaces => Ok(NamespaceSet::All),
+        ([], Some(role)) => Ok(role.default_scope()),
+        ([_, ..], _) if !all_namespaces => NamespaceSet::from_field(names),
         _ => Err(Error::new(
             Code::Usage,
             "pass either --namespace or --all-namespaces",
@@ -354,38 +365,42 @@ fn member_summary(
     }
 }
 
-/// The member's roles that apply in the admin's namespaces.
 fn roles(member: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
-    let grant = |role, namespace: &str| v1::RoleGrant {
-        role: role_to_wire(role),
-        namespace: namespace.to_owned(),
-    };
-    let served = match &member.kind {
-        MemberKind::Fleet(bounds) => &bounds.namespaces,
-        MemberKind::External(Role::Worker) => &NamespaceSet::All,
-        _ => {
-            let visible = member
-                .grants
-                .namespaces
-                .iter()
-                .filter(|(name, _)| admin.administers(name));
-            let cluster = member
-                .grants
-                .cluster
-                .map(|role| grant(role, ""))
-                .into_iter();
-            return cluster
-                .chain(visible.map(|(name, role)| grant(*role, name.as_str())))
-                .collect();
-        }
-    };
+    match &member.kind {
+        MemberKind::Fleet(bounds) => worker_roles(&bounds.namespaces),
+        MemberKind::External(Role::Worker) => worker_roles(&NamespaceSet::All),
+        _ => user_roles(member, admin),
+    }
+}
 
+fn worker_roles(served: &NamespaceSet) -> Vec<v1::RoleGrant> {
     match served {
-        NamespaceSet::All => vec![grant(Role::Worker, "")],
+        NamespaceSet::All => vec![role_grant(Role::Worker, WHOLE_CLUSTER)],
         NamespaceSet::Only(names) => names
             .iter()
-            .map(|name| grant(Role::Worker, name.as_str()))
+            .map(|name| role_grant(Role::Worker, name.as_str()))
             .collect(),
+    }
+}
+
+/// The user's role in the whole cluster, and its roles in the namespaces of `admin`.
+fn user_roles(user: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
+    let mut roles = Vec::new();
+    if let Some(role) = user.grants.cluster {
+        roles.push(role_grant(role, WHOLE_CLUSTER));
+    }
+    for (namespace, role) in &user.grants.namespaces {
+        if admin.administers(namespace) {
+            roles.push(role_grant(*role, namespace.as_str()));
+        }
+    }
+    roles
+}
+
+fn role_grant(role: Role, namespace: &str) -> v1::RoleGrant {
+    v1::RoleGrant {
+        role: role_to_wire(role),
+        namespace: namespace.to_owned(),
     }
 }
 
@@ -400,6 +415,7 @@ fn token_summary(token: &TokenRow, member: &MemberRow) -> v1::TokenSummary {
         kind: kind.to_owned(),
         creator: token.creator.clone(),
         expire_time: Some(timestamp(token.expires_at)),
+        // A join token records the public key of everybody who has redeemed it.
         use_count: token.keys.len() as u32,
         max_uses,
         revoked: token.is_revoked || member.is_revoked,

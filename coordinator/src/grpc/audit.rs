@@ -1,5 +1,6 @@
 //! `dagmar.v1.AuditService`: searches the audit log, and takes the records of other coordinators.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use dagmar_common::member::Role;
@@ -41,18 +42,7 @@ impl AuditService for AuditGrpc {
     ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        let first_at = |time| AuditKey { time, nonce: 0 };
-        let start = first_at(request.start_time.as_ref().map_or(WallTime(0), wall_time));
-        let end = match &*request.page_token {
-            "" => first_at(
-                request
-                    .end_time
-                    .as_ref()
-                    .map_or(WallTime(i64::MAX), wall_time),
-            ),
-            id => parse_id(id).ok_or_else(|| malformed_status(MalformedMessage("page_token")))?,
-        };
-
+        let range = key_range(&request).map_err(malformed_status)?;
         let page_size = match request.page_size as usize {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
@@ -61,10 +51,11 @@ impl AuditService for AuditGrpc {
 
         // One more record shows whether there is a next page.
         let query = AuditQuery {
-            range: start..end,
+            range,
             filter,
             limit: page_size + 1,
         };
+        // The newest records are still in the state, until the archiver moves them to a segment.
         let backlog = blocking(&self.driver, |driver| {
             Ok(driver.read(|state| Vec::from_iter(state.audit().records().cloned()))?)
         });
@@ -75,7 +66,7 @@ impl AuditService for AuditGrpc {
             .into_values()
             .rev()
             .take(page_size)
-            .map(message)
+            .map(record_to_wire)
             .collect();
         let next_page_token = match records.last() {
             Some(last) if has_more => last.id.clone(),
@@ -102,6 +93,20 @@ impl AuditService for AuditGrpc {
     }
 }
 
+/// The keys to search. Pages go from the newest record to the oldest, so the page token, which is
+/// the id of the previous page's last record, replaces the end of the range.
+fn key_range(request: &v1::ListAuditRecordsRequest) -> Result<Range<AuditKey>, MalformedMessage> {
+    let first_key_at = |time| AuditKey { time, nonce: 0 };
+    let start = first_key_at(request.start_time.as_ref().map_or(WallTime(0), wall_time));
+    let end = if request.page_token.is_empty() {
+        let end_time = request.end_time.as_ref().map(wall_time);
+        first_key_at(end_time.unwrap_or(WallTime(i64::MAX)))
+    } else {
+        parse_id(&request.page_token).ok_or(MalformedMessage("page_token"))?
+    };
+    Ok(start..end)
+}
+
 fn may_read(caller: &Caller, record: &AuditRecord) -> bool {
     let role = record
         .namespace
@@ -118,10 +123,14 @@ fn matches(request: &v1::ListAuditRecordsRequest, record: &AuditRecord) -> bool 
             &request.namespace,
             record.namespace.as_ref().map_or("", Namespace::as_str),
         )
-        && [v1::AuditOutcome::Unspecified, outcome(record.outcome)].contains(&request.outcome())
+        && [
+            v1::AuditOutcome::Unspecified,
+            outcome_to_wire(record.outcome),
+        ]
+        .contains(&request.outcome())
 }
 
-fn message(record: AuditRecord) -> v1::AuditRecord {
+fn record_to_wire(record: AuditRecord) -> v1::AuditRecord {
     v1::AuditRecord {
         id: format!("{}-{:016x}", record.key.time.0, record.key.nonce),
         time: Some(timestamp(record.key.time)),
@@ -134,7 +143,7 @@ fn message(record: AuditRecord) -> v1::AuditRecord {
             .unwrap_or_default(),
         method: record.method,
         details: record.details.into_iter().collect(),
-        outcome: outcome(record.outcome).into(),
+        outcome: outcome_to_wire(record.outcome).into(),
         reason: record.reason,
         count: record.count,
     }
@@ -149,7 +158,7 @@ fn parse_id(id: &str) -> Option<AuditKey> {
     })
 }
 
-fn outcome(outcome: AuditOutcome) -> v1::AuditOutcome {
+fn outcome_to_wire(outcome: AuditOutcome) -> v1::AuditOutcome {
     match outcome {
         AuditOutcome::Succeeded => v1::AuditOutcome::Succeeded,
         AuditOutcome::Denied => v1::AuditOutcome::Denied,

@@ -58,22 +58,22 @@ impl BlobGrpc {
                 .await;
             sent.map_err(status_with_host)?;
         }
-        let has_recent_deletions = !self.blobs.recently_removed().is_empty();
+        let has_recent_deletions = self.blobs.has_recent_removals();
         Ok(Response::new(v1::PutBlobsResponse {
             has_recent_deletions,
         }))
     }
 
-    async fn missing_locally(&self, blobs: Vec<Digest>) -> Result<Vec<Digest>, Status> {
-        // The client will not upload the blobs that exist, so renew them to keep garbage collection
-        // away.
-        let missing = move |store: &BlobStore| {
-            Ok(blobs
-                .into_iter()
-                .filter(|blob| !store.renew(*blob))
-                .collect::<Vec<Digest>>())
-        };
-        blocking(self.blobs.local_store(), missing).await
+    /// The caller will rely on the blobs that exist, so they are marked as just used.
+    async fn renew_and_find_missing_locally(
+        &self,
+        digests: Vec<Digest>,
+    ) -> Result<Vec<Digest>, Status> {
+        let blobs = Arc::new(self.blobs.clone());
+        blocking(&blobs, move |blobs| {
+            Ok(blobs.renew_and_find_missing_locally(&digests))
+        })
+        .await
     }
 }
 
@@ -115,7 +115,7 @@ impl BlobService for BlobGrpc {
                 let missing = store.with_health_checks(store.missing(&blobs)).await;
                 missing.map_err(status_with_host)?
             }
-            None => self.missing_locally(blobs).await?,
+            None => self.renew_and_find_missing_locally(blobs).await?,
         };
         let digests = digest_bytes(missing);
         Ok(Response::new(v1::FindMissingBlobsResponse { digests }))
@@ -158,7 +158,7 @@ impl BlobService for BlobGrpc {
         let (_, extensions, request) = request.into_parts();
         let blobs = digests(&request.digests).map_err(malformed_status)?;
         if let Some(shared) = self.blobs.named_store() {
-            let missing = self.missing_locally(blobs.clone()).await?;
+            let missing = self.renew_and_find_missing_locally(blobs.clone()).await?;
             shared
                 .store
                 .fetch(self.blobs.local_store(), &missing)
@@ -213,6 +213,7 @@ impl BlobService for BlobGrpc {
             parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
 
+        // Any lease in this namespace permits the write, so the step itself is not needed.
         self.leased_step(caller, Fence(fence))
             .await
             .map_err(|error| to_status(&error))?;
@@ -319,7 +320,7 @@ async fn receive_parts(
 
 /// Marks a full disk as transient, so that workers keep their files and retry.
 fn transient_if_disk_full(error: Error, store: &BlobStore) -> Error {
-    if error.code == Code::Storage && free_space::check(store.root()).is_err() {
+    if error.code == Code::Storage && free_space::is_low(store.root()) {
         Error {
             code: Code::Busy,
             ..error
@@ -329,16 +330,16 @@ fn transient_if_disk_full(error: Error, store: &BlobStore) -> Error {
     }
 }
 
-/// Reads blobs in chunks.
+/// Reads one blob after the other in chunks. Each file is opened when its first chunk is requested.
 fn read_chunks(
     source: ClusterBlobs,
     blobs: Vec<Digest>,
 ) -> impl Iterator<Item = Result<v1::BlobChunk, Error>> {
     let mut blobs = blobs.into_iter();
-    let mut open = None::<(Digest, File)>;
+    let mut partly_read: Option<(Digest, File)> = None;
     let mut next = move || -> Result<_, Error> {
-        let (blob, file) = match open.take() {
-            Some(open) => open,
+        let (blob, file) = match partly_read.take() {
+            Some(current) => current,
             None => {
                 let Some(blob) = blobs.next() else {
                     return Ok(None);
@@ -352,7 +353,9 @@ fn read_chunks(
         read.map_err(|error| Error::storage("read", &source.local_store().path(blob), &error))?;
         // A blob whose size is a multiple of the chunk size ends with an empty chunk.
         let is_last = (data.len() as u64) < FILE_CHUNK_BYTES;
-        open = (!is_last).then_some((blob, file));
+        if !is_last {
+            partly_read = Some((blob, file));
+        }
         Ok(Some(v1::BlobChunk {
             digest: blob.0.to_vec(),
             data,

@@ -42,7 +42,7 @@ pub struct ClusterGrpc {
     monitor: Arc<Monitor>,
     /// The data directory, where backups are staged for download.
     data_dir: PathBuf,
-    /// Counts requested backups.
+    /// Counts requested backups, so that each gets a staging directory of its own.
     backup_count: AtomicU64,
 }
 
@@ -81,13 +81,11 @@ impl ClusterGrpc {
             }
         }
 
-        calls
-            .join_all()
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .collect()
+        let mut checks = Vec::new();
+        for response in calls.join_all().await {
+            checks.extend(response.unwrap_or_default());
+        }
+        checks
     }
 
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
@@ -139,9 +137,9 @@ impl ClusterService for ClusterGrpc {
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
         let handle = self.handle.clone();
         let caller = Caller::of(request.extensions());
-        let status = move |state: &State| status(state, &caller);
-        let read = tokio::task::spawn_blocking(move || handle.read(status)).await;
-        let Ok(Ok(status)) = read else {
+        let count = move |state: &State| visible_counts(state, &caller);
+        let read = tokio::task::spawn_blocking(move || handle.read(count)).await;
+        let Ok(Ok(counts)) = read else {
             let error = Error::new(Code::Interrupted, "the coordinator has stopped");
             return Err(to_status(&error));
         };
@@ -150,7 +148,7 @@ impl ClusterService for ClusterGrpc {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.cluster.clone(),
             start_time: Some(timestamp(self.started_at)),
-            ..status
+            ..counts
         }))
     }
 
@@ -163,7 +161,8 @@ impl ClusterService for ClusterGrpc {
             .as_ref()
             .map(|PeerAccess { roster, .. }| roster.name_of(roster.local_id()));
 
-        // An error may name the runs and the workers of any namespace.
+        // An error may name the runs and the workers of any namespace. A caller who cannot see all
+        // namespaces gets only the check's general description of the problem.
         let sees_details = Caller::of(request.extensions()).sees_every_namespace();
         let mut checks: Vec<_> = self
             .monitor
@@ -316,7 +315,7 @@ fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
 }
 
 /// Counts only the runs and the workers of the caller's namespaces.
-fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
+fn visible_counts(state: &State, caller: &Caller) -> v1::GetStatusResponse {
     let visible: Vec<_> = state
         .namespaces()
         .names()

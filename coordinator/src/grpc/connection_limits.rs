@@ -18,9 +18,15 @@ pub struct ConnectionLimiter(Arc<Mutex<Slots>>);
 
 #[derive(Debug, Default)]
 struct Slots {
-    next_number: u64,
-    /// The number and socket of each unauthenticated connection, oldest first.
-    by_address: HashMap<IpAddr, VecDeque<(u64, OwnedFd)>>,
+    last_number: u64,
+    /// The unauthenticated connections, oldest first.
+    by_address: HashMap<IpAddr, VecDeque<Connection>>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    number: u64,
+    socket: OwnedFd,
 }
 
 /// One connection's slot, released by its first authenticated call or when it closes.
@@ -30,6 +36,8 @@ pub struct ConnectionSlot {
     number: u64,
     slots: Arc<Mutex<Slots>>,
     is_authenticated: AtomicBool,
+    /// Set at authentication, and held until the connection closes. It contains `None` for a caller
+    /// without a quota.
     permit: OnceLock<Option<Permit>>,
 }
 
@@ -38,17 +46,17 @@ impl ConnectionLimiter {
     /// callers authenticate immediately, so a flood from their own address does not lock them out.
     pub fn acquire(&self, address: IpAddr, socket: OwnedFd) -> ConnectionSlot {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        slots.next_number += 1;
-        let number = slots.next_number;
-        let by_address = slots.by_address.entry(address).or_default();
-        if by_address.len() == UNAUTHENTICATED_CONNECTIONS_MAX
-            && let Some((_, oldest)) = by_address.pop_front()
+        slots.last_number += 1;
+        let number = slots.last_number;
+        let connections = slots.by_address.entry(address).or_default();
+        if connections.len() == UNAUTHENTICATED_CONNECTIONS_MAX
+            && let Some(oldest) = connections.pop_front()
         {
             // The connection may already be closed.
-            let _ = shutdown(oldest, Shutdown::Both);
+            let _ = shutdown(oldest.socket, Shutdown::Both);
         }
 
-        by_address.push_back((number, socket));
+        connections.push_back(Connection { number, socket });
         ConnectionSlot {
             address,
             number,
@@ -67,13 +75,17 @@ impl ConnectionSlot {
     /// Marks the connection as authenticated. From now on it counts against `permit` instead.
     pub fn mark_authenticated(&self, permit: Option<Permit>) {
         self.permit.get_or_init(|| permit);
-        if self.is_authenticated.swap(true, Ordering::Relaxed) {
-            return;
+        let was_authenticated = self.is_authenticated.swap(true, Ordering::Relaxed);
+        if !was_authenticated {
+            self.release();
         }
+    }
+
+    fn release(&self) {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(by_address) = slots.by_address.get_mut(&self.address) {
-            by_address.retain(|(number, _)| *number != self.number);
-            if by_address.is_empty() {
+        if let Some(connections) = slots.by_address.get_mut(&self.address) {
+            connections.retain(|connection| connection.number != self.number);
+            if connections.is_empty() {
                 slots.by_address.remove(&self.address);
             }
         }
@@ -82,8 +94,9 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        // Called only to release the slot, if the connection still has one.
-        self.mark_authenticated(None);
+        if self.is_unauthenticated() {
+            self.release();
+        }
     }
 }
 

@@ -84,6 +84,7 @@ pub struct AcceptedConnection {
     opened_at: Instant,
     /// The timer for the next `may_stay_open` check.
     check_timer: Pin<Box<Sleep>>,
+    /// Counts the connection against `CONNECTIONS_MAX`.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -225,8 +226,9 @@ impl AcceptedConnection {
         }
     }
 
-    /// Whether the connection is authenticated in time, still valid and still in use. Unless it is
-    /// closed, a partial request holds its slot forever, and an unread response its buffers.
+    /// Whether the connection was authenticated in time, has no expired or revoked certificate, and
+    /// is still in use. Without the deadline, a client that never finishes its first request would
+    /// hold its slot forever.
     fn may_stay_open(&self) -> bool {
         let is_authenticated_in_time = !self.info.slot.is_unauthenticated()
             || self.opened_at.elapsed() < AUTHENTICATION_TIMEOUT;
@@ -235,13 +237,16 @@ impl AcceptedConnection {
             let is_revoked = |holder| self.access.get().is_revoked(holder);
             claims.not_after > clock::wall() && !claims.member.as_ref().is_some_and(is_revoked)
         });
-        // A follower resets the streams that it has forwarded, and is about to forward more.
+        // A connection is abandoned if watchdogs have ended all of its calls. Only closing it frees
+        // the responses that its client does not read. A peer's connection stays open, because the
+        // peer resets such calls itself, and needs the connection to forward further ones.
         let is_abandoned = self.info.calls.are_abandoned() && !self.info.is_peer();
         is_authenticated_in_time && is_certificate_valid && !is_abandoned
     }
 
-    /// Fails once the connection has to close. A server that cannot write may not read either.
-    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    /// Fails once the connection has to close. Both reads and writes call this, because a server
+    /// that is stuck in a write might never try to read again.
+    fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         // Loop, because a timer that was reset must be polled again to wake this task.
         while self.check_timer.as_mut().poll(context).is_ready() {
             if !self.may_stay_open() {
@@ -269,7 +274,7 @@ impl AsyncRead for AcceptedConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -280,7 +285,7 @@ impl AsyncWrite for AcceptedConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -289,7 +294,7 @@ impl AsyncWrite for AcceptedConnection {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
     }
 
@@ -298,7 +303,7 @@ impl AsyncWrite for AcceptedConnection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 

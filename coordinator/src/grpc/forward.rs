@@ -36,7 +36,7 @@ const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 /// How many times a call has been forwarded.
 const HOPS_HEADER: &str = "dagmar-hops";
-/// The second coordinator on the way may reach a leader that the first cannot.
+/// Allows one detour: a coordinator that cannot reach the leader forwards to a peer that can.
 const HOPS_MAX: usize = 2;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a leader, the call is routed through another coordinator.
@@ -54,17 +54,19 @@ impl Forwarder {
         routes.layer(from_fn_with_state(self, forward))
     }
 
-    fn is_leader_only(&self, request: &Request) -> bool {
+    fn needs_leader(&self, request: &Request) -> bool {
         let path = request.uri().path();
-        // Besides leader-only methods, forward a log stream whose worker asks for that, and blob
-        // calls while this coordinator cannot reach the store.
-        MethodRule::find(path).is_some_and(|rule| rule.leader_only)
-            || (path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER))
-            || (path.starts_with(BLOB_SERVICE) && self.roster.store_error().is_some())
+        let is_leader_only = MethodRule::find(path).is_some_and(|rule| rule.leader_only);
+        // On a request, this header is a worker's wish to send its output to the leader.
+        let asks_for_leader =
+            path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER);
+        let lacks_store = path.starts_with(BLOB_SERVICE) && self.roster.store_error().is_some();
+        is_leader_only || asks_for_leader || lacks_store
     }
 
-    /// Waits for a reachable leader, up to a timeout.
-    async fn wait_for_leader(&self, hops: usize) -> Result<Route, Error> {
+    /// Waits, up to a timeout, for a reachable leader or for a peer that may know one. `hops` is
+    /// how often the call has been forwarded already.
+    async fn wait_for_route(&self, hops: usize) -> Result<Route, Error> {
         let started_at = Instant::now();
         let mut last_error = no_leader_error();
         while started_at.elapsed() < LEADER_TIMEOUT {
@@ -111,7 +113,7 @@ enum Route {
     Remote(Channel),
 }
 
-async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Response, Error> {
+async fn send(mut next_hop: Channel, request: Request, hops: usize) -> Result<Response, Error> {
     let (parts, body) = request.into_parts();
     let mut request = axum::http::Request::new(tonic::body::Body::new(body));
     *request.method_mut() = parts.method;
@@ -122,7 +124,7 @@ async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Resp
     request
         .headers_mut()
         .insert(HOPS_HEADER, HeaderValue::from(hops + 1));
-    let ready = leader
+    let ready = next_hop
         .ready()
         .await
         .map_err(|error| leader_unreachable_error(&error))?;
@@ -149,17 +151,13 @@ fn no_leader_error() -> Error {
 }
 
 async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
-    if !forwarder.is_leader_only(&request) {
+    if !forwarder.needs_leader(&request) {
         return next.run(request).await;
     }
     let hops = hops(request.headers());
-    let result = match forwarder.wait_for_leader(hops).await {
-        Ok(Route::Local) => tokio::select! {
-            response = next.run(request) => Ok(response.map(|body| end_when_leaderless(forwarder.roster.clone(), body))),
-            // Cut off from its peers, this coordinator would never learn the outcome.
-            () = forwarder.roster.wait_until_leaderless(LEADERLESS_TIMEOUT) => Err(no_leader_error()),
-        },
-        Ok(Route::Remote(leader)) => send(leader, request, hops).await,
+    let result = match forwarder.wait_for_route(hops).await {
+        Ok(Route::Local) => serve_as_leader(&forwarder.roster, request, next).await,
+        Ok(Route::Remote(next_hop)) => send(next_hop, request, hops).await,
         Err(error) => Err(error),
     };
 
@@ -171,6 +169,20 @@ async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Nex
     })
 }
 
+/// Serves a call here, but gives up if the cluster stays without a leader: cut off from its peers,
+/// this coordinator would never learn the outcome.
+async fn serve_as_leader(
+    roster: &Arc<Roster>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Error> {
+    let response = tokio::select! {
+        response = next.run(request) => response,
+        () = roster.wait_until_leaderless(LEADERLESS_TIMEOUT) => return Err(no_leader_error()),
+    };
+    Ok(response.map(|body| end_when_leaderless(roster.clone(), body)))
+}
+
 fn hops(headers: &HeaderMap) -> usize {
     let count = headers
         .get(HOPS_HEADER)
@@ -178,8 +190,9 @@ fn hops(headers: &HeaderMap) -> usize {
     count.unwrap_or(0)
 }
 
-/// Replaces whatever the client has sent with what the auth middleware has established. The leader
-/// checks the credential again, against its own state.
+/// Sets the headers with the caller's credential, address and namespace to what the auth middleware
+/// has established, replacing any that the client has sent. The leader checks the credential again,
+/// against its own state.
 pub(crate) fn describe_origin(extensions: &Extensions, headers: &mut HeaderMap) {
     let credential = extensions
         .get()

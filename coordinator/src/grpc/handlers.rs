@@ -12,7 +12,8 @@ use crate::allowance::Allowance;
 use crate::raft::audit_scope::AuditScope;
 use crate::refusals::malformed_error;
 
-/// Runs `work` on a thread that may block.
+/// Runs `work` on a thread that may block, with the memory allowance and the audit scope of the
+/// current call.
 pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,

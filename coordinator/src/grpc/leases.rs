@@ -46,7 +46,7 @@ type Outgoing = mpsc::Sender<Sequenced<ToWorker>>;
 /// An event on the stream of a worker daemon.
 enum IncomingEvent {
     Opened(StreamNo, Outgoing),
-    /// A message counts against its worker until the driver has it.
+    /// The reservation charges a message to its worker's memory allowance while it is queued.
     Stream(StreamNo, StreamEvent, Option<Reservation>),
 }
 
@@ -73,7 +73,7 @@ pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
 pub struct WorkerStreams {
     incoming: mpsc::Receiver<IncomingEvent>,
     outgoing: HashMap<StreamNo, Outgoing>,
-    /// Streams that were closed because a send failed.
+    /// Streams that were closed because a send failed. The next `exchange` reports them.
     closed: Vec<StreamNo>,
 }
 
@@ -115,7 +115,8 @@ impl WorkerTransport for WorkerStreams {
                 .map(|stream| (stream, StreamEvent::Closed)),
         );
 
-        // Released only at the end, or a fast sender could fill `events` without bound.
+        // Hold the reservations until this call returns. Releasing one lets its worker send more,
+        // so a fast worker could otherwise keep this loop going and fill `events` without bound.
         let mut reservations = Vec::new();
         loop {
             match self.incoming.try_recv() {
@@ -165,7 +166,7 @@ impl LeaseGrpc {
     ) -> LeaseResponses {
         let stream = StreamNo(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, messages) = mpsc::channel(OUTGOING_MAX);
-        let (refusal, refused) = mpsc::channel(1);
+        let (refusal_sender, refusal) = mpsc::channel(1);
         if self
             .send_to_driver(IncomingEvent::Opened(stream, sender))
             .await
@@ -176,13 +177,13 @@ impl LeaseGrpc {
                     tracing::warn!(worker = record.caller, "worker stream closed: {error}");
                     record_error(&audit, record, &error).await;
                     // Sent before the stream is closed, or the reason would be lost.
-                    let _ = refusal.send(Err(to_status(&error))).await;
+                    let _ = refusal_sender.send(Err(to_status(&error))).await;
                 }
                 this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed, None))
                     .await;
             });
         }
-        responses(messages, refused)
+        responses(messages, refusal)
     }
 
     /// Reads until the worker closes the stream.
@@ -194,19 +195,15 @@ impl LeaseGrpc {
         mut requests: Streaming<v1::LeaseRequest>,
     ) -> Result<(), Error> {
         while let Ok(Some(request)) = requests.message().await {
+            // Check the version first: the hello of another version may not convert.
             if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
                 check_hello(caller, hello)?;
             }
             let mut message = from_worker(request).map_err(malformed_error)?;
             if let FromWorker::Hello(hello) = &mut message.message {
                 check_description(hello)?;
-                hello.certificate = caller.certificate().cloned();
-                // `apply` checks the bounds too, but cannot tell the worker what is wrong.
-                if let Caller::Member(member) = caller {
-                    check_labels(&member.bounds, &hello.labels)?;
-                    hello.namespaces = served_namespaces(&member.bounds, &hello.namespaces)?;
-                }
-                let Some(worker) = self.local_worker_id(hello.worker).await else {
+                bind_to_caller(hello, caller)?;
+                let Some(worker) = self.scoped_worker_id(hello.worker).await else {
                     break;
                 };
                 hello.worker = worker;
@@ -221,8 +218,8 @@ impl LeaseGrpc {
         Ok(())
     }
 
-    /// None once the driver has ended.
-    async fn local_worker_id(&self, worker: WorkerId) -> Option<WorkerId> {
+    /// The id under which this cluster's state knows the worker; `None` once the driver has ended.
+    async fn scoped_worker_id(&self, worker: WorkerId) -> Option<WorkerId> {
         let driver = self.handle.clone();
         let read = move || driver.read(move |state| state.scoped_worker_id(worker));
         tokio::task::spawn_blocking(read).await.ok()?.ok()
@@ -235,18 +232,21 @@ impl LeaseGrpc {
 }
 
 /// The messages for one worker until the driver closes the stream, then the refusal if there is
-/// one. The reading side may still wait for the worker, which waits for this end.
+/// one.
+///
+/// The refusal is taken only if it is already queued. Waiting for it could deadlock: its sender
+/// lives until the worker closes its side, and the worker waits for this stream to end.
 fn responses(
     messages: mpsc::Receiver<Sequenced<ToWorker>>,
-    mut refused: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
+    mut refusal: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
 ) -> LeaseResponses {
     let mut starts = StartEncoder::default();
     let respond = move |message| Ok(lease_response(message, &mut starts));
-    let refusal = std::iter::from_fn(move || refused.try_recv().ok());
+    let queued_refusal = std::iter::from_fn(move || refusal.try_recv().ok());
     Box::pin(
         ReceiverStream::new(messages)
             .map(respond)
-            .chain(tokio_stream::iter(refusal)),
+            .chain(tokio_stream::iter(queued_refusal)),
     )
 }
 
@@ -282,6 +282,17 @@ fn check_description(hello: &Hello) -> Result<(), Error> {
          is {WORKER_DESCRIPTION_BYTES_MAX}"
     );
     Err(Error::new(Code::Usage, message).with_help("start the worker with fewer or shorter ones"))
+}
+
+/// Adds the caller's certificate to a hello, and holds the hello to what the worker's token allows.
+fn bind_to_caller(hello: &mut Hello, caller: &Caller) -> Result<(), Error> {
+    hello.certificate = caller.certificate().cloned();
+    // `apply` checks the bounds too, but cannot tell the worker what is wrong.
+    if let Caller::Member(member) = caller {
+        check_labels(&member.bounds, &hello.labels)?;
+        hello.namespaces = served_namespaces(&member.bounds, &hello.namespaces)?;
+    }
+    Ok(())
 }
 
 fn check_labels(bounds: &WorkerBounds, labels: &[(String, String)]) -> Result<(), Error> {
@@ -345,22 +356,22 @@ mod tests {
     #[tokio::test]
     async fn a_stream_ends_on_leader_change_even_if_the_worker_keeps_sending() {
         let (driver, messages) = mpsc::channel(1);
-        let (refusal, refused) = mpsc::channel(1);
-        let mut stream = responses(messages, refused);
+        let (refusal_sender, refusal) = mpsc::channel(1);
+        let mut stream = responses(messages, refusal);
         drop(driver);
         let ended = std::future::poll_fn(|context| {
             std::task::Poll::Ready(stream.as_mut().poll_next(context).is_ready())
         });
         assert!(ended.await, "the worker would wait until its lease expires");
-        drop(refusal);
+        drop(refusal_sender);
     }
 
     #[tokio::test]
     async fn a_refused_worker_gets_the_reason_last() {
         let (driver, messages) = mpsc::channel(1);
-        let (refusal, refused) = mpsc::channel(1);
-        let mut stream = responses(messages, refused);
-        refusal
+        let (refusal_sender, refusal) = mpsc::channel(1);
+        let mut stream = responses(messages, refusal);
+        refusal_sender
             .send(Err(Status::permission_denied("no")))
             .await
             .unwrap();

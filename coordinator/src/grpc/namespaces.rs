@@ -64,10 +64,11 @@ impl NamespaceService for NamespaceGrpc {
     ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let read = |state: &State, _| state.namespace_statuses();
-        let all = blocking(&self.live, move |live| live.read_workers(read)).await?;
-        let visible = all
-            .into_iter()
-            .filter_map(|info| Some(summary(caller.role_in(&info.namespace)?, info)));
+        let all = blocking(&self.live, move |live| live.read_with_time(read)).await?;
+        let visible = all.into_iter().filter_map(|status| {
+            let role = caller.role_in(&status.namespace)?;
+            Some(summary(role, status))
+        });
         Ok(Response::new(v1::ListNamespacesResponse {
             namespaces: visible.collect(),
         }))

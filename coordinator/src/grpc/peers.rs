@@ -23,7 +23,8 @@ use crate::raft::peers::{
     FailureCause, PeerHandshake, PeerInput, Peers, Roster, cluster_of, receive,
 };
 
-/// Responses to the sender of a snapshot: which chunks exist, and that it is durable.
+/// The sender of a snapshot gets two responses. The first lists the chunks that this coordinator
+/// already has, and the second confirms that the snapshot is durable.
 const RESPONSES_MAX: usize = 2;
 /// Fits a Raft message or a snapshot chunk.
 pub(super) const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -33,7 +34,7 @@ pub struct PeerGrpc {
     driver: DriverHandle,
     /// The directory of the log.
     log_dir: PathBuf,
-    /// Where clients and workers reach this coordinator, if others use another address.
+    /// Where clients and workers reach this coordinator, if its peers use another address.
     advertised: Option<Address>,
     /// Held while a snapshot is received, so that there is one at a time.
     snapshot_lock: Arc<Mutex<()>>,
@@ -56,8 +57,9 @@ impl PeerGrpc {
         PeerServiceServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    /// Refuses what is meant for another member, such as the one that had this address before.
-    fn check_recipient(&self, header: Option<&v1::StreamHeader>) -> Result<ReplicaId, Status> {
+    /// Returns the sender of a stream. Refuses a stream that is meant for another coordinator, such
+    /// as the one that had this address before.
+    fn accept_stream(&self, header: Option<&v1::StreamHeader>) -> Result<ReplicaId, Status> {
         let cluster = self.roster.cluster();
         match header {
             Some(header)
@@ -91,7 +93,7 @@ impl PeerService for PeerGrpc {
             cluster,
             members,
             report,
-        } = self.roster.handshake();
+        } = self.roster.local_handshake();
         let to_checksum = |StateHash { index, hash }| v1::StateChecksum {
             index: index.0,
             hash,
@@ -159,7 +161,7 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<v1::SendRaftMessagesResponse>, Status> {
         let mut messages = request.into_inner();
         let first = messages.message().await?;
-        let from = self.check_recipient(first.and_then(|first| first.header).as_ref())?;
+        let from = self.accept_stream(first.and_then(|first| first.header).as_ref())?;
         while let Some(message) = messages.message().await? {
             send_to_driver(&self.driver, PeerInput::Message(from, message.data))
                 .map_err(|error| to_status(&error))?;
@@ -175,7 +177,7 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.unwrap_or_default();
-        self.check_recipient(first.header.as_ref())?;
+        self.accept_stream(first.header.as_ref())?;
         let Ok(guard) = self.snapshot_lock.clone().try_lock_owned() else {
             let error = Error::new(Code::Busy, "another snapshot transfer is in progress");
             return Err(to_status(&error));
@@ -192,7 +194,7 @@ impl PeerService for PeerGrpc {
                     send_to_driver(&driver, PeerInput::Snapshot(Box::new(received)))?;
                     Ok(v1::InstallSnapshotResponse::default())
                 });
-            // The sender may have gone away.
+            // The peer may have gone away.
             let _ = sender.blocking_send(response.map_err(|error| to_status(&error)));
         });
         Ok(Response::new(ReceiverStream::new(responses)))

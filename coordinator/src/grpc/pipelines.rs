@@ -85,7 +85,8 @@ impl PipelineService for PipelineGrpc {
         request: Request<v1::PausePipelineRequest>,
     ) -> Result<Response<v1::PausePipelineResponse>, Status> {
         self.call(request, |pipelines, request, caller| {
-            let pipeline = pipelines.pause(&request.name, request.paused.then_some(caller))?;
+            let paused_by = request.paused.then_some(caller);
+            let pipeline = pipelines.pause(&request.name, paused_by)?;
             Ok(v1::PausePipelineResponse {
                 pipeline: Some(pipeline),
             })

@@ -70,7 +70,7 @@ impl dagmar_api::PoolService for LiveRuns {
             .scoped()
             .read(|state| state.pools())?
             .into_iter()
-            .map(message)
+            .map(pool_to_wire)
             .collect())
     }
 
@@ -84,7 +84,7 @@ impl dagmar_api::PoolService for LiveRuns {
     }
 }
 
-fn message(
+fn pool_to_wire(
     PoolView {
         name,
         occupancy,

@@ -15,7 +15,8 @@ const CLIENT_STREAMS_MAX: usize = 200;
 const CLIENT_CALLS_MAX: usize = STREAMS_MAX as usize;
 /// Connections per client; more are soon closed, like unauthenticated ones.
 const CLIENT_CONNECTIONS_MAX: usize = 512;
-/// All three limits for a worker, which has a connection for every step that transfers files.
+/// Replaces each of the three limits above for a worker, which has a connection for every step that
+/// transfers files.
 const WORKER_QUOTA: usize = 2_048;
 /// A worker needs two streams. The rest is room for broken streams that have not timed out yet.
 const PERMANENT_STREAMS_MAX: usize = 16;
@@ -31,6 +32,7 @@ pub enum QuotaKind {
     Connection,
 }
 
+/// The number of permits in use, by member name and kind.
 type Counts = Arc<Mutex<HashMap<(String, QuotaKind), usize>>>;
 
 #[derive(Default)]
@@ -45,7 +47,7 @@ pub struct Permit {
 
 impl Quotas {
     pub fn acquire(&self, member: &Identity, kind: QuotaKind) -> Result<Permit, Error> {
-        let (limit, noun) = match kind {
+        let (default_limit, noun) = match kind {
             QuotaKind::Stream => (CLIENT_STREAMS_MAX, "streams"),
             QuotaKind::PermanentStream => (PERMANENT_STREAMS_MAX, "lease and log streams"),
             QuotaKind::Call => (CLIENT_CALLS_MAX, "calls"),
@@ -56,7 +58,7 @@ impl Quotas {
         let limit = if has_worker_quota {
             WORKER_QUOTA
         } else {
-            limit
+            default_limit
         };
 
         let key = (member.name.clone(), kind);

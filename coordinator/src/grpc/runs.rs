@@ -42,8 +42,8 @@ use crate::grpc::submission_blobs;
 use crate::refusals::malformed_error;
 use crate::submit_yaml;
 
-/// Run log entries per message. Folded items count too, because a reader that needs only the graph
-/// waits for the first entries.
+/// Run log entries per message. An entry that stands for many similar map items counts once more for
+/// each of them. That keeps the first message small, for which even a reader of only the graph waits.
 const ENTRIES_PER_MESSAGE: usize = 256;
 /// The size of one chunk of a graph.
 const GRAPH_CHUNK_BYTES: usize = 1 << 20;
@@ -126,6 +126,30 @@ impl RunGrpc {
             allowance.release();
         }
         Ok((events, alive))
+    }
+}
+
+/// How far a `ReadLogs` stream has come in each attempt. The output of attempts is interleaved.
+struct LogOffsets {
+    /// The offset from which the client has requested the output.
+    start: u64,
+    /// By step path and attempt number, for the attempts that have not ended.
+    by_attempt: HashMap<(String, u32), u64>,
+}
+
+impl LogOffsets {
+    /// Counts a message, and returns the offset that follows it in the output of its attempt.
+    fn advance(&mut self, message: &v1::ReadLogsResponse) -> u64 {
+        let attempt = || (message.path.clone(), message.attempt);
+        let offset = self.by_attempt.entry(attempt()).or_insert(self.start);
+        if !message.is_metrics {
+            *offset += message.data.len() as u64;
+        }
+        let next_offset = *offset;
+        if message.end.is_some() {
+            self.by_attempt.remove(&attempt());
+        }
+        next_offset
     }
 }
 
@@ -295,28 +319,22 @@ impl run_service_server::RunService for RunGrpc {
             include_metrics: request.include_metrics,
         };
 
-        // Offsets are tracked here, per attempt, because the output of steps is interleaved.
-        let mut offsets = HashMap::new();
-        let from = request.offset;
+        let mut offsets = LogOffsets {
+            start: request.offset,
+            by_attempt: HashMap::new(),
+        };
         let run = parse_run_id(&request.run_id)?;
         let (fragments, alive) = self.subscribe(move |runs| runs.logs(&run, query)).await?;
-        let message = move |fragment: Result<_, Error>| {
+        let to_message = move |fragment: Result<_, Error>| {
             let fragment = fragment.map_err(|error| to_status(&error))?;
             let mut message = v1::ReadLogsResponse::from(fragment);
-            // A slow client can fill both queues on the way to it, so reserve memory for that.
+            // With a slow client, both `fragments` and the queue of `relay` fill up. Reserve memory
+            // for that many fragments of this size.
             let queued_bytes = message.data.len() * (FRAGMENTS_MAX + QUEUED_FRAGMENTS_MAX);
             allowance
                 .try_hold(queued_bytes)
                 .map_err(|error| to_status(&error))?;
-            let attempt = (message.path.clone(), message.attempt);
-            let sent = offsets.entry(attempt).or_insert(from);
-            if !message.is_metrics {
-                *sent += message.data.len() as u64;
-            }
-            message.next_offset = *sent;
-            if message.end.is_some() {
-                offsets.remove(&(message.path.clone(), message.attempt));
-            }
+            message.next_offset = offsets.advance(&message);
             Ok(message)
         };
 
@@ -324,7 +342,7 @@ impl run_service_server::RunService for RunGrpc {
             fragments,
             alive,
             QUEUED_FRAGMENTS_MAX,
-            message,
+            to_message,
         )?))
     }
 
@@ -446,8 +464,8 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
-        let by = (!request.resume).then_some(user);
-        self.blocking(move |runs| runs.pause(&run, id, by.as_deref()))
+        let paused_by = (!request.resume).then_some(user);
+        self.blocking(move |runs| runs.pause(&run, id, paused_by.as_deref()))
             .await?;
         Ok(Response::new(v1::PauseRunResponse {}))
     }
@@ -706,6 +724,7 @@ fn validate_submission(
     Ok(submission)
 }
 
+/// The earlier run whose valid results the submission asks to reuse, if any.
 fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
     let run = &request.use_cached_run_id;
     (!run.is_empty()).then(|| parse_run_id(run)).transpose()
@@ -738,13 +757,13 @@ fn next_entries(
     run_log: &mut impl Iterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<Option<v1::RunLogEntries>, Error> {
     let mut entries = Vec::new();
-    let mut labels = 0;
-    while entries.len() + labels < ENTRIES_PER_MESSAGE {
+    let mut folded_items = 0;
+    while entries.len() + folded_items < ENTRIES_PER_MESSAGE {
         let Some(entry) = run_log.next().transpose()? else {
             break;
         };
         if let RunLogEntry::Repeated(folded) = &entry {
-            labels += folded.labels.len();
+            folded_items += folded.labels.len();
         }
         entries.push((&entry).into());
     }

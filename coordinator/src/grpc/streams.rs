@@ -34,17 +34,24 @@ pub(crate) fn stream_blocking<M: Send + 'static>(
     tokio::spawn(async move {
         let _request = request;
         while let Ok(slot) = sender.reserve().await {
-            let error = match tokio::task::spawn_blocking(|| (messages.next(), messages)).await {
-                Ok((Some(Ok(message)), rest)) => {
+            // The iterator moves to the blocking thread, and comes back with its next item.
+            let read = tokio::task::spawn_blocking(|| (messages.next(), messages)).await;
+            let Ok((next, rest)) = read else {
+                let error = Error::new(Code::Internal, "the response stream panicked");
+                slot.send(Err(to_status(&error)));
+                return;
+            };
+            match next {
+                Some(Ok(message)) => {
                     slot.send(Ok(message));
                     messages = rest;
-                    continue;
                 }
-                Ok((None, _)) => return,
-                Ok((Some(Err(error)), _)) => error,
-                Err(_) => Error::new(Code::Internal, "the response stream panicked"),
-            };
-            return slot.send(Err(to_status(&error)));
+                Some(Err(error)) => {
+                    slot.send(Err(to_status(&error)));
+                    return;
+                }
+                None => return,
+            }
         }
     });
     Box::pin(ReceiverStream::new(receiver))
@@ -57,7 +64,7 @@ pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
     source: Receiver<T>,
     alive: Sender<()>,
     queued_max: usize,
-    mut message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
+    mut to_message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
 ) -> Result<ResponseStream<M>, Status> {
     let (sender, receiver) = mpsc::channel(queued_max);
     let work = move || {
@@ -65,7 +72,7 @@ pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
         loop {
             match source.recv_timeout(DISCONNECT_POLL_INTERVAL) {
                 Ok(event) => {
-                    let message = message(event);
+                    let message = to_message(event);
                     let is_last = message.is_err();
                     if sender.blocking_send(message).is_err() || is_last {
                         return;

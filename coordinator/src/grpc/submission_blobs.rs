@@ -70,19 +70,20 @@ fn read(runs: &dyn RunService, blob: Digest) -> Result<Bytes, Error> {
     let file = file.ok_or_else(|| missing_blob_error(blob))?;
     let length = usize::try_from(file.metadata().map_err(read_error)?.len()).unwrap_or(usize::MAX);
 
-    // The footprint is known only after reading. A call must not wait while it holds memory, so it
-    // starts again if it needs more than there is.
-    let mut reserved = length.saturating_mul(COPIES);
-    allowance.check_footprint(reserved)?;
+    // The footprint is known only after reading, so start with an estimate. If there is no room for
+    // the real footprint, the call may not wait while it holds memory, since that could deadlock. It
+    // then releases everything, waits for the whole footprint, and reads the blob again.
+    let mut needed = length.saturating_mul(COPIES);
+    allowance.check_footprint(needed)?;
     loop {
-        allowance.hold_blocking(reserved)?;
+        allowance.hold_blocking(needed)?;
         let mut bytes = vec![0; length];
         file.read_exact_at(&mut bytes, 0).map_err(read_error)?;
 
         let footprint = RequestType::submission().footprint(&bytes);
-        reserved = footprint.map_err(|error| invalid_blob_error(blob, &error))?;
-        allowance.check_footprint(reserved)?;
-        if allowance.try_hold(reserved).is_ok() {
+        needed = footprint.map_err(|error| invalid_blob_error(blob, &error))?;
+        allowance.check_footprint(needed)?;
+        if allowance.try_hold(needed).is_ok() {
             return Ok(bytes.into());
         }
         drop(bytes);

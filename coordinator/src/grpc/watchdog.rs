@@ -1,7 +1,8 @@
 //! The watchdog of a call: ends the call when its client stalls or its caller loses access.
 //!
 //! The server does not poll a response whose client has stopped reading, so no timer inside the
-//! body could fire. A task therefore shares both bodies, and takes them away from outside.
+//! body could fire. So the bodies of the request and the response are kept in a shared [`Call`], and
+//! a separate task checks the call periodically. To end the call, that task drops both bodies.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -26,10 +27,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Responses leave in chunks of this size, so that a slow client shows progress in a large message.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The calls of one connection, counted by their references.
+/// Counts the calls of one connection.
 #[derive(Clone, Debug, Default)]
 pub struct OpenCalls(Arc<Counters>);
 
+/// Each call holds a clone of one of these `Arc`s, so their reference counts are numbers of calls.
 #[derive(Debug, Default)]
 struct Counters {
     live: Arc<()>,
@@ -46,7 +48,8 @@ impl OpenCalls {
 }
 
 pub struct Watchdog {
-    /// The longest wait for a client to send or to read. An idle stream waits for no client.
+    /// The longest wait for a client to send or to read. The time in which a response stream has
+    /// nothing to send does not count.
     pub stall_timeout: Duration,
     /// Whether the client may send nothing for longer than that.
     pub may_idle: bool,
@@ -61,7 +64,7 @@ struct Call {
     response: Mutex<BodyState>,
     /// The reason why the watchdog has ended the call.
     abort_status: OnceLock<Status>,
-    /// One of the connection's [`Counters`].
+    /// A clone of [`Counters::live`], or of [`Counters::aborted`] after an abort.
     counter: Mutex<Arc<()>>,
     _permit: Option<Arc<Permit>>,
 }
@@ -100,7 +103,8 @@ impl Watchdog {
         });
         tokio::spawn(self.watch(Arc::downgrade(&call)));
 
-        // Blocking work continues when a client cancels its call, so the handler keeps the permit.
+        // If the client cancels, this future is dropped, but blocking work of the handler continues.
+        // In a task of its own, the handler keeps the call and its permit until that work ends.
         let handler = tokio::spawn(async move {
             next.run(request).await.map(|body| {
                 let waiting_since = Some(Instant::now());
@@ -125,18 +129,16 @@ impl Watchdog {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(call) = call.upgrade() else { return };
-            // Keep clearing after the abort: a handler that is still running may respond later.
-            if let Some(status) = call
-                .abort_status
-                .get()
-                .cloned()
-                .or_else(|| self.reason_to_end(&call))
-            {
+            if call.abort_status.get().is_none() {
+                let Some(status) = self.reason_to_end(&call) else {
+                    continue;
+                };
                 call.abort_status.get_or_init(|| status);
                 *lock(&call.counter) = self.connection.0.aborted.clone();
-                clear(&call.request);
-                clear(&call.response);
             }
+            // Repeat this at every check after the abort: a running handler may still respond.
+            clear(&call.request);
+            clear(&call.response);
         }
     }
 
@@ -198,7 +200,7 @@ impl HttpBody for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        // A body that was taken away is not a complete one.
+        // An abort leaves an empty body behind, which must not pass for the end of the request.
         lock(&self.call.request).body.is_end_stream() && self.call.abort_status.get().is_none()
     }
 }

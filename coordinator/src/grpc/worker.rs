@@ -62,14 +62,14 @@ impl WorkerService for WorkerGrpc {
         request: Request<Streaming<v1::LeaseRequest>>,
     ) -> Result<Response<LeaseResponses>, Status> {
         let caller = Caller::of(request.extensions());
-        let record = record_of(MethodRule::find(LEASE), request.extensions());
+        let audit_record = record_of(MethodRule::find(LEASE), request.extensions());
         let allowance = allowance_of(request.extensions());
         let responses = self.leases.lease(
             caller,
             allowance,
             request.into_inner(),
             self.audit.clone(),
-            record,
+            audit_record,
         );
         Ok(Response::new(responses.await))
     }
@@ -105,7 +105,7 @@ impl WorkerService for WorkerGrpc {
             logs.next_removal(worker, after_sequence)
         })
         .await?;
-        let horizon = self
+        let output_cutoff_time = self
             .logs
             .horizon()
             .map(|time| timestamp(minus_max_skew(time)));
@@ -126,7 +126,7 @@ impl WorkerService for WorkerGrpc {
             },
         };
         Ok(Response::new(v1::Removal {
-            output_cutoff_time: horizon,
+            output_cutoff_time,
             ..removal
         }))
     }
@@ -145,7 +145,8 @@ fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Stat
     }
 }
 
-/// Stores what one worker sends, until it stops.
+/// Stores and acknowledges the output that one worker sends, until it stops. The first message only
+/// identifies the worker. The same stream carries faults of its host, and notices of removed runs.
 async fn receive_logs(
     logs: &Arc<WorkerLogs>,
     caller: &Caller,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{LIFETIME, Placement, SecretLocation};
+use dagmar_common::graph::{Placement, SecretLocation, TERMINATION_TIME};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
@@ -43,7 +43,7 @@ impl WorkerAdminGrpc {
                     .workers()
                     .any(|candidate| candidate.id == worker && !candidate.is_removed)
             };
-            if live.read_workers(exists)? {
+            if live.read_with_time(exists)? {
                 live.propose(&command(worker))
             } else {
                 Err(Error::new(Code::NotFound, "worker not found")
@@ -56,7 +56,7 @@ impl WorkerAdminGrpc {
 
 impl LiveRuns {
     fn all_workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_workers(|state: &State, now| {
+        self.read_with_time(|state: &State, now| {
             let members = state.workers().filter(|worker| !worker.is_removed);
             members.map(|worker| summary(&worker, now)).collect()
         })
@@ -67,7 +67,7 @@ impl LiveRuns {
         &self,
         is_visible: impl Fn(&Namespace) -> bool + Send + 'static,
     ) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_workers(move |state: &State, now| {
+        self.read_with_time(move |state: &State, now| {
             let visible: Vec<_> = state
                 .namespaces()
                 .names()
@@ -111,7 +111,7 @@ impl WorkerAdminService for WorkerAdminGrpc {
                 .map(queued_steps)
                 .collect()
         };
-        let groups = blocking(&self.live, move |live| live.read_workers(list)).await?;
+        let groups = blocking(&self.live, move |live| live.read_with_time(list)).await?;
         Ok(Response::new(v1::GetQueueResponse { groups }))
     }
 
@@ -176,7 +176,8 @@ fn summary_within(
         .iter()
         .filter(|namespace| worker.namespaces.contains(namespace))
         .collect();
-    let label = |(key, value): &(String, String)| {
+    // The label of a secret is visible only to the namespaces to which the secret is granted.
+    let visible_label = |(key, value): &(String, String)| {
         let value = served
             .iter()
             .find_map(|namespace| SecretLocation::label_in(namespace, key, value))?;
@@ -187,7 +188,7 @@ fn summary_within(
     };
 
     let mut summary = summary(worker, now);
-    summary.labels = worker.labels.iter().filter_map(label).collect();
+    summary.labels = worker.labels.iter().filter_map(visible_label).collect();
     if *worker.namespaces != NamespaceSet::All {
         summary.namespaces = served.iter().map(ToString::to_string).collect();
     }
@@ -210,7 +211,10 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         amount: *amount,
     };
     // The time at which a worker shuts down is stored as a resource, but shown separately.
-    let end = worker.resources.iter().find(|(name, _)| name == LIFETIME);
+    let termination = worker
+        .resources
+        .iter()
+        .find(|(name, _)| name == TERMINATION_TIME);
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),
         name: worker.name.to_string(),
@@ -224,7 +228,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         resources: worker
             .resources
             .iter()
-            .filter(|(name, _)| name != LIFETIME)
+            .filter(|(name, _)| name != TERMINATION_TIME)
             .map(|(name, total)| amount((name, total)))
             .collect(),
         resources_used: worker
@@ -238,7 +242,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
             .collect(),
         namespaces: worker.namespaces.to_field(),
         lease_count: worker.leases,
-        remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
+        remaining_lifetime: termination.map(|(_, time)| duration(Span(time.saturating_sub(now.0)))),
         binary_version: worker.binary_version.to_owned(),
         enforcement: enforcement_to_wire(worker.enforcement),
         unhealthy_reason: worker

@@ -71,17 +71,15 @@ fn archive_batch(
     on_archived: &dyn Fn(&RunRecord),
     batch: &mut Batch,
 ) -> Result<(), Error> {
-    let driver = history.driver();
     // Return a write error only at the end, so that the runs that were written can still leave.
-    let written = if batch
-        .values()
-        .any(|progress| *progress == Progress::Unwritten)
-    {
-        write_batch(history, on_archived, batch)
-    } else {
-        Ok(())
-    };
+    let write_result = write_batch(history, on_archived, batch);
+    remove_written_from_state(history, batch)?;
+    write_result
+}
 
+/// Takes the written runs of a batch out of the replicated state, and marks them as done.
+fn remove_written_from_state(history: &ClusterHistory, batch: &mut Batch) -> Result<(), Error> {
+    let driver = history.driver();
     // A run stays in the state while a client still streams its changes or its output.
     let mut leaving = Vec::new();
     for (run, progress) in batch.iter_mut() {
@@ -93,20 +91,27 @@ fn archive_batch(
         }
     }
 
-    if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
-        // This coordinator no longer leads. It keeps the runs until the next leader has them.
-        let has_left = move |state: NamespaceView<'_>| {
+    if leaving.is_empty() {
+        return Ok(());
+    }
+
+    let removed: Vec<RunNo> = if history.commit(leaving.clone()).is_ok() {
+        leaving
+    } else {
+        // This coordinator no longer leads. The runs stay in its backlog until the state shows that
+        // the next leader has archived them.
+        driver.read(move |state: NamespaceView<'_>| {
             leaving
                 .into_iter()
                 .filter(|run| state.run(*run).is_none())
                 .collect()
-        };
-        leaving = driver.read(has_left)?;
-    }
-    batch.extend(leaving.into_iter().map(|run| (run, Progress::Done)));
-    written
+        })?
+    };
+    batch.extend(removed.into_iter().map(|run| (run, Progress::Done)));
+    Ok(())
 }
 
+/// Writes the unwritten runs of a batch to as many segments as they need, and marks them as written.
 fn write_batch(
     history: &ClusterHistory,
     on_archived: &dyn Fn(&RunRecord),
@@ -117,6 +122,10 @@ fn write_batch(
         .filter(|(_, progress)| **progress == Progress::Unwritten)
         .map(|(run, _)| *run)
         .collect();
+    if unwritten.is_empty() {
+        return Ok(());
+    }
+
     let numbers = unwritten.clone();
     let (ids, position) = history.driver().read(move |state| {
         let runs = numbers.into_iter().filter_map(|run| state.run(run));
@@ -134,7 +143,7 @@ fn write_batch(
         while writer.bytes() < SEGMENT_BYTES
             && let Some(run) = runs.next()
         {
-            // A new term may report runs that have already left the state.
+            // After an election, the driver may report runs that have already left the state.
             let Some(view) = state.run(run) else {
                 batch.insert(run, Progress::Done);
                 continue;
@@ -167,9 +176,10 @@ fn add_run(
 ) -> Result<RunRecord, Error> {
     let (record, graph) = record_and_graph(view);
     let locations = output::locations(view.node_records().map(Ok))?;
-    let is_complete = output::add(history, writer, &record, locations)?;
+    let has_all_output = output::add(history, writer, &record, locations)?;
+    let lacks_output = !has_all_output;
     let pipeline = summary(view).pipeline;
-    let manifest = writer.add_archive(!is_complete, |put| {
+    let manifest = writer.add_archive(lacks_output, |put| {
         archive::encode(record, &graph, view.node_records().map(Ok), &pipeline, put)
     })?;
     Ok(manifest.record)

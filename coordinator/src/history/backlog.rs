@@ -28,7 +28,7 @@ pub(super) enum Progress {
     Unwritten,
     /// The history has the archive, and the run is still in the state.
     Written,
-    /// Like `Written`, because a reader holds it there.
+    /// The history has the archive, but a client that streams the run keeps it in the state.
     Held,
     /// The run has left the state.
     Done,
@@ -45,8 +45,9 @@ pub struct Backlog {
 
 #[derive(Default)]
 struct Queue {
-    /// The runs that no thread is working on.
+    /// The runs that no thread is working on, ordered by the time of their next attempt.
     due: BTreeSet<(Instant, RunNo)>,
+    /// All runs of the backlog, including those in batches that threads have taken.
     runs: BTreeMap<RunNo, QueuedRun>,
     /// When the last batch of new runs is or was due.
     batch_time: Option<Instant>,
@@ -124,6 +125,7 @@ impl Backlog {
         None
     }
 
+    /// Takes a batch back. The runs that are not done are queued for another attempt.
     pub(super) fn finish(&self, batch: Batch) {
         self.queue().finish(batch, Instant::now());
         self.has_capacity.notify_all();
@@ -140,8 +142,8 @@ impl Backlog {
 }
 
 impl Queue {
-    /// Returns whether the run is the first that is due. Idempotent, since a new term reports runs
-    /// that are already queued.
+    /// Queues a run, and returns whether it is due earlier than all others. Ignores a run that is
+    /// queued already: after an election, the driver reports all ended runs again.
     fn add(&mut self, run: RunNo, now: Instant) -> bool {
         if self.runs.contains_key(&run) {
             return false;
@@ -166,13 +168,13 @@ impl Queue {
         is_first
     }
 
-    /// Returns whether a batch was pending.
+    /// Makes the batch that is being collected due now. Returns whether there was one.
     fn flush(&mut self, now: Instant) -> bool {
         let Some(pending) = self.batch_time.filter(|pending| *pending > now) else {
             return false;
         };
-        let due = std::mem::take(&mut self.due).into_iter();
-        self.due = due
+        let scheduled = std::mem::take(&mut self.due).into_iter();
+        self.due = scheduled
             .map(|(due, run)| (if due == pending { now } else { due }, run))
             .collect();
         self.batch_time = Some(now);

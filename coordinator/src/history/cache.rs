@@ -26,6 +26,7 @@ pub struct BlockCache {
 struct Blocks {
     by_key: HashMap<BlockKey, Block>,
     by_last_use: BTreeMap<u64, BlockKey>,
+    /// Counts insertions and reads, and serves as the clock for [`Block::last_use`].
     uses: u64,
     bytes: u64,
 }
@@ -35,6 +36,31 @@ struct Block {
     bytes: u64,
     /// The files are never synced, and a damaged one must count as a miss.
     checksum: u32,
+}
+
+impl Blocks {
+    /// Adds a block as the most recently used one. The key must not be present.
+    fn insert(&mut self, key: BlockKey, bytes: u64, checksum: u32) {
+        self.uses += 1;
+        let block = Block {
+            last_use: self.uses,
+            bytes,
+            checksum,
+        };
+        self.by_last_use.insert(block.last_use, key.clone());
+        self.by_key.insert(key, block);
+        self.bytes += bytes;
+    }
+
+    /// Finds a block, and makes it the most recently used one.
+    fn touch(&mut self, key: &BlockKey) -> Option<&Block> {
+        let block = self.by_key.get_mut(key)?;
+        self.by_last_use.remove(&block.last_use);
+        self.uses += 1;
+        block.last_use = self.uses;
+        self.by_last_use.insert(block.last_use, key.clone());
+        Some(block)
+    }
 }
 
 impl BlockCache {
@@ -60,23 +86,24 @@ impl BlockCache {
         if self.bytes_max == 0 {
             return fetch(range);
         }
-        let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
+        let numbers = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let mut bytes = Vec::new();
-        for number in blocks.clone() {
+        for number in numbers.clone() {
             if let Some(block) = self.get(&(segment.name.clone(), number)) {
                 bytes.extend(block);
                 continue;
             }
-            let fetched = fetch(number * BLOCK_BYTES..segment.bytes.min(blocks.end * BLOCK_BYTES))?;
+            let end = segment.bytes.min(numbers.end * BLOCK_BYTES);
+            let fetched = fetch(number * BLOCK_BYTES..end)?;
             self.insert_from(segment, number, &fetched);
             bytes.extend(fetched);
             break;
         }
 
         // Trim the whole blocks to the requested range.
-        let first = blocks.start * BLOCK_BYTES;
-        bytes.truncate((range.end - first) as usize);
-        Ok(bytes.split_off(bytes.len().min((range.start - first) as usize)))
+        let read_from = numbers.start * BLOCK_BYTES;
+        bytes.truncate((range.end - read_from) as usize);
+        Ok(bytes.split_off(bytes.len().min((range.start - read_from) as usize)))
     }
 
     /// Adds consecutive blocks. Without space on the disk, they are simply not cached.
@@ -85,25 +112,13 @@ impl BlockCache {
             let key = (segment.name.clone(), number);
             let mut blocks = self.blocks();
             self.evict(&mut blocks, &key);
-            let bytes = block.len() as u64;
-            let checksum = crc32c::crc32c(block);
-            if bytes > self.bytes_max || fs::write(self.path(&key), block).is_err() {
+            let block_bytes = block.len() as u64;
+            if block_bytes > self.bytes_max || fs::write(self.path(&key), block).is_err() {
                 let _ = fs::remove_file(self.path(&key));
                 return;
             }
 
-            blocks.uses += 1;
-            let last_use = blocks.uses;
-            blocks.by_last_use.insert(last_use, key.clone());
-            blocks.by_key.insert(
-                key,
-                Block {
-                    last_use,
-                    bytes,
-                    checksum,
-                },
-            );
-            blocks.bytes += bytes;
+            blocks.insert(key, block_bytes, crc32c::crc32c(block));
             while blocks.bytes > self.bytes_max
                 && let Some((_, oldest)) = blocks.by_last_use.pop_first()
             {
@@ -126,16 +141,7 @@ impl BlockCache {
     }
 
     fn get(&self, key: &BlockKey) -> Option<Vec<u8>> {
-        let checksum = {
-            let blocks = &mut *self.blocks();
-            let block = blocks.by_key.get_mut(key)?;
-            blocks.uses += 1;
-            blocks
-                .by_last_use
-                .remove(&std::mem::replace(&mut block.last_use, blocks.uses));
-            blocks.by_last_use.insert(blocks.uses, key.clone());
-            block.checksum
-        };
+        let checksum = self.blocks().touch(key)?.checksum;
         fs::read(self.path(key))
             .ok()
             .filter(|bytes| crc32c::crc32c(bytes) == checksum)

@@ -22,15 +22,14 @@ const SOURCES_MAX: usize = 256;
 
 /// The small segments to merge next; empty if there are too few.
 fn plan_merge<'a>(segments: impl Iterator<Item = &'a StoredSegment> + Clone) -> Vec<StoredSegment> {
-    let mut smallest = 0;
+    let medium_max = SEGMENT_BYTES / FAN_IN;
+    let small_max = medium_max / FAN_IN;
     let size_classes = [
-        SEGMENT_BYTES / FAN_IN / FAN_IN,
-        SEGMENT_BYTES / FAN_IN,
-        SEGMENT_BYTES,
+        0..small_max,
+        small_max..medium_max,
+        medium_max..SEGMENT_BYTES,
     ];
-    for largest in size_classes {
-        let sizes = smallest..largest;
-        smallest = largest;
+    for sizes in size_classes {
         let similar = segments
             .clone()
             .filter(|segment| sizes.contains(&segment.bytes));
@@ -55,6 +54,22 @@ fn take_until_full<'a>(segments: impl Iterator<Item = &'a StoredSegment>) -> Vec
     sources
 }
 
+/// What a rewrite does with the entries that record the removal of a run.
+#[derive(Clone, Copy)]
+enum RemovalEntries {
+    Keep,
+    ForgetBefore(WallTime),
+}
+
+impl RemovalEntries {
+    fn forgets(self, kind: &EntryKind) -> bool {
+        match (self, kind) {
+            (RemovalEntries::ForgetBefore(cutoff), EntryKind::Removal(time)) => *time < cutoff,
+            _ => false,
+        }
+    }
+}
+
 impl ClusterHistory {
     /// One step of the leader's background compaction. Returns whether more may be due.
     pub(super) fn compact(&self) -> Result<bool, Error> {
@@ -69,16 +84,19 @@ impl ClusterHistory {
         if sources.is_empty() {
             return Ok(false);
         }
-        rewriter.rewrite(&sources, None)?;
+        rewriter.rewrite(&sources, RemovalEntries::Keep)?;
         Ok(true)
     }
 
-    /// Deletes the bytes of some removed runs from the store and the cache.
+    /// Deletes the bytes of some removed runs from the store and the cache. A damaged segment is
+    /// reported only after all other segments have been rewritten.
     pub fn erase(&self, removed: &BTreeSet<RunId>) -> Result<(), Error> {
         let mut result = Ok(());
         for run in removed {
-            let erased = self.rewrite_each(None, || {
-                Ok(&self.index().segments_of(run)? & &self.index().segments_with_removed_runs()?)
+            let erased = self.rewrite_each(RemovalEntries::Keep, || {
+                let of_run = self.index().segments_of(run)?;
+                let stale = self.index().segments_with_removed_runs()?;
+                Ok(of_run.intersection(&stale).cloned().collect())
             });
             match erased {
                 Err(error) if error.code == Code::Damaged => result = Err(error),
@@ -91,16 +109,21 @@ impl ClusterHistory {
     /// Forgets the runs that were removed before a time, whose ids are then free.
     pub fn forget_removals(&self, before: WallTime) -> Result<(), Error> {
         // Drop the archives first: without its removal entry, an archived run would reappear.
-        self.rewrite_each(None, || self.index().segments_with_removed_runs())?;
-        self.rewrite_each(Some(before), || {
+        self.rewrite_each(RemovalEntries::Keep, || {
+            self.index().segments_with_removed_runs()
+        })?;
+        self.rewrite_each(RemovalEntries::ForgetBefore(before), || {
             self.index().segments_with_removals_before(before)
         })
     }
 
     /// Rewrites the selected segments, one at a time so that the index can catch up in between.
+    ///
+    /// `select` is called again after each rewrite, and must not select the result of one. Damaged
+    /// segments are skipped, and the error of the last one is returned at the end.
     fn rewrite_each(
         &self,
-        forget_before: Option<WallTime>,
+        removals: RemovalEntries,
         select: impl Fn() -> Result<BTreeSet<StoredSegment>, Error>,
     ) -> Result<(), Error> {
         let mut corrupt = BTreeSet::new();
@@ -110,7 +133,7 @@ impl ClusterHistory {
             let Some(segment) = select()?.difference(&corrupt).next().cloned() else {
                 return result;
             };
-            match rewriter.rewrite(std::slice::from_ref(&segment), forget_before) {
+            match rewriter.rewrite(std::slice::from_ref(&segment), removals) {
                 Err(error) if error.code == Code::Damaged => {
                     corrupt.insert(segment);
                     result = Err(error);
@@ -124,6 +147,7 @@ impl ClusterHistory {
 /// The exclusive right to replace segments.
 struct Rewriter<'a> {
     history: &'a ClusterHistory,
+    /// The sources of the last rewrite, if the store has failed to delete them.
     undeleted: MutexGuard<'a, Vec<StoredSegment>>,
 }
 
@@ -138,7 +162,7 @@ impl<'a> Rewriter<'a> {
         if !rewriter.undeleted.is_empty() {
             history.store().delete(&rewriter.undeleted)?;
             // A sync may have listed the leftovers and indexed them again in the meantime.
-            history.drop_and_add(&rewriter.undeleted, None)?;
+            history.replace_in_index(&rewriter.undeleted, None)?;
             rewriter.undeleted.clear();
         }
         Ok(rewriter)
@@ -148,7 +172,7 @@ impl<'a> Rewriter<'a> {
     fn rewrite(
         &mut self,
         sources: &[StoredSegment],
-        forget_before: Option<WallTime>,
+        removals: RemovalEntries,
     ) -> Result<(), Error> {
         let history = self.history;
         let store = self.history.store();
@@ -158,7 +182,7 @@ impl<'a> Rewriter<'a> {
             let read = store.sequential_reader(source);
             let mut copy = || {
                 for entry in history.index().without_removed(store.contents(source)?)? {
-                    let is_forgotten = matches!(entry.kind, EntryKind::Removal(time) if Some(time) < forget_before);
+                    let is_forgotten = removals.forgets(&entry.kind);
                     let kind = std::mem::discriminant(&entry.kind);
                     // A change of leader or an interrupted merge can leave duplicate entries.
                     let identity = (entry.run.clone(), entry.generation, kind, entry.checksum);
@@ -176,13 +200,15 @@ impl<'a> Rewriter<'a> {
             })?;
         }
 
-        // A restore skips segments below its position, so the result needs the highest one.
+        // A restore reads only the segments at or after the position of its backup. With the highest
+        // position of the sources, the result is read whenever one of them would have been.
         let position = sources
             .iter()
             .filter_map(position_of)
             .max()
             .unwrap_or_default();
-        history.drop_and_add(sources, history.upload(writer, position)?)?;
+        let merged = history.upload(writer, position)?;
+        history.replace_in_index(sources, merged)?;
         let deleted = store.delete(sources);
         if deleted.is_err() {
             *self.undeleted = sources.to_vec();

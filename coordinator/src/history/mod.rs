@@ -83,7 +83,8 @@ struct Shared {
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// Held from the proposal of a change until the index has its position.
     commit_lock: Mutex<()>,
-    /// Held while segments leave the index. It has those that were replaced, but not yet deleted.
+    /// Held by rounds and by compaction, which both drop segments from the index. The list has the
+    /// segments that compaction has replaced, but has failed to delete from the store.
     segments_lock: Mutex<Vec<StoredSegment>>,
 }
 
@@ -164,10 +165,11 @@ impl ClusterHistory {
         }
     }
 
-    /// Like [`catch_up`](Self::catch_up), as far as the store allows.
+    /// Like [`catch_up`](Self::catch_up), but a slow or failing store is not an error. The index
+    /// then stays behind.
     pub fn try_catch_up(&self) -> Result<(), Error> {
         if !self.is_current()? && !self.0.rounds.is_failing() {
-            // The thread logs the reason.
+            // The `sync` thread logs the error of a failed round.
             let _ = self.0.rounds.wait(SHORT_SYNC_TIMEOUT);
         }
         Ok(())
@@ -184,25 +186,23 @@ impl ClusterHistory {
         if let Some(error) = self.health_error() {
             return Err(error);
         }
-        Ok(self
-            .index()
-            .runs()
-            .all(Default::default())
-            .next()
-            .transpose()?
-            .is_none())
+        let first_run = self.index().runs().all(Default::default()).next();
+        Ok(first_run.transpose()?.is_none())
     }
 
     /// Looks up whether a finished run has this id. A submission carries the answer, because
     /// `apply` cannot read the index. The state refuses an answer that is too old.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
         if is_generated && self.rebuild_error().is_some() {
-            // Do not wait for the rebuild. Pretend that the id is taken, so that the state appends
-            // a suffix, and base that on the current time, which no earlier run has used.
+            // Do not wait for the rebuild. Pretend that the id is taken by an arbitrary run, so that
+            // the state names the new run `ID-N`, with an `N` above `last_suffix`. No earlier run
+            // has a suffix as high as the current time.
+            let position = self.driver().read(|state| state.history_position())?;
+            let now_millis = clock::wall().0.unsigned_abs() / 1_000;
             return Ok(HistoryLookup {
-                position: self.driver().read(|state| state.history_position())?,
+                position,
                 run: Some((RunStatus::Cancelled, WallTime::default())),
-                last_suffix: clock::wall().0.unsigned_abs() / 1_000,
+                last_suffix: now_millis,
             });
         }
         if let Ok(lookup) = self.index().lookup(run, is_generated) {
@@ -214,23 +214,23 @@ impl ClusterHistory {
     }
 
     fn is_current(&self) -> Result<bool, Error> {
-        let position = Some(self.driver().read(|state| state.history_position())?);
-        // A corrupt index is behind, and the next round repairs it.
-        let is_current = || {
-            self.index()
-                .position()
-                .is_ok_and(|indexed| indexed >= position)
-        };
-        if is_current() {
+        let committed = self.driver().read(|state| state.history_position())?;
+        // An index that cannot be read counts as outdated, so that a round repairs it.
+        let has_caught_up =
+            || matches!(self.index().position(), Ok(Some(indexed)) if indexed >= committed);
+        if has_caught_up() {
             return Ok(true);
         }
         // A commit of this coordinator may be about to advance the index, so wait for it.
         let _own_commit = self.lock_commits();
-        Ok(is_current())
+        Ok(has_caught_up())
     }
 
-    /// Removes all archived generations of runs. The first entry carries `details` to the other
-    /// coordinators. The bytes stay until [`erase`](Self::erase).
+    /// Removes all archived generations of runs. Their bytes stay in the store until
+    /// [`erase`](Self::erase).
+    ///
+    /// Each run gets a removal entry. `details` tells the other coordinators what else to delete. It
+    /// covers all of the runs, so it is stored only once, as the body of the first entry.
     pub fn remove(&self, runs: &BTreeSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
         let position = self.driver().read(|state| state.history_position())?;
         let kind = EntryKind::Removal(clock::wall());
@@ -245,6 +245,7 @@ impl ClusterHistory {
             }
             self.append(writer, position)?;
         }
+        // No run leaves the state, but the new position makes the other coordinators catch up.
         self.commit(Vec::new())
     }
 
@@ -275,24 +276,20 @@ impl ClusterHistory {
 
     /// Reads a part of a body, which may have moved since it was located.
     fn read(&self, key: &BodyKey, at: &BodyLocation, part: Range<u64>) -> Result<Vec<u8>, Error> {
-        let read = |BodyLocation { segment, range }: &BodyLocation| {
+        let read_at = |BodyLocation { segment, range }: &BodyLocation| {
             let range = range.start + part.start..range.end.min(range.start + part.end);
             self.0
                 .cache
                 .read(segment, range, |range| self.store().read(segment, range))
         };
-        match read(at) {
+        match read_at(at) {
             // Compaction has replaced the segment. If the index does not know yet, refresh it.
             Err(error) if error.code == Code::Busy => {
                 if self.index().locate(key)?.as_ref() == Some(at) {
                     self.refresh()?;
                 }
-                read(
-                    &self
-                        .index()
-                        .locate(key)?
-                        .ok_or_else(|| removed_error(&key.run))?,
-                )
+                let moved = self.index().locate(key)?;
+                read_at(&moved.ok_or_else(|| removed_error(&key.run))?)
             }
             result => result,
         }
@@ -305,7 +302,8 @@ impl ClusterHistory {
     /// Adds a segment to the store and the index. `position` is that of the state from which its
     /// contents were read.
     fn append(&self, writer: HistorySegmentWriter, position: HistoryPosition) -> Result<(), Error> {
-        self.drop_and_add(&[], self.upload(writer, position)?)
+        let segment = self.upload(writer, position)?;
+        self.replace_in_index(&[], segment)
     }
 
     /// None if there is nothing to store.
@@ -327,7 +325,7 @@ impl ClusterHistory {
         Ok(Some((stored, segment.entries)))
     }
 
-    fn drop_and_add(
+    fn replace_in_index(
         &self,
         dropped: &[StoredSegment],
         added: Option<SegmentContents>,

@@ -1,10 +1,10 @@
 //! The output of ended runs in the history.
 //!
-//! An entry has the chunks of a run's attempts from one fence to another. The archiver adds what
-//! the leader has. If that is not all, each coordinator adds the rest when it has it, since a
-//! worker may be late, or may have reached only one of them.
+//! An attempt is identified here by its *fence*, the fencing token of its lease. One entry of a
+//! segment has the output of a run's attempts in a range of fences.
 //!
-//! A *fence* is the fencing token of an attempt's lease. Here it serves as the id of the attempt.
+//! The archiver adds the output that the leader has. Some may be missing, because a worker was late
+//! or has sent it to another coordinator. So every coordinator adds missing output once it has it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId, WorkerId};
+use dagmar_common::ids::{Fence, HistoryPosition, RunId, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::{RunLogEntry, RunRecord, unfold};
 use dagmar_common::time::Span;
@@ -62,7 +62,8 @@ pub(super) fn locations(
     Ok(locations)
 }
 
-/// Adds the output that this coordinator has and the history lacks. Returns whether that was all.
+/// Adds the output that this coordinator has and the history lacks. Returns whether the output of
+/// the run is then complete.
 pub(super) fn add(
     history: &ClusterHistory,
     writer: &mut HistorySegmentWriter,
@@ -74,40 +75,60 @@ pub(super) fn add(
     }
     let stored = history.index().output_of(&record.run_id)?;
     let mut is_complete = true;
-    let mut fences = None::<RangeInclusive<Fence>>;
-    let mut bytes = Vec::new();
-    let mut add_entry = |fences, bytes: Vec<u8>| {
-        writer.add(
-            &record.run_id,
-            record.generation,
-            EntryKind::Output(fences),
-            &bytes,
-        )
-    };
-
+    let mut pending = PendingEntry::default();
     for (fence, location) in locations {
         let is_stored = stored.iter().any(|key| has_fence(key, fence));
-        let is_added = !is_stored && append_attempt(history, &location, &mut bytes);
-        is_complete &= is_stored || is_added;
-        if is_added {
-            fences = Some(fences.map_or(fence, |range| *range.start())..=fence);
-        }
-        // An entry covers a range of fences, so it must end before an attempt that it lacks.
-        let ends_entry = !is_added || bytes.len() >= ENTRY_BYTES;
-        if ends_entry && let Some(full) = fences.take() {
-            add_entry(full, std::mem::take(&mut bytes))?;
+        // An entry claims every attempt in its range of fences, so it ends before a skipped attempt.
+        if is_stored {
+            pending.flush(writer, record)?;
+        } else if append_attempt(history, &location, &mut pending.bytes) {
+            pending.extend_to(fence);
+            if pending.bytes.len() >= ENTRY_BYTES {
+                pending.flush(writer, record)?;
+            }
+        } else {
+            is_complete = false;
+            pending.flush(writer, record)?;
         }
     }
-    if let Some(last) = fences {
-        add_entry(last, bytes)?;
-    }
+    pending.flush(writer, record)?;
     Ok(is_complete)
 }
 
-/// False if this coordinator has no intact copy, which must not keep the run from being archived.
+/// The output of consecutive attempts, which will become one entry of a segment.
+#[derive(Default)]
+struct PendingEntry {
+    /// None while the entry has no attempt.
+    fences: Option<RangeInclusive<Fence>>,
+    bytes: Vec<u8>,
+}
+
+impl PendingEntry {
+    fn extend_to(&mut self, last: Fence) {
+        let first = self.fences.as_ref().map_or(last, |fences| *fences.start());
+        self.fences = Some(first..=last);
+    }
+
+    /// Writes the entry unless it is empty, and starts the next one.
+    fn flush(
+        &mut self,
+        writer: &mut HistorySegmentWriter,
+        record: &RunRecord,
+    ) -> Result<(), Error> {
+        let Some(fences) = self.fences.take() else {
+            return Ok(());
+        };
+        let bytes = std::mem::take(&mut self.bytes);
+        let kind = EntryKind::Output(fences);
+        writer.add(&record.run_id, record.generation, kind, &bytes)
+    }
+}
+
+/// Appends an attempt's output to `bytes`, as chunks. Returns false and appends nothing if this
+/// coordinator has no intact copy. That is no error, because the run must be archived all the same.
 fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec<u8>) -> bool {
     let mut body = ChunkBuilder::new(location.fence);
-    let length = bytes.len();
+    let original_length = bytes.len();
     let read = history.logs().read_if_available(location, &mut |text| {
         if body.len() >= CHUNK_BYTES {
             body.seal_into(bytes);
@@ -120,7 +141,7 @@ fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec
     if is_read {
         body.seal_into(bytes);
     } else {
-        bytes.truncate(length);
+        bytes.truncate(original_length);
     }
     is_read
 }
@@ -167,22 +188,9 @@ impl OutputCompleter {
         }
 
         let mut writer = history.writer()?;
-        for key in due {
-            let (run, generation) = key.clone();
-            let backoff = self.backoffs.entry(key).or_insert(Backoff {
-                due: now,
-                delay: BACKOFF_INITIAL,
-            });
-            backoff.due = now + backoff.delay;
-            backoff.delay = BACKOFF_MAX.min(backoff.delay * 2);
-            let added = isolated(|| {
-                let archive = history.open(&run, generation)?;
-                let locations = locations(archive.entries())?;
-                if add(history, &mut writer, &archive.manifest.record, locations)? {
-                    writer.add(&run, generation, EntryKind::OutputComplete, &[])?;
-                }
-                Ok(())
-            });
+        for (run, generation) in due {
+            self.postpone(&run, generation, now);
+            let added = isolated(|| add_missing(history, &mut writer, &run, generation));
             if let Err(error) = added {
                 tracing::warn!(%run, "cannot archive step logs, will retry: {error}");
             }
@@ -192,17 +200,45 @@ impl OutputCompleter {
         }
 
         if writer.is_empty() {
-            Ok(())
-        } else {
-            history.append(writer, Default::default())
+            return Ok(());
         }
+        // A restore does not need a segment that has only output, so it gets the lowest position.
+        history.append(writer, HistoryPosition::default())
     }
+
+    /// Schedules the next look at a generation, in case its output stays incomplete.
+    fn postpone(&mut self, run: &RunId, generation: u32, now: Instant) {
+        let key = (run.clone(), generation);
+        let backoff = self.backoffs.entry(key).or_insert(Backoff {
+            due: now,
+            delay: BACKOFF_INITIAL,
+        });
+        backoff.due = now + backoff.delay;
+        backoff.delay = BACKOFF_MAX.min(backoff.delay * 2);
+    }
+}
+
+/// Adds the output that an archived generation lacks, and records if it is complete now.
+fn add_missing(
+    history: &ClusterHistory,
+    writer: &mut HistorySegmentWriter,
+    run: &RunId,
+    generation: u32,
+) -> Result<(), Error> {
+    let archive = history.open(run, generation)?;
+    let locations = locations(archive.entries())?;
+    let is_complete = add(history, writer, &archive.manifest.record, locations)?;
+    if is_complete {
+        writer.add(run, generation, EntryKind::OutputComplete, &[])?;
+    }
+    Ok(())
 }
 
 /// Reads one run's output for one call, from the local disk or else from the history.
 pub(super) struct RunOutputReader {
     history: ClusterHistory,
     run: RunId,
+    /// The output entries of the run, looked up at the first use.
     stored: OnceLock<Result<Vec<BodyKey>, Error>>,
     cache: Mutex<VecDeque<Arc<OutputEntry>>>,
 }
@@ -231,6 +267,7 @@ impl LogReader for RunOutputReader {
             return Ok(());
         }
         let Some(entry) = self.entry_with(location.fence)? else {
+            // The history lacks the output too. Try the slow local read, which may wait for it.
             return logs.read(location, consume);
         };
 
@@ -242,7 +279,7 @@ impl LogReader for RunOutputReader {
                 break;
             }
             let opened = chunk::open_first(&entry.bytes[range.clone()]);
-            let (_, records, _) = opened.map_err(|error| self.damaged(&entry.key, &error))?;
+            let (_, records, _) = opened.map_err(|error| self.report_damage(&entry.key, &error))?;
             for record in records {
                 visit(record);
             }
@@ -298,12 +335,12 @@ impl RunOutputReader {
         let Some(bytes) = self.history.read_body(key)? else {
             return Ok(None);
         };
-        let chunks = complete_chunks(&bytes).map_err(|error| self.damaged(key, &error))?;
+        let chunks = complete_chunks(&bytes).map_err(|error| self.report_damage(key, &error))?;
         if chunks
             .last()
             .is_none_or(|(_, range)| range.end != bytes.len())
         {
-            return Err(self.damaged(key, &"is truncated"));
+            return Err(self.report_damage(key, &"is truncated"));
         }
 
         cache.push_back(Arc::new(OutputEntry {
@@ -314,7 +351,8 @@ impl RunOutputReader {
         Ok(cache.back().cloned())
     }
 
-    fn damaged(&self, key: &BodyKey, reason: &dyn std::fmt::Display) -> Error {
+    /// Has the segment of an entry verified, and returns the error for the reader.
+    fn report_damage(&self, key: &BodyKey, reason: &dyn std::fmt::Display) -> Error {
         if let Ok(Some(location)) = self.history.index().locate(key) {
             self.history.0.damaged.suspect(&location.segment);
         }

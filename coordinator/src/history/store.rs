@@ -1,7 +1,8 @@
 //! History segments in an object store.
 //!
-//! The name of a segment is `history/POSITION-RANDOM`. Whatever was archived or removed after the
-//! state had a position is in the segments from that position on, which is all that a restore reads.
+//! The name of a segment is `history/POSITION-RANDOM`. `POSITION` is the history's position when the
+//! segment was written. So if a backup of the state has position 7, all runs that were archived or
+//! removed since are in segments with a position of 7 or more, and a restore reads only those.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -87,7 +88,8 @@ impl SegmentStore {
     fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
         self.runtime
             .block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
-        // Read it back: some stores expose partial objects, and the only other copy goes next.
+        // Read the table of contents back, because some stores expose partially written objects, and
+        // the caller is about to delete the only other copy of the data.
         self.contents(segment).map(drop)
     }
 

@@ -14,7 +14,7 @@ use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::history::segment_index::{SegmentContents, StoredSegment};
 
 use super::output::OutputCompleter;
-use super::store::CONCURRENCY;
+use super::store::{CONCURRENCY, SegmentStore};
 use super::{ClusterHistory, Shared};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,13 +33,13 @@ pub(super) struct Rounds {
 
 #[derive(Default)]
 struct Status {
-    started: u64,
-    finished: u64,
+    rounds_started: u64,
+    rounds_finished: u64,
     /// The error of the last round.
     error: Option<Error>,
     unreadable: Vec<UnreadableArchive>,
-    /// The percentage done of a long round.
-    rebuilt: Option<u64>,
+    /// Set while the current round is a rebuild.
+    rebuild_percent: Option<u64>,
 }
 
 impl Rounds {
@@ -55,21 +55,23 @@ impl Rounds {
     pub fn wait(&self, timeout: Duration) -> Result<(), Error> {
         let status = self.status();
         // A round in progress may have listed the store before the change that the caller needs.
-        let round = status.started + 1;
-        // A full channel wakes the thread just as well.
+        let round = status.rounds_started + 1;
+        // If the channel is full, a wake-up is pending already.
         let _ = self.wake.try_send(());
-        let is_pending = |status: &mut Status| status.finished < round && status.rebuilt.is_none();
+        let is_pending = |status: &mut Status| {
+            status.rounds_finished < round && status.rebuild_percent.is_none()
+        };
         let waited = self
             .finished
             .wait_timeout_while(status, timeout, is_pending);
         let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        if let Some(percent) = status.rebuilt {
+        if let Some(percent) = status.rebuild_percent {
             return Err(rebuilding_error(percent));
         }
 
         match &status.error {
             Some(error) => Err(error.clone()),
-            None if status.finished >= round => Ok(()),
+            None if status.rounds_finished >= round => Ok(()),
             None => Err(
                 Error::new(Code::Unreachable, "cannot read the finished runs in time")
                     .with_help("dagmar doctor --on ADDRESS    checks the store"),
@@ -82,13 +84,13 @@ impl Rounds {
     }
 
     pub fn rebuild_error(&self) -> Option<Error> {
-        self.status().rebuilt.map(rebuilding_error)
+        self.status().rebuild_percent.map(rebuilding_error)
     }
 
     /// `damaged` describes the corrupt segments that the index has.
     pub fn health_error(&self, mut damaged: Vec<String>) -> Option<Error> {
         let status = self.status();
-        if let Some(percent) = status.rebuilt {
+        if let Some(percent) = status.rebuild_percent {
             return Some(rebuilding_error(percent));
         }
         if let Some(error) = &status.error {
@@ -121,16 +123,17 @@ impl Rounds {
     fn report_progress(&self, done: u64, total: u64) {
         // Reading the segments is about half of the work. Some are read twice.
         let percent = (done * 50 / total).min(99);
-        let previous = self.status().rebuilt.replace(percent);
+        let previous = self.status().rebuild_percent.replace(percent);
         if previous.is_none() {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
         }
     }
 
+    /// Runs a round, and publishes its result to the waiting callers. Returns whether it succeeded.
     fn run(&self, round: impl FnOnce() -> Result<Vec<UnreadableArchive>, Error>) -> bool {
         let started_at = Instant::now();
-        self.status().started += 1;
+        self.status().rounds_started += 1;
         let result = round();
         let mut status = self.status();
         match &result {
@@ -140,7 +143,7 @@ impl Rounds {
                         tracing::error!("some finished runs cannot be read: {}", segment.message);
                     }
                 }
-                if status.rebuilt.is_some() {
+                if status.rebuild_percent.is_some() {
                     let seconds = started_at.elapsed().as_secs();
                     tracing::info!(seconds, "rebuilt the index of finished runs");
                 }
@@ -152,8 +155,8 @@ impl Rounds {
             Err(_) => {}
         }
 
-        status.finished = status.started;
-        status.rebuilt = None;
+        status.rounds_finished = status.rounds_started;
+        status.rebuild_percent = None;
         status.error = result.err();
         self.finished.notify_all();
         status.error.is_none()
@@ -177,22 +180,18 @@ fn rebuilding_error(percent: u64) -> Error {
 pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
     let mut output = OutputCompleter::default();
     while let Some(history) = history.upgrade().map(ClusterHistory) {
+        let is_synced = history.0.rounds.run(|| isolated(|| sync(&history)));
         let mut has_more = false;
-        if history.0.rounds.run(|| isolated(|| sync(&history))) {
-            let maintained = isolated(|| {
-                output.complete(&history)?;
-                if (history.0.is_leader)() {
-                    history.compact()
-                } else {
-                    Ok(false)
+        if is_synced {
+            match isolated(|| maintain(&history, &mut output)) {
+                Ok(is_more_due) => has_more = is_more_due,
+                Err(error) => {
+                    tracing::warn!("cannot compact the finished runs, will retry: {error}");
                 }
-            });
-            has_more = maintained.unwrap_or_else(|error| {
-                tracing::warn!("cannot compact the finished runs, will retry: {error}");
-                false
-            });
+            }
         }
 
+        // Do not keep the history alive during the wait. Dropping it disconnects `woken`.
         drop(history);
         let wait = if has_more {
             Duration::ZERO
@@ -206,7 +205,17 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
     }
 }
 
-/// Returns the segments that cannot be read.
+/// Adds missing output, and compacts on the leader. Returns whether more compaction may be due.
+fn maintain(history: &ClusterHistory, output: &mut OutputCompleter) -> Result<bool, Error> {
+    output.complete(history)?;
+    if history.is_leader() {
+        history.compact()
+    } else {
+        Ok(false)
+    }
+}
+
+/// One round. Returns the segments that cannot be read.
 fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
     // Read the position before listing, so that the index never claims more than it has.
     let position = history.driver().read(|state| state.history_position())?;
@@ -228,10 +237,12 @@ fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
     }
 }
 
+/// Makes the index match a listing of the store. Returns the segments that cannot be read.
 fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
     let index = history.index();
     let store = history.store();
-    // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
+    // Read the index before the store. Otherwise, a segment that this coordinator adds in between
+    // would be known but not listed, and so be taken for a deleted one.
     let known = index.segments()?;
     let mut listed = store.list()?;
 
@@ -242,55 +253,90 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     let dropped: Vec<StoredSegment> = known.difference(&listed).cloned().collect();
     let added: Vec<StoredSegment> = listed.difference(&known).cloned().collect();
 
-    let total = added.iter().map(|segment| segment.bytes).sum();
-    let mut done = 0;
+    let added_bytes: u64 = added.iter().map(|segment| segment.bytes).sum();
+    let known_bytes: u64 = known.iter().map(|segment| segment.bytes).sum();
     // Unreadable segments look new in every round, which must not cause a rebuild each time.
-    let is_rebuild = total >= REBUILD_BYTES.max(known.iter().map(|segment| segment.bytes).sum())
+    let is_rebuild = added_bytes >= REBUILD_BYTES.max(known_bytes)
         && (known.is_empty() || history.0.rounds.unreadable().is_empty());
-    let mut unreadable = Vec::new();
-    let mut replaced = Ok(());
-    let mut fetch = |segments: &[StoredSegment]| {
-        let mut fetched: Vec<Result<SegmentContents, Error>> = Vec::new();
-        for (segment, contents) in segments.iter().zip(store.contents_of(segments)) {
-            done += segment.bytes;
+    let mut fetcher = ContentsFetcher {
+        store,
+        unreadable: Vec::new(),
+    };
+    if is_rebuild {
+        rebuild(history, &mut fetcher, &added)?;
+        index.update(&dropped, [])?;
+    } else if dropped.is_empty() {
+        for segments in added.chunks(CONCURRENCY) {
+            index.update(&[], fetcher.fetch(segments))?;
+        }
+    } else {
+        // One update, so that readers never see a merged segment gone and its replacement missing.
+        let contents = added
+            .chunks(CONCURRENCY)
+            .flat_map(|segments| fetcher.fetch(segments));
+        index.update(&dropped, contents)?;
+    }
+
+    let existing = index.segments()?;
+    // Evict all suspects from the cache, including those that `verify` finds intact: an operator may
+    // have restored the object, while the cache still has its corrupt bytes.
+    let suspects = history.0.damaged.segments();
+    history.0.damaged.verify(store, &existing);
+    history.0.cache.retain(existing.difference(&suspects));
+    Ok(fetcher.unreadable)
+}
+
+/// Adds many segments to the index in bulk, and reports the progress.
+///
+/// Fails with [`Code::Busy`] if compaction has replaced one of them meanwhile, but only after adding
+/// all others. A rebuild that restarted after every merge might never end.
+fn rebuild(
+    history: &ClusterHistory,
+    fetcher: &mut ContentsFetcher<'_>,
+    added: &[StoredSegment],
+) -> Result<(), Error> {
+    let rounds = &history.0.rounds;
+    let total_bytes: u64 = added.iter().map(|segment| segment.bytes).sum();
+    let mut fetched_bytes: u64 = 0;
+    rounds.report_progress(fetched_bytes, total_bytes);
+
+    let mut result = Ok(());
+    history.index().load(added, CONCURRENCY, |segments| {
+        let mut fetched = Vec::new();
+        for contents in fetcher.fetch(segments) {
+            match contents {
+                Err(error) if error.code == Code::Busy => result = Err(error),
+                contents => fetched.push(contents),
+            }
+        }
+        fetched_bytes += segments.iter().map(|segment| segment.bytes).sum::<u64>();
+        rounds.report_progress(fetched_bytes, total_bytes);
+        fetched
+    })?;
+    result
+}
+
+/// Reads the tables of contents of segments.
+struct ContentsFetcher<'a> {
+    store: &'a SegmentStore,
+    /// The segments that `fetch` has left out, because they are corrupt or have a newer format.
+    unreadable: Vec<UnreadableArchive>,
+}
+
+impl ContentsFetcher<'_> {
+    fn fetch(&mut self, segments: &[StoredSegment]) -> Vec<Result<SegmentContents, Error>> {
+        let mut fetched = Vec::new();
+        for (segment, contents) in segments.iter().zip(self.store.contents_of(segments)) {
             match contents {
                 Err(error) if matches!(error.code, Code::Damaged | Code::Newer) => {
-                    unreadable.push(UnreadableArchive {
+                    self.unreadable.push(UnreadableArchive {
                         run: None,
                         message: error.message,
                     });
                 }
-                // The segment was merged away. Finish the rebuild before reporting that: one that
-                // restarted after every merge might never end.
-                Err(error) if error.code == Code::Busy && is_rebuild => replaced = Err(error),
                 contents => fetched.push(contents.map(|entries| (segment.clone(), entries))),
             }
         }
-
-        if is_rebuild {
-            history.0.rounds.report_progress(done, total);
-        }
         fetched
-    };
-
-    if is_rebuild {
-        history.0.rounds.report_progress(0, total);
-        index.load(&added, CONCURRENCY, fetch)?;
-        replaced?;
-        index.update(&dropped, [])?;
-    } else if dropped.is_empty() {
-        for segments in added.chunks(CONCURRENCY) {
-            index.update(&[], fetch(segments))?;
-        }
-    } else {
-        // One update, so that readers never see a merged segment gone and its replacement missing.
-        index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }
-
-    let existing = index.segments()?;
-    // The cache may have the corrupt bytes of a segment that has been restored.
-    let suspects = history.0.damaged.segments();
-    history.0.damaged.verify(store, &existing);
-    history.0.cache.retain(existing.difference(&suspects));
-    Ok(unreadable)
 }

@@ -60,7 +60,7 @@ pub fn watch_after(
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     let (state, running_trials) = live.copy_of_run(run)?;
-    watcher.sent_until = state.last_applied();
+    watcher.replayed_until = state.last_applied();
     let run_log = run_log_of(state, running_trials, run, None)?;
     let end = end_of(&run_log.record);
     let replayed = missed_changes(
@@ -139,12 +139,13 @@ struct Watcher {
     backing_off: BTreeSet<NodeKey>,
     /// The attempt that a node is leased for, if it is not the first.
     retry_attempts: BTreeMap<NodeKey, u32>,
-    /// Changes up to this log index have already been sent.
-    sent_until: LogIndex,
+    /// Changes up to this log index have been replayed from the run log.
+    replayed_until: LogIndex,
     /// Keeps the run in the state after its end, until its last changes have been looked up.
     _hold: HoldGuard,
 }
 
+/// A node, with its item index in each enclosing map.
 type NodeKey = (SectionNo, NodeNo, Arc<[u32]>);
 
 /// A changed node, to be looked up.
@@ -159,6 +160,17 @@ struct NodeChange {
     at: WallTime,
 }
 
+impl NodeChange {
+    fn key(&self) -> NodeKey {
+        (self.section, self.node, self.indices.clone())
+    }
+
+    /// Whether the node is queued for another attempt, which means that the previous one has failed.
+    fn is_retry(&self) -> bool {
+        self.attempt > 1 && matches!(self.status, NodeStatus::Ready | NodeStatus::Waiting)
+    }
+}
+
 impl Watcher {
     fn new(
         live: LiveRuns,
@@ -170,7 +182,7 @@ impl Watcher {
         let _hold = live.handle.hold(number);
         let backing_off = BTreeSet::new();
         let retry_attempts = BTreeMap::new();
-        let sent_until = LogIndex(0);
+        let replayed_until = LogIndex(0);
         Watcher {
             live,
             run,
@@ -179,7 +191,7 @@ impl Watcher {
             changes,
             backing_off,
             retry_attempts,
-            sent_until,
+            replayed_until,
             _hold,
         }
     }
@@ -194,7 +206,7 @@ impl Watcher {
 
     /// Runs until the run has ended, the reader has gone, or the driver has stopped.
     fn run(mut self, events: &Receiver<WatchItem>) {
-        let mut end = self.end();
+        let mut end = self.read_end();
         while end.is_none() {
             let first = select! {
                 recv(events) -> first => first.ok(),
@@ -207,7 +219,7 @@ impl Watcher {
                 return;
             };
             if may_have_ended {
-                end = self.end();
+                end = self.read_end();
             }
         }
 
@@ -220,16 +232,41 @@ impl Watcher {
         }
     }
 
-    /// Whether the run may have ended; None once the reader has gone or the driver has stopped.
+    /// Sends the changes for these events. Returns whether the run may have ended, or None once the
+    /// reader has gone or the driver has stopped.
     fn process_events(&mut self, items: impl IntoIterator<Item = WatchItem>) -> Option<bool> {
         let mut changed = Vec::new();
         let mut may_have_ended = false;
         let mut dropped = 0;
         for item in items {
             match item {
-                WatchItem::Event(event) => {
-                    may_have_ended |= self.collect_event(event, &mut changed)
+                WatchItem::Event(RunEvent::Node {
+                    run,
+                    section,
+                    node,
+                    indices,
+                    status,
+                    attempt,
+                    earlier_attempts,
+                    at,
+                }) if run == self.number => {
+                    let change = NodeChange {
+                        section,
+                        node,
+                        indices,
+                        status,
+                        attempt,
+                        earlier_attempts,
+                        at,
+                    };
+                    if self.admit(&change) {
+                        changed.push(change);
+                    }
                 }
+                WatchItem::Event(RunEvent::RunEnded { run, .. }) if run == self.number => {
+                    may_have_ended = true;
+                }
+                WatchItem::Event(_) => {}
                 WatchItem::Reset { missed } => dropped += missed,
             }
         }
@@ -244,88 +281,67 @@ impl Watcher {
         Some(may_have_ended || dropped > 0)
     }
 
-    /// True if the run has ended.
-    fn collect_event(&mut self, event: RunEvent, changed: &mut Vec<NodeChange>) -> bool {
-        match event {
-            RunEvent::Node {
-                run,
-                section,
-                node,
-                indices,
-                status,
-                attempt,
-                earlier_attempts,
-                at,
-            } if run == self.number => {
-                let key = (section, node, indices.clone());
-                if !self.is_restart(key, status, attempt)
-                    && self.is_selected(&indices, status, attempt)
-                    && !self.is_reported(section, node, &indices, status)
-                {
-                    changed.push(NodeChange {
-                        section,
-                        node,
-                        indices,
-                        status,
-                        attempt,
-                        earlier_attempts,
-                        at,
-                    });
-                }
-                false
-            }
-            RunEvent::RunEnded { run, .. } => run == self.number,
-            _ => false,
+    /// Whether the client gets this change. Call it once for each change, in their order.
+    ///
+    /// The failure of an attempt must be reported only once, but the node can become `Waiting` or
+    /// `Ready` for the next attempt several times. So this also tracks the retries of each node.
+    fn admit(&mut self, change: &NodeChange) -> bool {
+        let is_restart = self.track_retry_lease(change);
+        if is_restart || !self.matches_detail(change) {
+            return false;
         }
+        let is_reported = self.track_backoff(change);
+        !is_reported
     }
 
-    /// Whether a lost attempt is restarting. The preceding failure was reported when it first
-    /// started.
-    fn is_restart(&mut self, key: NodeKey, status: NodeStatus, attempt: u32) -> bool {
+    /// Updates `retry_attempts`. Returns true if a retry was leased, was lost, and is now queued
+    /// again under the same attempt number. That looks like another failure, but is none.
+    fn track_retry_lease(&mut self, change: &NodeChange) -> bool {
+        let NodeChange {
+            status, attempt, ..
+        } = *change;
         if attempt <= 1 {
             return false;
         }
+        let key = change.key();
         if status == NodeStatus::Leased {
             self.retry_attempts.insert(key, attempt);
             return false;
         }
-        let is_restart = self.retry_attempts.remove(&key) == Some(attempt) && !status.has_ended();
+        let leased_attempt = self.retry_attempts.remove(&key);
+        let is_restart = leased_attempt == Some(attempt) && !status.has_ended();
         if is_restart && status == NodeStatus::Waiting {
+            // The `Ready` at the end of this wait is no new failure either.
             self.backing_off.insert(key);
         }
         is_restart
     }
 
-    /// Whether this failure was reported already, when the backoff began.
-    fn is_reported(
-        &mut self,
-        section: SectionNo,
-        node: NodeNo,
-        indices: &Arc<[u32]>,
-        status: NodeStatus,
-    ) -> bool {
-        let key = (section, node, indices.clone());
-        match status {
-            NodeStatus::Waiting => !self.backing_off.insert(key),
-            _ => self.backing_off.remove(&key) && status == NodeStatus::Ready,
-        }
+    /// Updates `backing_off`. Returns true if the change only continues or ends a backoff, whose
+    /// cause was reported when it began.
+    fn track_backoff(&mut self, change: &NodeChange) -> bool {
+        let was_backing_off = if change.status == NodeStatus::Waiting {
+            !self.backing_off.insert(change.key())
+        } else {
+            self.backing_off.remove(&change.key())
+        };
+        was_backing_off && matches!(change.status, NodeStatus::Waiting | NodeStatus::Ready)
     }
 
-    fn is_selected(&self, indices: &[u32], status: NodeStatus, attempt: u32) -> bool {
-        let is_retry = attempt > 1 && matches!(status, NodeStatus::Ready | NodeStatus::Waiting);
-        let is_wait = attempt <= 1 && status == NodeStatus::Waiting;
+    fn matches_detail(&self, change: &NodeChange) -> bool {
+        let status = change.status;
+        let is_inside_map = !change.indices.is_empty();
         match self.detail {
             WatchDetail::AllChanges => true,
-            WatchDetail::Steps if is_wait => true,
-            // Steps inside a map have indices. They can be very many, so their successes are
-            // omitted.
-            WatchDetail::Steps if indices.is_empty() => status.has_ended() || is_retry,
+            // The steps inside maps can be very many, so their successes are omitted.
+            WatchDetail::Steps if is_inside_map && status == NodeStatus::Succeeded => false,
             WatchDetail::Steps => {
-                is_retry || (status.has_ended() && status != NodeStatus::Succeeded)
+                status.has_ended() || status == NodeStatus::Waiting || change.is_retry()
             }
         }
     }
 
+    /// Looks up the steps and sends their changes. False if the stream cannot continue.
     fn send_changes(&self, changed: Vec<NodeChange>) -> bool {
         if changed.is_empty() {
             return true;
@@ -340,7 +356,7 @@ impl Watcher {
         for change in changes {
             // Skip what `watch_after` has replayed. Index 0 means that the change has no known
             // index.
-            let is_new = change.index == LogIndex(0) || change.index > self.sent_until;
+            let is_new = change.index == LogIndex(0) || change.index > self.replayed_until;
             if is_new && !self.send(RunChange::Step(change)) {
                 return false;
             }
@@ -349,7 +365,7 @@ impl Watcher {
     }
 
     /// The end of the run, once it has ended.
-    fn end(&self) -> Option<RunChange> {
+    fn read_end(&self) -> Option<RunChange> {
         self.live
             .read_run(&self.run, |view| end_of(&view.record()))
             .ok()?
@@ -385,30 +401,33 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
         at,
     } = changed;
     let record = view.step(*section, *node, indices)?;
-    let is_retry = *attempt > 1 && matches!(status, NodeStatus::Ready | NodeStatus::Waiting);
+    let is_retry = changed.is_retry();
     // The event of a retry names the next attempt, but the one to report is the one that failed.
-    let number = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
+    let reported_attempt = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
     let reports_end = is_retry || (status.has_ended() && *status != NodeStatus::Skipped);
     let ended = if reports_end {
-        attempt_end(&record, number)
+        attempt_end(&record, reported_attempt)
     } else {
         None
     };
 
-    // The last poll of a cancelled step is not its result.
+    // A step that is cancelled between attempts, such as between two polls, has a failed last
+    // attempt. That failure is not the result of the step.
     let ended = ended.filter(|(_, end)| {
         *status != NodeStatus::Cancelled
             || end.status != dagmar_common::record::AttemptStatus::Failed
     });
     let at = match &ended {
-        Some((at, _)) if *at > WallTime(0) => *at,
+        Some((ended_at, _)) if *ended_at > WallTime(0) => *ended_at,
         // The step had no process, or its end was not seen.
         _ => *at,
     };
 
     let index = match status {
         NodeStatus::Leased => record.attempts.last().map(|last| last.grant_index),
-        _ if is_retry => record.attempt(number).map(|failed| failed.record_index),
+        _ if is_retry => record
+            .attempt(reported_attempt)
+            .map(|failed| failed.record_index),
         _ if status.has_ended() => record.end_index,
         _ => None,
     };

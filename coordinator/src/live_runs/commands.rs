@@ -26,7 +26,7 @@ use dagmar_proto::v1;
 use dagmar_runs::RunLaunch;
 use dagmar_runs::steps::RunScan;
 
-use super::explain::{self, Liveness, LockHolders};
+use super::wait_messages::{self, Liveness, LockHolders};
 use crate::history::ClusterHistory;
 use crate::live_runs::{
     LiveRuns, change_streams, copied_run, log_streams, progress_of, run_log_of,
@@ -47,11 +47,11 @@ struct ImportedSteps<'a> {
 }
 
 impl LiveRuns {
-    /// Finds the pending approval that a response refers to.
+    /// Finds the pending approval that a request names, or the only one if it names no step.
     fn find_pending_approval(
         &self,
         run: &RunId,
-        decision: &ApprovalRequest,
+        request: &ApprovalRequest,
     ) -> Result<query::PendingApproval, Error> {
         let namespace = self.namespace.clone();
         let id = run.clone();
@@ -64,14 +64,14 @@ impl LiveRuns {
 
         let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
         let mut matching = pending.iter().filter(|approval| {
-            decision
+            request
                 .path
                 .as_deref()
                 .is_none_or(|path| path == &*approval.path)
         });
         match (matching.next(), matching.next()) {
             (Some(approval), None) => Ok(approval.clone()),
-            _ => Err(approval_mismatch_error(run, decision, &pending)),
+            _ => Err(approval_mismatch_error(run, request, &pending)),
         }
     }
 
@@ -82,7 +82,7 @@ impl LiveRuns {
             return Ok(Vec::new());
         }
         let namespace = self.namespace.clone();
-        self.read_workers(move |state, _| {
+        self.read_with_time(move |state, _| {
             let describe = |id, reason: &str| {
                 let worker = state.worker(state.worker_no(state.scoped_worker_id(id))?)?;
                 let is_relevant =
@@ -148,10 +148,10 @@ impl LiveRuns {
         context.submitter.get_or_insert_with(user::submitter);
         context.validate()?;
         let context = Vec::from(context.to_bytes());
-        let bytes = stored::encode_parameters(&submission.parameters);
+        let encoded_parameters = stored::encode_parameters(&submission.parameters);
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let graph = self.stage_payload(StagedPart::Graph, &submission.graph)?;
-            let parameters = self.stage_payload(StagedPart::Parameters, &bytes)?;
+            let parameters = self.stage_payload(StagedPart::Parameters, &encoded_parameters)?;
             let (Some(graph), Some(parameters)) = (graph, parameters) else {
                 continue;
             };
@@ -187,13 +187,8 @@ impl LiveRuns {
                 Reply::Refused(Refusal::NotStaged) => {}
                 // The id was looked up in an index that is too far behind. Update it and try again.
                 Reply::Refused(Refusal::StaleHistory) => {
-                    let Some(history) = history else { continue };
-                    if let Err(error) = history.catch_up() {
-                        let needs_index =
-                            !submission.is_id_generated || history.rebuild_error().is_none();
-                        if needs_index {
-                            return Err(error);
-                        }
+                    if let Some(history) = history {
+                        catch_up_for_lookup(history, submission)?;
                     }
                 }
                 reply => {
@@ -237,9 +232,10 @@ impl LiveRuns {
 
             let run = state.within(&namespace).find_run(&id);
             let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
-                vec![explain::no_workers_message(members().next().is_some())]
+                let has_any_joined = members().next().is_some();
+                vec![wait_messages::no_workers_message(has_any_joined)]
             } else {
-                explain::unschedulable_messages(run.map_or_else(Vec::new, |run| {
+                wait_messages::unschedulable_messages(run.map_or_else(Vec::new, |run| {
                     query::unschedulable_steps(state, run.number())
                 }))
             };
@@ -247,7 +243,7 @@ impl LiveRuns {
             let pools = run
                 .into_iter()
                 .flat_map(|run| state.within(&namespace).undefined_pools(run.graph()));
-            lines.extend(pools.map(|name| explain::undefined_pool_message(&name)));
+            lines.extend(pools.map(|name| wait_messages::undefined_pool_message(&name)));
             lines
         };
         self.read(read)
@@ -354,7 +350,7 @@ impl RunAccess for LiveRuns {
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
         if self.scoped().is_quarantined(run) {
-            // Closing steps would wait for their conditions forever.
+            // No condition of a quarantined run is evaluated, so its finalizers would wait forever.
             return self.cancel_without_finalizers(run, request, reason);
         }
         let run = run.clone();
@@ -373,7 +369,8 @@ impl RunAccess for LiveRuns {
         request: RequestId,
         reason: &Cancellation,
     ) -> Result<(), Error> {
-        // The second cancel ends closing steps. Both share a log entry, so none of them starts.
+        // The first cancellation of a run starts its finalizers, and a second one ends them. Both
+        // commands share a log entry here, so no finalizer gets to run.
         let cancel = |request| Command::Cancel {
             namespace: self.namespace.clone(),
             request: RequestId(request),
@@ -434,16 +431,16 @@ impl RunAccess for LiveRuns {
         Ok(())
     }
 
-    fn approve(&self, run: &RunId, decision: &ApprovalRequest) -> Result<Arc<str>, Error> {
+    fn approve(&self, run: &RunId, request: &ApprovalRequest) -> Result<Arc<str>, Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-            let approval = self.find_pending_approval(run, decision)?;
+            let approval = self.find_pending_approval(run, request)?;
             let ApprovalRequest {
                 is_approved,
                 user,
                 role,
                 comment,
                 ..
-            } = decision;
+            } = request;
             let user = if user.is_empty() {
                 "the local token"
             } else {
@@ -460,7 +457,7 @@ impl RunAccess for LiveRuns {
                 .authorize(&decision, *role)
                 .map_err(|denial| denial_error(run, &approval.path, denial))?;
             match self.propose_once(approval.decision_command(decision))? {
-                // Somebody else responded first. Another look finds what to report.
+                // Somebody else has decided first. Look up the pending approvals again.
                 Reply::Refused(Refusal::NotAwaitingApproval) => {}
                 reply => {
                     check_reply(reply)?;
@@ -487,6 +484,7 @@ impl RunAccess for LiveRuns {
             .map_err(|stopped| self.stopped_error(stopped))?;
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
         let with_quarantine = |mut reasons: Vec<Explanation>| {
+            // An empty list tells the caller that the step does not exist, so it must stay empty.
             let is_found = path.is_none() || !reasons.is_empty();
             if is_found && let Some(reason) = self.quarantine_reason(run) {
                 reasons.insert(0, reason);
@@ -507,9 +505,18 @@ impl RunAccess for LiveRuns {
             of_paths: &|step| self.logs.path_holder(step),
         };
         let mut reasons =
-            explain::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);
+            wait_messages::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);
         reasons.splice(..0, self.host_faults()?);
         Ok(with_quarantine(reasons))
+    }
+}
+
+/// Updates the index in which the id of a submission is looked up.
+fn catch_up_for_lookup(history: &ClusterHistory, submission: &Submission) -> Result<(), Error> {
+    match history.catch_up() {
+        // During a rebuild, `ClusterHistory::lookup` makes a generated id unique without the index.
+        Err(_) if submission.is_id_generated && history.rebuild_error().is_some() => Ok(()),
+        result => result,
     }
 }
 
@@ -534,10 +541,10 @@ fn denial_error(run: &RunId, path: &str, denial: query::ApprovalDenial) -> Error
 /// The error for an approval that matches no step, or several.
 fn approval_mismatch_error(
     run: &RunId,
-    decision: &ApprovalRequest,
+    request: &ApprovalRequest,
     pending: &[query::PendingApproval],
 ) -> Error {
-    let message = match (decision.path.as_deref().map(format_step_path), pending) {
+    let message = match (request.path.as_deref().map(format_step_path), pending) {
         (Some(path), _) => format!("{run}/{path} is not waiting for approval"),
         (None, []) => format!("{run} is not waiting for approval"),
         (None, all) => format!("{} steps of {run} are waiting for approval", all.len()),

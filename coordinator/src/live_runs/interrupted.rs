@@ -26,14 +26,14 @@ use dagmar_runs::logs;
 use dagmar_runs::logs::LogReader;
 use dagmar_runs::steps::scan;
 
-use super::explain::{self, Liveness};
+use super::wait_messages::{self, Liveness};
 use crate::live_runs::{progress_of, run_log_of};
 use crate::raft::{panic_context, replay};
 use crate::refusals::no_such_run;
 
 /// A replayed state that does not change.
 pub struct InterruptedRuns {
-    /// The state; a mutex, because freezing needs `&mut`.
+    /// In a mutex only because [`State::clone_runs`] needs `&mut`.
     state: Mutex<State>,
     /// The attempts that had started, according to the worker's records.
     running_trials: RunningTrials,
@@ -42,9 +42,11 @@ pub struct InterruptedRuns {
 
 impl InterruptedRuns {
     /// Replays entries onto a snapshot's state. The log has a single replica, so every durable
-    /// entry counts as committed, as it will when that replica leads again. Exclusive and
-    /// non-idempotent attempts for which `was_requested` holds may have started, even without a
-    /// record.
+    /// entry counts as committed, as it will when that replica leads again.
+    ///
+    /// `running_trials` has the attempts whose start the worker has recorded. `was_requested` tells
+    /// whether the worker got as far as requesting the start of an attempt. If so, an exclusive or
+    /// non-idempotent attempt counts as started too, at an unknown time.
     pub fn replay(
         mut state: State,
         log: Vec<LogEntry>,
@@ -185,12 +187,12 @@ impl RunAccess for InterruptedRuns {
         let number = self.read_run(run, |view| view.number())?;
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let reasons = query::wait_reasons(&state, &self.running_trials, number, path);
-        Ok(explain::render_reasons(
+        Ok(wait_messages::render_reasons(
             path,
             reasons,
             state.log_time(),
             Liveness::Interrupted,
-            explain::LockHolders::NONE,
+            wait_messages::LockHolders::NONE,
         ))
     }
 }

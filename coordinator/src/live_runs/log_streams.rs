@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
+use crossbeam_channel::{Receiver, Sender, after, bounded, never, select};
 use dagmar_api::RunAccess;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
@@ -60,9 +60,9 @@ pub fn logs(
     };
 
     // Read before responding: the run may have been archived just before the hold was taken.
-    let has_ended = follower.reload()?;
+    let has_run_ended = follower.reload()?;
     let produce = move || {
-        let followed = isolated(|| match follower.run(&events, has_ended) {
+        let followed = isolated(|| match follower.run(&events, has_run_ended) {
             Ok(()) | Err(StreamEnd::ClientGone) => Ok(()),
             Err(StreamEnd::Error(error)) => Err(error),
         });
@@ -119,9 +119,7 @@ impl From<Error> for StreamEnd {
 /// The result of polling an attempt.
 #[derive(PartialEq, Eq)]
 enum PollResult {
-    /// There was new output.
     NewOutput,
-    /// There was no new output.
     Idle,
     /// The attempt has ended, and the location of its output is about to be recorded.
     Ending,
@@ -136,46 +134,63 @@ struct PollSummary {
     is_ending: bool,
 }
 
+/// Why a follower continues after a poll.
+enum Wakeup {
+    Event(WatchItem),
+    /// It is time to poll the open attempts again.
+    Poll,
+    EventsClosed,
+}
+
 impl LogFollower {
-    fn run(mut self, events: &Receiver<WatchItem>, mut has_ended: bool) -> Result<(), StreamEnd> {
+    fn run(
+        mut self,
+        events: &Receiver<WatchItem>,
+        mut has_run_ended: bool,
+    ) -> Result<(), StreamEnd> {
         loop {
             let PollSummary {
                 has_new_output,
                 is_ending,
             } = self.send_output()?;
-            let is_finished = has_ended
-                || (self.has_step_ended && self.open.is_empty())
-                || (!self.query.follow && !is_ending);
+            let is_step_finished = self.has_step_ended && self.open.is_empty();
+            // Even without `follow`, wait for an ending attempt. Its output cannot be read until its
+            // end is recorded.
+            let expects_more = self.query.follow || is_ending;
+            let is_finished = has_run_ended || is_step_finished || !expects_more;
             if is_finished && !has_new_output {
                 return Ok(());
             }
 
-            // While output flows, poll again at once. With no attempt open, only an event can bring
-            // more, so no timer is needed.
-            let first = if has_new_output {
-                events.try_recv().map_err(|_| RecvTimeoutError::Timeout)
+            // While output flows, poll again at once.
+            let wakeup = if has_new_output {
+                events.try_recv().map_or(Wakeup::Poll, Wakeup::Event)
             } else {
-                let timer = if self.open.is_empty() {
-                    never()
-                } else {
-                    after(POLL_INTERVAL)
-                };
-                select! {
-                    recv(events) -> event => event.map_err(RecvTimeoutError::from),
-                    recv(timer) -> _ => Err(RecvTimeoutError::Timeout),
-                    recv(self.live.closed) -> _ => return Err(StreamEnd::ClientGone),
-                }
+                self.wait(events)?
             };
-
-            match first {
-                Ok(first) => {
+            match wakeup {
+                Wakeup::Event(first) => {
                     let rest = events.try_iter().take(events.len());
-                    has_ended |= self.process_events(std::iter::once(first).chain(rest))?;
+                    has_run_ended |= self.process_events(std::iter::once(first).chain(rest))?;
                 }
-                Err(RecvTimeoutError::Timeout) => {}
-                // The stream ends with the run, or with the driver, which then fails the read.
-                Err(RecvTimeoutError::Disconnected) => has_ended = self.reload()?,
+                Wakeup::Poll => {}
+                // Either the run has ended, or the driver has stopped and `reload` fails.
+                Wakeup::EventsClosed => has_run_ended = self.reload()?,
             }
+        }
+    }
+
+    fn wait(&self, events: &Receiver<WatchItem>) -> Result<Wakeup, StreamEnd> {
+        // With no attempt open, only an event can bring more output, so no timer is needed.
+        let timer = if self.open.is_empty() {
+            never()
+        } else {
+            after(POLL_INTERVAL)
+        };
+        select! {
+            recv(events) -> event => Ok(event.map_or(Wakeup::EventsClosed, Wakeup::Event)),
+            recv(timer) -> _ => Ok(Wakeup::Poll),
+            recv(self.live.closed) -> _ => Err(StreamEnd::ClientGone),
         }
     }
 
@@ -189,14 +204,16 @@ impl LogFollower {
             .ok_or_else(|| no_such_run(&self.run))?;
         for entry in view.node_records() {
             unfold::<Error>(entry, &mut |entry| {
-                self.has_step_ended |= match entry {
+                match entry {
                     RunLogEntry::Node(node) => {
-                        self.add(&node);
-                        self.ends_stream(&node.path, node.status)
+                        self.track_attempts(&node);
+                        self.has_step_ended |= self.ends_stream(&node.path, node.status);
                     }
-                    RunLogEntry::Frame(frame) => self.ends_stream(&frame.path, frame.status),
-                    RunLogEntry::Repeated(_) => false,
-                };
+                    RunLogEntry::Frame(frame) => {
+                        self.has_step_ended |= self.ends_stream(&frame.path, frame.status);
+                    }
+                    RunLogEntry::Repeated(_) => {}
+                }
                 Ok(())
             })?;
         }
@@ -209,7 +226,7 @@ impl LogFollower {
         items: impl Iterator<Item = WatchItem>,
     ) -> Result<bool, StreamEnd> {
         let mut nodes = BTreeSet::new();
-        let mut has_ended = false;
+        let mut has_run_ended = false;
         let mut has_missed = false;
         for watched in items {
             match watched {
@@ -221,7 +238,7 @@ impl LogFollower {
                 }) => {
                     nodes.insert((section, node, indices));
                 }
-                WatchItem::Event(RunEvent::RunEnded { .. }) => has_ended = true,
+                WatchItem::Event(RunEvent::RunEnded { .. }) => has_run_ended = true,
                 WatchItem::Event(RunEvent::RunStarted { .. }) => {}
                 WatchItem::Reset { .. } => has_missed = true,
             }
@@ -243,7 +260,8 @@ impl LogFollower {
                 Some(steps.collect::<Vec<_>>())
             })?;
             for (node, has_frame_ended) in changed.ok_or_else(|| no_such_run(&self.run))? {
-                // Frames have no events: the event of a frame's last step stands for its end.
+                // A frame, such as the map item `each.3`, has no events. The event of its last step,
+                // such as `each.3.fit`, stands for its end.
                 let path: &str = match node.path.rsplit_once('.') {
                     Some((frame, _)) if has_frame_ended => frame,
                     _ => &node.path,
@@ -252,10 +270,10 @@ impl LogFollower {
                     // Events of the steps inside may still be on their way.
                     return Ok(self.reload()?);
                 }
-                self.add(&node);
+                self.track_attempts(&node);
             }
         }
-        Ok(has_ended)
+        Ok(has_run_ended)
     }
 
     /// Whether this is the end of the followed step, or of something that encloses it.
@@ -266,7 +284,8 @@ impl LogFollower {
             && followed.is_some_and(|followed| is_inside(followed, path))
     }
 
-    fn add(&mut self, node: &NodeRecord) {
+    /// Opens the selected attempts of a step, or updates the records of those that are open.
+    fn track_attempts(&mut self, node: &NodeRecord) {
         for attempt in logs::selected_attempts(&self.query, node) {
             let key = AttemptKey {
                 path: node.path.clone(),
@@ -303,8 +322,8 @@ impl LogFollower {
         let mut finished = Vec::new();
         let mut in_order: Vec<_> = self.open.iter_mut().collect();
 
-        // Oldest first, since only a part of long output is merged at a time. The start of a
-        // running attempt is not known yet.
+        // The merger sorts only a window of output at a time, so give it the oldest attempts first.
+        // A running attempt has no start time yet, and goes last among those granted together.
         in_order.sort_by_key(|(_, OpenAttempt { attempt, .. })| {
             (
                 attempt.grant_index,
@@ -316,6 +335,7 @@ impl LogFollower {
         for (key, open) in in_order {
             let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.path, open);
             if polled.is_err() {
+                // Send the output so far ahead of the error.
                 merge.flush();
             }
             match polled? {

@@ -1,7 +1,8 @@
 //! The gauges of a coordinator.
 //!
-//! Only the leader reports ages, which it measures on the clock that wrote the times, and series for
-//! single pipelines and workers, which would otherwise be stored three times.
+//! Only the leader reports ages, because the times in the state come from its clock. It is also the
+//! only one to report series for single pipelines and workers, which a monitoring system would
+//! otherwise store once for each coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverInput;
 use crate::raft::peers::{LeaderLocation, Roster};
 
-// Users choose the values of these labels, and monitoring systems retain each series.
+// These series are limited because users choose the values of their labels, and a monitoring system
+// retains a series for each value.
 const QUEUE_SERIES_MAX: usize = 100;
 const WORKER_SERIES_MAX: usize = 100;
 const PIPELINE_SERIES_MAX: usize = 20_000;
@@ -95,7 +97,7 @@ impl Monitor {
             "1 if it knows a leader",
             f64::from(has_leader),
         );
-        quorum(out, subjects.roster.as_deref());
+        write_quorum(out, subjects.roster.as_deref());
         out.set(
             "dagmar_backup_age_seconds",
             "How far back the changes go that no backup holds",
@@ -109,9 +111,9 @@ impl Monitor {
             return;
         };
 
-        totals(out, &summary);
-        queue(out, &summary.demand);
-        namespaces(out, &summary.namespaces);
+        write_totals(out, &summary);
+        write_queue(out, &summary.demand);
+        write_namespaces(out, &summary.namespaces);
         let now = clock::wall();
         out.set(
             "dagmar_queue_oldest_age_seconds",
@@ -128,9 +130,9 @@ impl Monitor {
             is_leader.then(|| seconds(summary.cluster.backlog.age(now))),
         );
         if is_leader {
-            unavailable_workers(out, &summary.cluster.workers);
+            write_unavailable_workers(out, &summary.cluster.workers);
             let services = subjects.namespaces.opened();
-            pipelines(out, &summary.pipelines, |namespace, name| {
+            write_pipelines(out, &summary.pipelines, |namespace, name| {
                 services
                     .get(namespace)
                     .is_some_and(|services| services.pipelines.start_error(name).is_some())
@@ -155,8 +157,9 @@ impl Monitor {
     }
 }
 
-fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
+fn write_quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let members = roster.map(Roster::members).unwrap_or_default();
+    // A coordinator without peers is the only voter, and reaches itself.
     let (reachable, voters) = roster.map_or((1, 1), |_| checks::count_voters(&members));
     out.set(
         "dagmar_raft_voters",
@@ -166,7 +169,8 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let help = "Number of voters that this coordinator reaches, including itself";
     out.set("dagmar_raft_voters_reachable", help, reachable as f64);
 
-    // While a disk is being replaced, two members have the same address.
+    // While a disk is being replaced, two members have the same address, and so the same name. They
+    // share one series.
     let mut peers: BTreeMap<String, bool> = BTreeMap::new();
     for member in &members {
         if Some(member.replica) != roster.map(Roster::local_id) {
@@ -195,7 +199,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     }
 }
 
-fn totals(out: &mut Gauges, summary: &StateSummary) {
+fn write_totals(out: &mut Gauges, summary: &StateSummary) {
     let StateSummary {
         totals, cluster, ..
     } = summary;
@@ -219,7 +223,6 @@ fn totals(out: &mut Gauges, summary: &StateSummary) {
         out.sample(&[("state", state)], workers.count() as f64);
     }
 
-    let cpus = |millis: u64| millis as f64 / 1_000.0;
     out.set(
         "dagmar_cpus",
         "Number of CPUs on connected workers",
@@ -249,7 +252,7 @@ fn totals(out: &mut Gauges, summary: &StateSummary) {
     );
 }
 
-fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
+fn write_queue(out: &mut Gauges, demand: &[WorkerDemand]) {
     out.declare(
         "dagmar_queue_steps",
         "Number of steps waiting for a worker, by requirements",
@@ -258,6 +261,7 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
         let Placement {
             amounts, requires, ..
         } = &kind.placement;
+        // A label with an empty value is left out of the sample.
         let amount = |name| match amount_of(amounts, name) {
             0 => String::new(),
             amount => amount.to_string(),
@@ -283,48 +287,37 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
 }
 
 /// The label is not called `namespace`, which Prometheus sets for targets in Kubernetes.
-fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
-    const RESOURCES: [(&str, f64); 4] = [
-        ("cpus", 1_000.0),
-        ("gpus", 1.0),
-        ("memory", 1.0),
-        ("runs", 1.0),
-    ];
-    let mut by_resource = |name, help, amounts: fn(&NamespaceStatus) -> [Option<u64>; 4]| {
-        out.declare(name, help);
-        for status in all {
-            for ((resource, unit), amount) in RESOURCES.into_iter().zip(amounts(status)) {
-                let Some(amount) = amount else { continue };
-                let labels = [
-                    ("dagmar_namespace", status.namespace.as_str()),
-                    ("resource", resource),
-                ];
-                out.sample(&labels, amount as f64 / unit);
-            }
-        }
-    };
-
-    by_resource(
+fn write_namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
+    out.declare(
         "dagmar_namespace_usage",
         "What each namespace uses, by resource",
-        |namespace| {
-            [
-                namespace.used.cpu_millis,
-                namespace.used.gpus,
-                namespace.used.memory,
-                namespace.runs,
-            ]
-            .map(Some)
-        },
     );
-    by_resource(
+    for status in all {
+        let used = &status.used;
+        sample_resource(out, status, "cpus", cpus(used.cpu_millis));
+        sample_resource(out, status, "gpus", used.gpus as f64);
+        sample_resource(out, status, "memory", used.memory as f64);
+        sample_resource(out, status, "runs", status.runs as f64);
+    }
+
+    out.declare(
         "dagmar_namespace_quota",
         "What each namespace may use, by resource",
-        |namespace| {
-            let quota = namespace.settings.quota;
-            [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
-        },
     );
+    for status in all {
+        let quota = status.settings.quota;
+        for (resource, limit) in [
+            ("cpus", quota.cpu_millis.map(cpus)),
+            ("gpus", quota.gpus.map(|gpus| gpus as f64)),
+            ("memory", quota.memory.map(|bytes| bytes as f64)),
+            ("runs", quota.live_runs.map(|runs| runs as f64)),
+        ] {
+            if let Some(limit) = limit {
+                sample_resource(out, status, resource, limit);
+            }
+        }
+    }
+
     out.declare(
         "dagmar_namespace_state_bytes",
         "What counts towards the state limit, by namespace",
@@ -356,12 +349,25 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
     }
 }
 
-fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
+fn sample_resource(out: &mut Gauges, status: &NamespaceStatus, resource: &str, amount: f64) {
+    let labels = [
+        ("dagmar_namespace", status.namespace.as_str()),
+        ("resource", resource),
+    ];
+    out.sample(&labels, amount);
+}
+
+fn cpus(cpu_millis: u64) -> f64 {
+    cpu_millis as f64 / 1_000.0
+}
+
+fn write_unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
     out.declare(
         "dagmar_worker_unavailable",
         "1 for each worker that takes no steps, by state",
     );
-    // Each state has its own limit, so that forgotten workers do not hide an unhealthy one.
+    // Each state has its own limit, so that many lost workers do not hide an unhealthy one. Within a
+    // state, the workers that joined last are reported.
     for state in WorkerCondition::LABELS {
         let workers = workers
             .iter()
@@ -377,7 +383,7 @@ fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
     }
 }
 
-fn pipelines(
+fn write_pipelines(
     out: &mut Gauges,
     pipelines: &[PipelineResults],
     is_blocked: impl Fn(&Namespace, &str) -> bool,
@@ -460,7 +466,10 @@ mod tests {
             r#"dagmar_queue_steps{cpus="0.5",memory="4000000000",gpus="1",resources="rigs=2",labels="zone=\"a\""} 3"#,
             r#"dagmar_queue_steps{cpus="2"} 1"#,
         ];
-        assert_eq!(samples(|out| queue(out, &[demanding, simple])), expected);
+        assert_eq!(
+            samples(|out| write_queue(out, &[demanding, simple])),
+            expected
+        );
     }
 
     #[test]
@@ -471,7 +480,7 @@ mod tests {
             results: LatestResults::default(),
         };
         assert_eq!(
-            samples(|out| pipelines(out, &[pipeline], |_, _| true)),
+            samples(|out| write_pipelines(out, &[pipeline], |_, _| true)),
             [r#"dagmar_pipeline_blocked{dagmar_namespace="ml",pipeline="etl"} 1"#]
         );
     }
@@ -487,7 +496,7 @@ mod tests {
         workers.push(worker("fine".to_owned(), WorkerCondition::Connected));
         workers
             .extend((0..500).map(|index| worker(index.to_string(), WorkerCondition::Disconnected)));
-        let samples = samples(|out| unavailable_workers(out, &workers));
+        let samples = samples(|out| write_unavailable_workers(out, &workers));
         assert_eq!(samples.len(), WORKER_SERIES_MAX + 1);
         assert!(samples[WORKER_SERIES_MAX].contains(r#"worker="twin",state="lost""#));
     }

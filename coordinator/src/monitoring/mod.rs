@@ -133,11 +133,20 @@ impl Monitor {
     }
 
     /// The read is linearizable, so a result proves that this coordinator has caught up with a
-    /// leader that has a quorum. It stays `pending` until there is one, instead of being repeated.
+    /// leader that has a quorum.
+    ///
+    /// Without such a leader, the read waits in the driver. `pending` keeps its receiver for the next
+    /// call, so that reads do not pile up there.
     fn read_cluster(&self, pending: &mut Option<Receiver<ClusterFacts>>) -> Option<ClusterFacts> {
         if self.leader() == LeaderLocation::Unknown {
-            // A late response would prove nothing about the next leader.
-            pending.take_if(|response| !response.is_empty());
+            // Discard a response that arrived after its timeout. It proves nothing about the next
+            // leader.
+            let is_answered = pending
+                .as_ref()
+                .is_some_and(|response| !response.is_empty());
+            if is_answered {
+                *pending = None;
+            }
             return None;
         }
 
@@ -199,9 +208,11 @@ impl Monitor {
             .map_or(LeaderLocation::Local, |roster| roster.leader())
     }
 
+    /// Probes the store periodically. The roster gets the result too, because a leader that cannot
+    /// use the store hands the leadership to a peer.
     async fn check_store(self: Arc<Self>, store: SharedStore) {
         loop {
-            // One request that fails is no reason to move the leadership.
+            // Try twice: one failed request is no reason to move the leadership.
             let probe = match store.check().await {
                 Ok(()) => Ok(()),
                 Err(_) => store.check().await,

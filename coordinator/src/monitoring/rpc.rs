@@ -45,7 +45,7 @@ async fn middleware(request: Request, next: Next) -> Response {
     response
 }
 
-/// Recorded when it is dropped, so that the calls count whose clients have given up.
+/// A call is recorded when this is dropped, so it counts even if its client has given up.
 struct Call {
     method: &'static str,
     /// None for a stream.

@@ -25,7 +25,9 @@ pub enum WorkerCondition {
 impl WorkerStatus {
     /// None for a worker that has left on purpose: it was removed, was drained, or has retired.
     pub fn of(worker: WorkerView<'_>) -> Option<WorkerStatus> {
-        let is_leaving = worker.is_draining || worker.cpu_millis == 0;
+        // A worker retires by advertising no CPUs.
+        let has_retired = worker.cpu_millis == 0;
+        let is_leaving = worker.is_draining || has_retired;
         let condition = match (worker.ready_session, worker.unhealthy_reason) {
             _ if worker.is_removed => return None,
             _ if worker.is_lost => WorkerCondition::Lost,

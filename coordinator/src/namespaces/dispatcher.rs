@@ -59,6 +59,7 @@ pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namesp
     }
 }
 
+/// Opens a namespace, and hands the backlog to its threads. After a failure, the rest stays queued.
 fn flush(registry: &NamespaceRegistry, namespace: &Namespace, backlog: &mut VecDeque<LeaderTask>) {
     let flushed: Result<(), Error> = isolated(|| {
         let services = registry.open(namespace)?;

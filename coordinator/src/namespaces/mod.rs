@@ -27,12 +27,15 @@ use crate::refusals::{check_reply, namespace_error};
 
 type OpenNamespaces = BTreeMap<Namespace, Arc<NamespaceServices>>;
 
+/// The services of all open namespaces.
+///
 /// Its methods block, except for [`opened`](Self::opened) and [`find`](Self::find); call them
 /// outside the async runtime.
 pub struct NamespaceRegistry {
     resources: ClusterResources,
     open: Mutex<OpenNamespaces>,
-    /// Held while a namespace opens, which must not delay the calls of the others.
+    /// Held while a namespace opens, so that it opens only once. Holding `open` for that long would
+    /// delay the calls to all other namespaces.
     opening: Mutex<()>,
 }
 
@@ -57,8 +60,8 @@ impl NamespaceRegistry {
         self.lock().clone()
     }
 
-    /// Removes a namespace unless it has finished runs, of which the state knows nothing. Its files
-    /// are left to [`delete_removed`](Self::delete_removed).
+    /// Removes a namespace unless it has runs. That is checked here, because the state machine knows
+    /// nothing of finished runs. The files are left to [`delete_removed`](Self::delete_removed).
     pub fn remove(&self, namespace: &Namespace) -> Result<(), Error> {
         if namespace.is_default() {
             return Err(namespace_error(namespace, NamespaceRefusal::IsDefault));
@@ -82,7 +85,7 @@ impl NamespaceRegistry {
     }
 
     /// Stops the services of removed namespaces, and deletes their files. The local directory goes
-    /// last, since it shows that there is something left to do.
+    /// last, because a namespace without one is taken for completely deleted.
     pub fn delete_removed(&self) -> Result<(), Error> {
         let ClusterResources {
             data_dir,
@@ -111,7 +114,8 @@ impl NamespaceRegistry {
     }
 
     /// Deletes the copies of output from before `horizon` on this coordinator and the workers, as
-    /// far as the histories have it. A worker's log segments mix all namespaces.
+    /// far as the histories have it. A worker's log segments mix all namespaces, so the namespace
+    /// whose history is furthest behind sets the limit for all.
     pub fn expire_output(&self, horizon: WallTime) -> Result<(), Error> {
         let mut until = horizon;
         for namespace in self.existing()? {

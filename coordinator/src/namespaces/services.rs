@@ -31,8 +31,8 @@ use crate::raft::handle::NamespaceHandle;
 use crate::raft::peers::{Roster, is_leader};
 use crate::worker_logs::WorkerLogs;
 
-/// Finished runs are cached in addition to files, in 1/n of `--cache-size`.
-const HISTORY_CACHE_SHARE: u64 = 10;
+/// The cache of finished runs gets `--cache-size` divided by this, on top of the cache of files.
+const HISTORY_CACHE_DIVISOR: u64 = 10;
 
 /// What the namespaces of a coordinator share, and from which each gets its part.
 pub struct ClusterResources {
@@ -58,7 +58,7 @@ pub struct NamespaceServices {
     pub runs: Arc<dyn RunService>,
     pub live: LiveRuns,
     pub blobs: ClusterBlobs,
-    /// Set by the transport at the first call, and kept here so that it goes with the namespace.
+    /// Set by the transport at the first call, and kept here to be dropped with the namespace.
     pub routes: OnceLock<Router>,
     pub(super) tasks: Mutex<TaskThreads>,
     _launcher: Launcher,
@@ -160,11 +160,12 @@ impl ClusterResources {
         shared: Option<&NamedStore>,
         driver: &NamespaceHandle,
     ) -> Result<ClusterHistory, Error> {
+        // A private store is only in the memory of this process, so it must not get the history.
         let durable = shared.filter(|shared| !shared.store.is_private());
         ClusterHistory::start(HistoryConfig {
             data_dir,
-            store: segment_store(durable, data_dir, &self.runtime)?,
-            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
+            store: open_segment_store(durable, data_dir, &self.runtime)?,
+            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_DIVISOR),
             logs: self.output.clone(),
             driver: driver.clone(),
             is_leader: is_leader(self.roster.clone()),
@@ -183,8 +184,9 @@ impl ClusterResources {
     }
 }
 
-/// The shared store if there is one, which takes over the runs that ended without it.
-fn segment_store(
+/// The store for the history: the shared store if there is one, or else the data directory. Moves
+/// the segments from a time without a shared store into the shared one.
+fn open_segment_store(
     shared: Option<&NamedStore>,
     data_dir: &Path,
     runtime: &Handle,

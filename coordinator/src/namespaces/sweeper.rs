@@ -77,11 +77,9 @@ fn serve(
             tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");
         }
 
-        // Use the majority's time: a single clock that is ahead would expire everything.
+        // Use the majority's time: a single clock that is ahead would expire everything. Nothing
+        // expires while that time is unknown.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
-        let horizon = now
-            .zip(retention)
-            .map(|(now, retention)| WallTime(now.0.saturating_sub_unsigned(retention.0)));
         let mut is_any_overdue = false;
         for (namespace, services) in registry.opened() {
             let _span = (!namespace.is_default())
@@ -98,7 +96,8 @@ fn serve(
                 && schedule.is_due()
                 && backend.has_current_history()
             {
-                if let Some(horizon) = horizon {
+                if let Some(retention) = retention {
+                    let horizon = retention_horizon(now, retention);
                     report("runs", isolated(|| backend.expire_runs(horizon)));
                 }
                 if schedule.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION) {
@@ -109,16 +108,13 @@ fn serve(
             is_any_overdue |= schedule.is_due();
         }
 
+        // Expiring output needs the current history of every namespace. A namespace that is still
+        // due could not be swept above, because its history is behind.
         if let Some(now) = now
             && output_schedule.is_due()
             && !is_any_overdue
         {
-            let horizon = now
-                .minus(OUTPUT_GRACE_PERIOD)
-                .max(horizon.unwrap_or_default());
-            if let Err(error) = isolated(|| registry.expire_output(horizon)) {
-                tracing::warn!("cannot remove expired logs: {error}");
-            }
+            sweep_output(registry, now, retention);
             output_schedule.advance();
         }
 
@@ -126,6 +122,23 @@ fn serve(
             return;
         }
     }
+}
+
+/// Deletes the copies of output on this coordinator and the workers. They are kept for the grace
+/// period or for `retention`, whichever is shorter.
+fn sweep_output(registry: &NamespaceRegistry, now: WallTime, retention: Option<Span>) {
+    let runs_horizon = retention.map(|retention| retention_horizon(now, retention));
+    let horizon = now
+        .minus(OUTPUT_GRACE_PERIOD)
+        .max(runs_horizon.unwrap_or_default());
+    if let Err(error) = isolated(|| registry.expire_output(horizon)) {
+        tracing::warn!("cannot remove expired logs: {error}");
+    }
+}
+
+/// Runs that ended before this time have expired.
+fn retention_horizon(now: WallTime, retention: Span) -> WallTime {
+    WallTime(now.0.saturating_sub_unsigned(retention.0))
 }
 
 fn report(kind: &str, removed: Result<usize, Error>) {

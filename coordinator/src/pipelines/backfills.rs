@@ -34,26 +34,28 @@ impl Pipelines {
         author: Submitter,
     ) -> Result<v1::CreateBackfillResponse, Error> {
         let name = &request.pipeline;
-        let id = optional_request_id(&request.request_id)?;
+        let request_id = optional_request_id(&request.request_id)?;
         let pipeline = self.find(name)?;
 
         let calendar = calendar_of(name, &pipeline)?;
         let range = parse_range(&calendar, &request.partitions)?;
-        let (first, last) = range
-            .clone()
-            .next()
-            .zip(range.clone().next_back())
-            .unwrap_or_default();
+        // A parsed range is never empty.
+        let first = range.clone().next().unwrap_or_default();
+        let last = range.clone().next_back().unwrap_or_default();
         let current = calendar.containing(clock::wall());
         check_not_in_future(&calendar, last, current)?;
         let max_runs = max_runs_or_default(request.max_runs)?;
 
-        let template = template::load(&self.blobs, pipeline.current_version().template, name, id)?;
+        let template = template::load(
+            &self.blobs,
+            pipeline.current_version().template,
+            name,
+            request_id,
+        )?;
         let graph = template.decode_graph()?;
-        start::check_complete(&graph, &template.parameters, &|name| {
-            graph.settings.binds(name)
-        })
-        .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
+        let is_set_per_run = |parameter: &str| graph.settings.binds(parameter);
+        start::check_complete(&graph, &template.parameters, &is_set_per_run)
+            .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
 
         let plan = BackfillPlan {
             version: pipeline.current,
@@ -82,12 +84,18 @@ impl Pipelines {
 
         // A repeated request may select nothing because its first attempt has started the runs.
         // Propose it anyway, so that the client gets the backfill that was created.
-        let is_needed =
-            !partitions.is_empty() || self.driver.read(move |state| state.has_answered(id))?;
+        let is_needed = !partitions.is_empty()
+            || self
+                .driver
+                .read(move |state| state.has_answered(request_id))?;
         let mut backfill = None;
         if is_needed && !request.dry_run {
-            let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
-            backfill = Some(self.backfill(id)?);
+            let change = PipelineChange::CreateBackfill {
+                request: request_id,
+                plan,
+            };
+            let backfill_id = self.change(name, change)?;
+            backfill = Some(self.backfill(backfill_id)?);
         }
 
         Ok(v1::CreateBackfillResponse {
@@ -97,6 +105,7 @@ impl Pipelines {
         })
     }
 
+    /// The backfills of one pipeline, or of all pipelines if `name` is empty. The newest is first.
     pub fn list_backfills(&self, name: &str) -> Result<Vec<v1::Backfill>, Error> {
         let pipelines: Vec<(Arc<str>, Arc<DeployedPipeline>)> = match name {
             "" => self.driver.read(|state| {

@@ -25,7 +25,7 @@ use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
 
 use super::{Pipelines, lookup, optional_request_id, start, template, version_diff};
-use crate::live_runs::explain::undefined_pool_message;
+use crate::live_runs::wait_messages::undefined_pool_message;
 use crate::refusals::pipeline_error;
 use crate::submit_yaml;
 
@@ -51,7 +51,13 @@ impl Pipelines {
         let old = match &pipeline {
             Some(pipeline) => {
                 check_same_project(&name, pipeline, &new, request.replace)?;
-                self.load_replaced(&name, pipeline, &mut warnings)?
+                match self.load_current(&name, pipeline) {
+                    Err(error) if error.code == Code::FilesMissing => {
+                        warnings.push(format!("{error}, so its parameters are not kept"));
+                        None
+                    }
+                    loaded => Some(loaded?),
+                }
             }
             None => None,
         };
@@ -69,10 +75,11 @@ impl Pipelines {
 
         let mut version = describe_version(&new);
         if is_changed && let Some(pipeline) = &pipeline {
-            warnings.extend(changed_project(&name, pipeline, &version));
+            warnings.extend(changed_project_warning(&name, pipeline, &version));
         }
 
-        let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
+        let mut activation =
+            self.prepare_activation(&name, pipeline.as_deref(), &graph, new.request)?;
         warnings.extend(self.activation_warnings(&activation, graph)?);
 
         let summary = if is_changed && request.dry_run {
@@ -118,56 +125,30 @@ impl Pipelines {
             });
         }
 
-        let version = match request.version {
-            // No version was named, so take the one before the current one.
-            0 => pipeline
-                .versions
-                .range(..pipeline.current)
-                .next_back()
-                .map(|(_, version)| version)
-                .ok_or_else(|| {
-                    let message = format!("{name} has no version before {}", pipeline.current);
-                    Error::new(Code::NotFound, message)
-                        .with_help(format!("dagmar pipeline show {name}"))
-                }),
-            number => (pipeline.versions.get(&number))
-                .ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchVersion(number))),
-        }?;
+        let version = rollback_target(name, &pipeline, request.version)?;
         let new = template::load(&self.blobs, version.template, name, id)?;
-        let old = self.load_replaced(name, &pipeline, &mut Vec::new())?;
-        let changes = old
-            .map(|old| version_diff::between(&self.blobs, &old, &new))
-            .transpose()?;
-        let mut activation = self.activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
+        let changes = match self.load_current(name, &pipeline) {
+            Err(error) if error.code == Code::FilesMissing => Vec::new(),
+            old => version_diff::between(&self.blobs, &old?, &new)?,
+        };
+        let mut activation =
+            self.prepare_activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
         activation.version = NewVersion::RolledBack(version.number);
         self.change(name, PipelineChange::Activate(activation))?;
         let pipeline = Some(self.summary(name, &*self.find(name)?));
-        Ok(v1::RollBackPipelineResponse {
-            pipeline,
-            changes: changes.unwrap_or_default(),
-        })
+        Ok(v1::RollBackPipelineResponse { pipeline, changes })
     }
 
-    /// The template of the current version. A lost template is only a warning, because deploying
-    /// again is the way to repair it.
-    fn load_replaced(
-        &self,
-        name: &str,
-        pipeline: &DeployedPipeline,
-        warnings: &mut Vec<String>,
-    ) -> Result<Option<Submission>, Error> {
+    /// The template of the current version. Callers go on without it if its files are missing,
+    /// because replacing the version is the way to repair that.
+    fn load_current(&self, name: &str, pipeline: &DeployedPipeline) -> Result<Submission, Error> {
         let digest = pipeline.current_version().template;
-        match template::load(&self.blobs, digest, name, RequestId::default()) {
-            Err(error) if error.code == Code::FilesMissing => {
-                warnings.push(format!("{error}, so its parameters are not kept"));
-                Ok(None)
-            }
-            loaded => loaded.map(Some),
-        }
+        template::load(&self.blobs, digest, name, RequestId::default())
     }
 
-    /// A checked activation of this graph, whose version the caller fills in.
-    fn activation(
+    /// Builds the activation of a graph, and checks that the state would accept it. Its `version` is
+    /// a placeholder, which the caller must replace before proposing it.
+    fn prepare_activation(
         &self,
         name: &str,
         pipeline: Option<&DeployedPipeline>,
@@ -182,11 +163,12 @@ impl Pipelines {
                 .as_ref()
                 .map(|objects| objects.url.clone())
         };
-        // An unchanged prefix keeps its watch, so a rollback works while the bucket is unavailable.
-        let is_watched =
+        // An `objects` trigger starts from a listing of its URL. If the URL is unchanged, the state
+        // keeps its listing, so that a rollback works even while the bucket is unavailable.
+        let has_same_url =
             pipeline.is_some_and(|pipeline| url(&pipeline.settings) == url(&graph.settings));
         let activation = Activation {
-            objects: if is_watched {
+            objects: if has_same_url {
                 None
             } else {
                 self.objects.baseline(&graph.settings)?
@@ -216,8 +198,8 @@ impl Pipelines {
         activation: &Activation,
         graph: Graph,
     ) -> Result<Vec<String>, Error> {
-        let mut warnings = self.undeployed(activation)?;
-        warnings.extend(skipped_partitions(&graph.settings)?);
+        let mut warnings = self.undeployed_warnings(activation)?;
+        warnings.extend(skipped_partitions_warning(&graph.settings)?);
         let pools = self
             .driver
             .read(move |state| state.undefined_pools(&graph))?;
@@ -226,7 +208,7 @@ impl Pipelines {
     }
 
     /// Warns about the pipelines that a version depends on, and that do not exist yet.
-    fn undeployed(&self, activation: &Activation) -> Result<Vec<String>, Error> {
+    fn undeployed_warnings(&self, activation: &Activation) -> Result<Vec<String>, Error> {
         let mut names = [
             &activation.settings.triggers.success[..],
             &activation.children,
@@ -241,6 +223,25 @@ impl Pipelines {
             .map(|name| format!("pipeline {name} is not deployed yet"))
             .collect())
     }
+}
+
+/// The version with this number. The number 0 stands for the version before the current one.
+fn rollback_target<'a>(
+    name: &str,
+    pipeline: &'a DeployedPipeline,
+    number: u32,
+) -> Result<&'a PipelineVersion, Error> {
+    if number != 0 {
+        let version = pipeline.versions.get(&number);
+        return version.ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchVersion(number)));
+    }
+    let Some((_, previous)) = pipeline.versions.range(..pipeline.current).next_back() else {
+        let message = format!("{name} has no version before {}", pipeline.current);
+        return Err(
+            Error::new(Code::NotFound, message).with_help(format!("dagmar pipeline show {name}"))
+        );
+    };
+    Ok(previous)
 }
 
 /// The pipeline as it would be after the deployment, for a dry run.
@@ -261,7 +262,7 @@ fn draft(
 }
 
 /// Warns if a version comes from another project than the one that it replaces.
-fn changed_project(
+fn changed_project_warning(
     name: &str,
     pipeline: &DeployedPipeline,
     version: &PipelineVersion,
@@ -271,8 +272,9 @@ fn changed_project(
         .then(|| format!("the previous version of {name} was deployed from {project}"))
 }
 
-/// Warns if a schedule is less frequent than the partitions, since it runs only the last of them.
-fn skipped_partitions(settings: &PipelineSettings) -> Result<Option<String>, Error> {
+/// Warns if a schedule is less frequent than the partitions, because each scheduled run covers only
+/// the last complete partition.
+fn skipped_partitions_warning(settings: &PipelineSettings) -> Result<Option<String>, Error> {
     let Some((schedule, calendar)) = settings.cluster_schedule()?.zip(settings.calendar()?) else {
         return Ok(None);
     };
@@ -305,8 +307,10 @@ fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
     .with_help("set `name` in the pipeline, or pass --name"))
 }
 
-/// Many projects have a pipeline of the same name. Only a repository identifies a project: its
-/// directory differs from one checkout to the next.
+/// Refuses to overwrite another project's pipeline of the same name, unless `replaces` allows it.
+///
+/// Projects are compared only if both have a remote repository. Otherwise a project is named by its
+/// directory, which differs from one checkout to the next.
 fn check_same_project(
     name: &str,
     pipeline: &DeployedPipeline,
@@ -369,9 +373,9 @@ fn keep_parameters(
     let old_graph = old.decode_graph()?;
     let is_kept = |name: &str| {
         let was_removed = declares(&old_graph, name) && !declares(graph, name);
-        is_explicit(old, name)
-            && !(is_explicit(new, name) || was_removed || graph.settings.binds(name))
-            && !unset.iter().any(|unset_name| unset_name == name)
+        let has_new_value = is_explicit(new, name) || graph.settings.binds(name);
+        let is_unset = unset.iter().any(|unset_name| unset_name == name);
+        is_explicit(old, name) && !was_removed && !has_new_value && !is_unset
     };
 
     let kept: Vec<_> = old
@@ -415,12 +419,17 @@ fn is_explicit(submission: &Submission, name: &str) -> bool {
 /// value which triggered runs need.
 fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
     let settings = &graph.settings;
-    if let Some((name, _)) = template.parameters.iter().find(|(name, _)| {
+    let is_partition_parameter = |name: &str| {
         settings
             .partition
             .as_ref()
             .is_some_and(|partitioning| partitioning.parameter_names().contains(&name.to_string()))
-    }) {
+    };
+    let fixed = template
+        .parameters
+        .iter()
+        .find(|(name, _)| is_partition_parameter(name));
+    if let Some((name, _)) = fixed {
         return Err(Error::new(
             Code::Usage,
             format!("a deployment cannot fix {name}: each run has its own"),
@@ -430,12 +439,13 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
         )));
     }
 
-    let is_supplied = |name: &str| {
+    // Without triggers, whoever starts a run can supply any missing value.
+    let may_be_missing = |name: &str| {
         settings.triggers.is_empty()
             || settings.binds(name)
             || (name == OBJECT_PARAMETER && settings.triggers.objects.is_some())
     };
-    start::check_complete(graph, &template.parameters, &is_supplied)
+    start::check_complete(graph, &template.parameters, &may_be_missing)
         .map_err(|error| error.with_detail("runs that `on` triggers cannot start without it"))
 }
 
@@ -485,7 +495,9 @@ mod tests {
                  on: {{schedule: '{cron}'}}\nsteps: {{a: {{type: stub}}}}"
             );
             let graph = dagmar_compiler::compile("p.yaml", &text).graph.unwrap();
-            skipped_partitions(&graph.settings).unwrap().is_some()
+            skipped_partitions_warning(&graph.settings)
+                .unwrap()
+                .is_some()
         };
         assert!(skips("hour", "0 2 * * *") && skips("day", "0 2 * * MON-FRI"));
         assert!(!skips("day", "0 2 * * *") && !skips("hour", "*/30 * * * *"));

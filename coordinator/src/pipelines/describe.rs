@@ -78,30 +78,27 @@ impl Pipelines {
             )?
         };
 
-        // The rest is useful even while the store is unavailable.
+        // Only the parameters need the store. If it is unavailable, describe everything else.
+        let mut parameters = Vec::new();
+        let mut declared_parameters = Vec::new();
         let digest = pipeline.current_version().template;
-        let template = template::load(&self.blobs, digest, name, RequestId::default())
-            .inspect_err(|error| summary.errors.push(error.message.clone()));
-        let declared = template
-            .as_ref()
-            .map(|template| settable_parameters(template, &pipeline.settings));
-        let declared_parameters = declared.unwrap_or_default();
-        let parameters = template
-            .map(|template| template.parameters)
-            .unwrap_or_default();
-        let visible = parameters
-            .iter()
-            .filter(|(name, _)| !parameter::is_hidden(name));
-        let upstream = pipeline.settings.triggers.success.iter();
-        let is_awaited = |name: &&String| {
-            pipeline.settings.partition.is_none() && !pipeline.successes.contains_key(*name)
-        };
+        match template::load(&self.blobs, digest, name, RequestId::default()) {
+            Ok(template) => {
+                parameters = visible_values(&template);
+                declared_parameters = settable_parameters(&template, &pipeline.settings);
+            }
+            Err(error) => summary.errors.push(error.message),
+        }
+
         Ok(v1::GetPipelineResponse {
             pipeline: Some(summary),
-            versions: pipeline.versions.values().rev().map(version).collect(),
-            parameters: visible
-                .map(|(name, value)| named_value(name, value))
+            versions: pipeline
+                .versions
+                .values()
+                .rev()
+                .map(version_to_wire)
                 .collect(),
+            parameters,
             declared_parameters,
             partitions: page.partitions,
             older_partitions: page.older,
@@ -114,7 +111,7 @@ impl Pipelines {
                 .collect(),
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
-            waiting_for: upstream.filter(is_awaited).cloned().collect(),
+            waiting_for: awaited_upstream(&pipeline),
         })
     }
 
@@ -153,7 +150,7 @@ impl Pipelines {
         v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
-            version: Some(version(pipeline.current_version())),
+            version: Some(version_to_wire(pipeline.current_version())),
             paused_by: pipeline.paused_by.clone().unwrap_or_default(),
             cron: triggers
                 .schedule
@@ -191,7 +188,7 @@ impl Pipelines {
             deadline: settings.deadline.map(duration),
             active_runs: pipeline.active_runs().len() as u32,
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
-            last_run: pipeline.last_run.as_ref().map(run),
+            last_run: pipeline.last_run.as_ref().map(run_to_wire),
             errors: [
                 self.launch_errors.message(name),
                 self.objects.error_of(name),
@@ -243,13 +240,38 @@ impl DeployedPipelines for Pipelines {
     }
 }
 
+/// The upstream pipelines that have yet to succeed before the next run. Empty for a pipeline with
+/// partitions, each of which waits on its own.
+fn awaited_upstream(pipeline: &DeployedPipeline) -> Vec<String> {
+    if pipeline.settings.partition.is_some() {
+        return Vec::new();
+    }
+    let upstream = pipeline.settings.triggers.success.iter();
+    upstream
+        .filter(|name| !pipeline.successes.contains_key(*name))
+        .cloned()
+        .collect()
+}
+
+fn visible_values(template: &Submission) -> Vec<v1::NamedValue> {
+    template
+        .parameters
+        .iter()
+        .filter(|(name, _)| !parameter::is_hidden(name))
+        .map(|(name, value)| named_value(name, value))
+        .collect()
+}
+
 /// The parameters that a user can set. This excludes the start and the end of a partition, which
 /// follow from its key.
 fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Vec<v1::Parameter> {
     let derived: Vec<String> = settings
         .partition
         .iter()
-        .flat_map(|partitioning| partitioning.parameter_names().into_iter().skip(1))
+        .flat_map(|partitioning| {
+            let [_key, start, end] = partitioning.parameter_names();
+            [start, end]
+        })
         .collect();
     // The graph was verified when it was deployed.
     let mut declared = v1::Graph::decode(&template.graph[..])
@@ -261,7 +283,8 @@ fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Ve
     declared
 }
 
-/// Some partitions, and the ranges of the same length on both sides.
+/// One page of partitions. `older` and `newer` are the ranges that a client requests to get the
+/// adjacent pages, and are empty if there is no such page.
 #[derive(Default)]
 struct PartitionPage {
     partitions: Vec<v1::PartitionStatus>,
@@ -283,38 +306,51 @@ fn partition_page(
         .keys()
         .next_back()
         .map_or(complete, |latest| complete.max(*latest));
-    let (listed, first, last, count) = if range.is_empty() {
-        let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
-        (
-            recent_partitions(pipeline, calendar, first..=complete),
-            first,
-            newest,
-            RECENT_PARTITIONS,
-        )
-    } else {
-        let listed: Vec<PartitionNo> = parse_range(calendar, range)?.collect();
-        let [first, last] =
-            [listed.first(), listed.last()].map(|number| *number.unwrap_or(&oldest));
-        (listed, first, last, last.0 - first.0 + 1)
-    };
+    let existing = oldest..=newest;
 
-    let text = |from: i32, to: i32| {
-        let from = oldest.max(PartitionNo(from));
-        let to = newest.min(PartitionNo(to));
-        if from > to {
-            return String::new();
-        }
-        format!("{}..{}", calendar.key(from), calendar.key(to))
-    };
+    let listed: Vec<PartitionNo>;
+    let older;
+    let newer;
+    if range.is_empty() {
+        let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
+        listed = recent_partitions(pipeline, calendar, first..=complete);
+        older = format_range(
+            calendar,
+            first.0 - RECENT_PARTITIONS..=first.0 - 1,
+            &existing,
+        );
+        newer = String::new();
+    } else {
+        listed = parse_range(calendar, range)?.collect();
+        let first = listed.first().unwrap_or(&oldest).0;
+        let last = listed.last().unwrap_or(&oldest).0;
+        let count = last - first + 1;
+        older = format_range(calendar, first - count..=first - 1, &existing);
+        newer = format_range(calendar, last + 1..=last + count, &existing);
+    }
 
     Ok(PartitionPage {
         partitions: listed
             .into_iter()
             .map(|number| partition_status(pipeline, calendar, number))
             .collect(),
-        older: text(first.0 - count, first.0 - 1),
-        newer: text(last.0 + 1, last.0 + count),
+        older,
+        newer,
     })
+}
+
+/// The existing partitions among `numbers`, such as `2026-10-01..2026-10-31`. Empty if none exists.
+fn format_range(
+    calendar: &Calendar<'_>,
+    numbers: RangeInclusive<i32>,
+    existing: &RangeInclusive<PartitionNo>,
+) -> String {
+    let first = PartitionNo(*numbers.start()).max(*existing.start());
+    let last = PartitionNo(*numbers.end()).min(*existing.end());
+    if first > last {
+        return String::new();
+    }
+    format!("{}..{}", calendar.key(first), calendar.key(last))
 }
 
 pub(super) fn calendar_of<'a>(
@@ -347,45 +383,48 @@ fn numbers(
     (range.start().0..=range.end().0).map(PartitionNo)
 }
 
-/// The latest partitions, and the latest of the others that have a run or wait for one.
+/// All partitions in `window`, plus the newest ones outside it that have a run or wait for one.
 fn recent_partitions(
     pipeline: &DeployedPipeline,
     calendar: &Calendar<'_>,
-    latest: RangeInclusive<PartitionNo>,
+    window: RangeInclusive<PartitionNo>,
 ) -> Vec<PartitionNo> {
     let others = pipeline
         .partitions
         .iter()
         .rev()
         .filter(|(number, row)| {
-            !latest.contains(number)
-                && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
+            !window.contains(number)
+                && (row.latest.is_some()
+                    || !awaited_conditions(pipeline, calendar, **number).is_empty())
         })
         .map(|(number, _)| *number)
         .take(RECENT_PARTITIONS as usize);
-    let mut recent: Vec<PartitionNo> = numbers(latest.clone()).chain(others).collect();
+    let mut recent: Vec<PartitionNo> = numbers(window.clone()).chain(others).collect();
     recent.sort_unstable();
     recent
 }
 
-/// The conditions that a partition without a run waits for. It waits for none if no condition holds
-/// yet, or if the schedule is past it: then only a backfill starts it.
-fn awaited<'a>(
+/// The conditions that a partition waits for before its first run. A partition counts as waiting
+/// only once at least one of its conditions is met.
+fn awaited_conditions<'a>(
     pipeline: &'a DeployedPipeline,
     calendar: &Calendar<'_>,
     number: PartitionNo,
 ) -> Vec<Condition<'a>> {
-    let row = pipeline
-        .partitions
-        .get(&number)
-        .filter(|row| row.latest.is_none() && row.met != MetConditions::default());
-    let unmet = row
-        .map(|row| row.met.unmet(&pipeline.settings))
-        .unwrap_or_default();
-    let is_past = pipeline
+    let Some(row) = pipeline.partitions.get(&number) else {
+        return Vec::new();
+    };
+    if row.latest.is_some() || row.met == MetConditions::default() {
+        return Vec::new();
+    }
+
+    let unmet = row.met.unmet(&pipeline.settings);
+    // The schedule never returns to a partition that it has passed. Only a backfill starts that.
+    let has_schedule_passed = pipeline
         .next_time
         .is_none_or(|next| calendar.last_complete(next) > number);
-    if is_past && unmet.contains(&Condition::Schedule) {
+    if has_schedule_passed && unmet.contains(&Condition::Schedule) {
         Vec::new()
     } else {
         unmet
@@ -397,7 +436,7 @@ pub(super) fn partition_status(
     calendar: &Calendar<'_>,
     number: PartitionNo,
 ) -> v1::PartitionStatus {
-    let waiting_for: Vec<String> = (awaited(pipeline, calendar, number).into_iter())
+    let waiting_for: Vec<String> = (awaited_conditions(pipeline, calendar, number).into_iter())
         .map(|condition| match condition {
             Condition::Schedule => "schedule".to_owned(),
             Condition::Success(name) => format!("success of {name}"),
@@ -421,12 +460,12 @@ pub(super) fn partition_status(
     v1::PartitionStatus {
         key: calendar.key(number),
         state: state.into(),
-        run: latest.map(run),
+        run: latest.map(run_to_wire),
         waiting_for,
     }
 }
 
-fn run(run: &PipelineRun) -> v1::PipelineRun {
+fn run_to_wire(run: &PipelineRun) -> v1::PipelineRun {
     v1::PipelineRun {
         run_id: run.id.to_string(),
         status: run_status_to_wire(run.status),
@@ -435,7 +474,7 @@ fn run(run: &PipelineRun) -> v1::PipelineRun {
     }
 }
 
-fn version(version: &PipelineVersion) -> v1::PipelineVersion {
+fn version_to_wire(version: &PipelineVersion) -> v1::PipelineVersion {
     let PipelineVersion {
         number,
         created,

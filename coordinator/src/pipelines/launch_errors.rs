@@ -9,8 +9,8 @@ use dagmar_common::error::Error;
 pub struct LaunchErrors(Mutex<BTreeMap<Arc<str>, Error>>);
 
 impl LaunchErrors {
-    /// Returns the message to report, once for each kind of error: its text may have numbers that
-    /// change with every attempt.
+    /// Replaces the pipeline's error, and returns a message to report if the error code is new.
+    /// Texts are not compared, since they may have numbers that change with every attempt.
     pub fn record(&self, pipeline: &Arc<str>, error: &Error) -> Option<String> {
         let message = format!("cannot start a run of {pipeline}: {error}");
         let previous = self

@@ -1,6 +1,7 @@
 //! The launcher: the leader's thread that proposes scheduled times and submits due runs.
 //!
-//! It remembers nothing that matters. The state drops whatever it proposes twice or too late.
+//! Any leader can take over at any time: the launcher stores nothing, and the state machine ignores
+//! a proposal that arrives twice or too late.
 //!
 //! When a trigger fires, the state machine records a *due run* with a number, its *ticket*. It
 //! cannot start the run itself, because the pipeline's template is in the blob store. The launcher
@@ -15,9 +16,10 @@ use crossbeam_channel::{Receiver, Sender, bounded, select, unbounded};
 use dagmar_api::{DueTicket, RetryRequest, RetrySource, StartMode, new_request_id};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::deployment::{Launch, ON_TIME, PipelineChange};
+use dagmar_coordinator_core::deployment::{Launch, ON_TIME, PipelineChange, TriggerWork};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
@@ -29,7 +31,7 @@ use crate::raft::handle::WatchFilter;
 use crate::raft::peers::{LeaderLocation, Roster};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Concurrent submissions share entries of the log.
+/// How many pipelines launch at once. Concurrent submissions share entries of the log.
 const THREADS_MAX: usize = 16;
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
@@ -47,14 +49,12 @@ impl Launcher {
         run_sinks: RunSinks,
     ) -> io::Result<Launcher> {
         let (stop, stopped) = bounded(0);
-        let backoffs = BTreeMap::new();
-        let last_time = None;
         let work = LauncherThread {
             pipelines,
             roster,
             run_sinks,
-            backoffs,
-            last_time,
+            backoffs: BTreeMap::new(),
+            last_round_at: None,
         };
         let serve = move || work.serve(&woken, &stopped);
         std::thread::Builder::new()
@@ -71,10 +71,11 @@ struct LauncherThread {
     /// The pipelines whose last launch has failed.
     backoffs: BTreeMap<Arc<str>, Backoff>,
     /// The time of the last round of this leadership.
-    last_time: Option<WallTime>,
+    last_round_at: Option<WallTime>,
 }
 
 struct Backoff {
+    /// The version of the pipeline that failed to launch.
     version: u32,
     delay: Duration,
     until: Instant,
@@ -123,7 +124,7 @@ impl LauncherThread {
     fn round(&mut self) -> Result<bool, Error> {
         let roster = self.roster.as_ref();
         if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
-            self.last_time = None;
+            self.last_round_at = None;
             self.backoffs.clear();
             self.pipelines.launch_errors.clear();
             return Ok(false);
@@ -135,42 +136,49 @@ impl LauncherThread {
         );
         // After a change of leader or a clock that went back, the next scheduled times in the state
         // may be too far in the future.
-        let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
+        let may_be_ahead = self
+            .last_round_at
+            .is_none_or(|last| last.since(now) > ON_TIME);
         let read = move |state: NamespaceView<'_>| {
             (state.trigger_work(now, may_be_ahead), state.launches())
         };
         let (work, launches) = self.pipelines.driver.monotonic().read(read)?;
-        let mut commands = Vec::new();
-        for work in work {
-            match isolated(|| work.commands(now)) {
-                Ok(planned) => commands.extend(planned),
-                Err(error) => self.report(&work.name, &error),
-            }
-        }
-
-        let mut has_planned = false;
-        if !commands.is_empty() {
-            let replies = self.pipelines.driver.cluster().propose_all(commands)?;
-            has_planned = replies.contains(&Reply::Done);
-        }
-        self.last_time = Some(now);
-        Ok(self.launch_all(launches, now)? || has_planned)
+        let has_fired = self.fire_triggers(work, now)?;
+        self.last_round_at = Some(now);
+        let has_launched = self.launch_all(launches, now)?;
+        Ok(has_fired || has_launched)
     }
 
+    /// Proposes the commands that make runs due. Returns whether the state has accepted any.
+    fn fire_triggers(&self, work: Vec<TriggerWork>, now: WallTime) -> Result<bool, Error> {
+        let mut commands = Vec::new();
+        for pipeline in work {
+            match isolated(|| pipeline.commands(now)) {
+                Ok(planned) => commands.extend(planned),
+                Err(error) => self.report(&pipeline.name, &error),
+            }
+        }
+        if commands.is_empty() {
+            return Ok(false);
+        }
+
+        let replies = self.pipelines.driver.cluster().propose_all(commands)?;
+        Ok(replies.contains(&Reply::Done))
+    }
+
+    /// Starts due runs. Returns whether another round should follow at once.
     fn launch_all(&mut self, mut launches: Vec<Launch>, now: WallTime) -> Result<bool, Error> {
-        // A new version may fix the failure, so it does not wait for the backoff.
-        launches.retain(|launch| {
-            let backoff = self.backoffs.get(&launch.name);
-            backoff.is_none_or(|backoff| {
-                backoff.version != launch.version || backoff.until <= Instant::now()
-            })
-        });
-        let by_pipeline: Vec<&[Launch]> = launches.chunk_by(|a, b| a.name == b.name).collect();
+        launches.retain(|launch| !self.is_backing_off(launch));
+        let by_pipeline: Vec<&[Launch]> = group_by_pipeline(&launches).collect();
         let pipelines = &*self.pipelines;
         let outcomes = in_parallel(&by_pipeline, |launches| {
             pipelines.launch_in_order(launches, now)
         });
+        self.handle_outcomes(outcomes)
+    }
 
+    /// Returns false if each pipeline is stuck on a failed launch.
+    fn handle_outcomes(&mut self, outcomes: Vec<LaunchOutcome<'_>>) -> Result<bool, Error> {
         // A launch also fails if it became obsolete meanwhile, for example because its pipeline was
         // removed. Read the state again, to report only those that are still due.
         let has_failures = outcomes
@@ -182,8 +190,7 @@ impl LauncherThread {
             Vec::new()
         };
 
-        let remaining: BTreeMap<&str, &[Launch]> = remaining
-            .chunk_by(|a, b| a.name == b.name)
+        let remaining: BTreeMap<&str, &[Launch]> = group_by_pipeline(&remaining)
             .map(|launches| (&*launches[0].name, launches))
             .collect();
         let is_due = |launch: &Launch| {
@@ -197,7 +204,15 @@ impl LauncherThread {
             match outcome {
                 LaunchOutcome::Failed { launch, .. } if !is_due(launch) => has_progressed = true,
                 LaunchOutcome::Failed { launch, error } => {
-                    has_progressed |= self.on_failure(launch.clone(), &error)?;
+                    self.report(&launch.name, &error);
+                    // A run that cannot be retried must not hold up the other partitions. Any other
+                    // failure concerns the whole pipeline, whose runs stay due until it is fixed.
+                    if launch.retry.is_some() && !error.code.is_transient() {
+                        self.abandon(launch)?;
+                        has_progressed = true;
+                    } else {
+                        self.back_off(launch);
+                    }
                 }
                 LaunchOutcome::AllStarted { pipeline } => {
                     self.backoffs.remove(&pipeline);
@@ -209,19 +224,14 @@ impl LauncherThread {
         Ok(has_progressed)
     }
 
-    /// Abandons a failed launch and returns true, or backs off and returns false.
-    fn on_failure(&mut self, launch: Launch, error: &Error) -> Result<bool, Error> {
-        self.report(&launch.name, error);
-        // A run that cannot be retried must not hold up the other partitions. Any other failure
-        // concerns the whole pipeline, whose runs stay due until it is fixed.
-        if launch.retry.is_some() && !error.code.is_transient() {
-            let abandon = PipelineChange::Abandon {
-                ticket: launch.due.ticket,
-            };
-            self.pipelines.change(&launch.name, abandon)?;
-            return Ok(true);
-        }
+    fn abandon(&self, launch: &Launch) -> Result<(), Error> {
+        let ticket = launch.due.ticket;
+        self.pipelines
+            .change(&launch.name, PipelineChange::Abandon { ticket })?;
+        Ok(())
+    }
 
+    fn back_off(&mut self, launch: &Launch) {
         let previous = self.backoffs.get(&launch.name);
         let delay = previous.map_or(POLL_INTERVAL, |backoff| BACKOFF_MAX.min(backoff.delay * 2));
         let backoff = Backoff {
@@ -229,8 +239,14 @@ impl LauncherThread {
             delay,
             until: Instant::now() + delay,
         };
-        self.backoffs.insert(launch.name, backoff);
-        Ok(false)
+        self.backoffs.insert(launch.name.clone(), backoff);
+    }
+
+    /// A new version may fix the failure, so it does not wait for the backoff.
+    fn is_backing_off(&self, launch: &Launch) -> bool {
+        self.backoffs.get(&launch.name).is_some_and(|backoff| {
+            backoff.version == launch.version && Instant::now() < backoff.until
+        })
     }
 
     fn report(&self, name: &Arc<str>, error: &Error) {
@@ -242,7 +258,7 @@ impl LauncherThread {
 }
 
 impl Pipelines {
-    /// Starts the due runs of one pipeline, and stops at the first failure.
+    /// Starts the due runs of one pipeline until one fails. `launches` must not be empty.
     fn launch_in_order<'a>(&self, launches: &'a [Launch], now: WallTime) -> LaunchOutcome<'a> {
         for launch in launches {
             if let Err(error) = isolated(|| self.launch(launch, now)) {
@@ -264,10 +280,7 @@ impl Pipelines {
         // A backfill of single steps retries the partition's earlier run. If that run has been
         // removed, start a new one instead.
         if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
-            && !self
-                .runs
-                .summary(run)
-                .is_err_and(|error| error.code == Code::NotFound)
+            && !self.is_run_removed(run)
         {
             let selection = RetrySelection::Named(steps.iter().cloned().collect());
             let author = launch.backfill_author.clone();
@@ -291,6 +304,17 @@ impl Pipelines {
         tracing::info!(%run, "started a run of a deployed pipeline");
         Ok(())
     }
+
+    fn is_run_removed(&self, run: &RunId) -> bool {
+        self.runs
+            .summary(run)
+            .is_err_and(|error| error.code == Code::NotFound)
+    }
+}
+
+/// Relies on [`NamespaceView::launches`] listing the launches of one pipeline next to each other.
+fn group_by_pipeline(launches: &[Launch]) -> impl Iterator<Item = &[Launch]> {
+    launches.chunk_by(|a, b| a.name == b.name)
 }
 
 /// This host's time, unless it is far from the time that a majority of coordinators has reached.
@@ -300,7 +324,7 @@ fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
         .unwrap_or(local)
 }
 
-/// The results are in any order.
+/// Applies `work` to each item, on up to `THREADS_MAX` threads. The results are in any order.
 fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = std::sync::atomic::AtomicUsize::new(0);
     let (sender, results) = unbounded();

@@ -45,6 +45,7 @@ pub struct Pipelines {
 }
 
 impl Pipelines {
+    /// Pauses the pipeline in the name of `by`, or resumes it if `by` is None.
     pub fn pause(&self, name: &str, by: Option<Submitter>) -> Result<v1::PipelineSummary, Error> {
         self.find(name)?;
         self.change(
@@ -89,7 +90,8 @@ impl Pipelines {
         Ok(self.driver.read(read)?)
     }
 
-    /// Returns when the change is durable, with the number of what it has created.
+    /// Proposes a change and waits until it is durable. Returns the number of the version or the
+    /// backfill that it has created, or 0 for any other change.
     fn change(&self, name: &str, change: PipelineChange) -> Result<u64, Error> {
         let reply = self
             .driver
@@ -123,7 +125,7 @@ fn find(driver: &NamespaceHandle, name: &str) -> Result<Arc<DeployedPipeline>, E
     })
 }
 
-/// The id of a request whose client need not send one.
+/// Parses the request id that a client has sent, or generates one if it has sent none.
 fn optional_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
     if bytes.is_empty() {
         new_request_id()

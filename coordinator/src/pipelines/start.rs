@@ -43,11 +43,11 @@ impl Pipelines {
         let arguments = BTreeMap::from_iter(parameters);
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
 
-        // First, because the current version may no longer accept these parameters.
+        // Look for a duplicate first: the current version may no longer accept its parameters.
         if let Some(response) = self.find_duplicate(&name, key.as_deref(), &arguments)? {
             return Ok(response);
         }
-        let texts: Vec<String> = arguments
+        let assignments: Vec<String> = arguments
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
@@ -59,11 +59,11 @@ impl Pipelines {
             ..RunDeployment::default()
         };
         let sources = ParameterSources {
-            arguments: &texts,
+            arguments: &assignments,
             ..ParameterSources::default()
         };
-        let request = optional_request_id(&request.request_id)?;
-        let mut submission = self.instantiate(deployment, request, sources, None)?;
+        let request_id = optional_request_id(&request.request_id)?;
+        let mut submission = self.instantiate(deployment, request_id, sources, None)?;
         submission.context.submitter = Some(submitter);
         if !tag.is_empty() {
             submission.tag = tag;
@@ -73,20 +73,15 @@ impl Pipelines {
             submission.is_id_generated = false;
         }
 
-        let response = describe(&submission.run, &submission.context);
-        let partition = submission.context.partition.as_ref();
-        let open = partition
-            .filter(|partition| partition.end_time > Some(clock::wall()))
-            .map(|partition| {
-                format!(
-                    "{} has not ended yet, so this run may not see all of its data",
-                    partition.key
-                )
-            });
+        let response = response_for(&submission.run, &submission.context);
+        let partition_warning = unfinished_partition_warning(&submission.context);
         match self.runs.submit(submission.into()) {
             Ok(started) => Ok(v1::StartPipelineResponse {
                 run_id: started.run.to_string(),
-                warnings: open.into_iter().chain(started.warnings).collect(),
+                warnings: partition_warning
+                    .into_iter()
+                    .chain(started.warnings)
+                    .collect(),
                 ..response
             }),
             // A concurrent request with the same key may have won.
@@ -97,14 +92,17 @@ impl Pipelines {
         }
     }
 
-    /// The submission of a run of the current version. `sources` has the values of
-    /// `deployment.arguments`, and `partition` is the default for the pipeline's partition.
+    /// Builds the submission of a run from the template of the pipeline's current version.
+    ///
+    /// The run takes the values of its arguments from `sources`; `deployment.arguments` is the
+    /// record of the same arguments. `default_partition` is the key of the partition to run unless
+    /// a parameter names one.
     fn instantiate(
         &self,
         mut deployment: RunDeployment,
         request: RequestId,
         sources: ParameterSources<'_>,
-        partition: Option<&str>,
+        default_partition: Option<&str>,
     ) -> Result<Submission, Error> {
         let name = deployment.pipeline.clone();
         let pipeline = self.find(&deployment.pipeline)?;
@@ -117,8 +115,8 @@ impl Pipelines {
             run,
             ..
         } = &mut submission;
-        for name in deployment.arguments.keys() {
-            check_known(&graph, parameters, name)?;
+        for argument in deployment.arguments.keys() {
+            check_known(&graph, parameters, argument)?;
         }
         *parameters = merge(
             &graph,
@@ -127,7 +125,8 @@ impl Pipelines {
                 ..sources
             },
         )?;
-        if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(partition) {
+        if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(default_partition)
+        {
             // Insert the default first: of two values with one name, `bind` keeps the later.
             parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
         }
@@ -138,7 +137,7 @@ impl Pipelines {
         deployment.version = version.number;
         context.deployment = Some(deployment);
         logical_time::bind(&graph, parameters, context, clock::wall())?;
-        check_complete(&graph, parameters, &|_| false)?;
+        check_all_set(&graph, parameters)?;
         if let Some((calendar, partition)) =
             graph.settings.calendar()?.zip(context.partition.as_ref())
         {
@@ -148,6 +147,7 @@ impl Pipelines {
         Ok(submission)
     }
 
+    /// The response for the run that an earlier request with this idempotency key has started.
     fn find_duplicate(
         &self,
         name: &str,
@@ -166,7 +166,8 @@ impl Pipelines {
             return Ok(None);
         };
         let context = match self.runs.run_log(run) {
-            // The run has been removed, and its event must still not start another.
+            // The run has been removed. Its arguments can no longer be compared, but the key must
+            // still not start a second run.
             Err(error) if error.code == Code::NotFound => RunContext::default(),
             run_log => run_log?.record.context,
         };
@@ -184,7 +185,7 @@ impl Pipelines {
 
         Ok(Some(v1::StartPipelineResponse {
             is_duplicate: true,
-            ..describe(run, &context)
+            ..response_for(run, &context)
         }))
     }
 }
@@ -248,7 +249,14 @@ fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error>
     Err(Error::new(Code::BadPipeline, message))
 }
 
-fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
+fn unfinished_partition_warning(context: &RunContext) -> Option<String> {
+    let partition = context.partition.as_ref()?;
+    let key = &partition.key;
+    (partition.end_time? > clock::wall())
+        .then(|| format!("{key} has not ended yet, so this run may not see all of its data"))
+}
+
+fn response_for(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),
         version: context
@@ -277,12 +285,11 @@ fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Resul
     known.retain(|name| !parameter::is_hidden(name));
     known.sort_unstable();
     known.dedup();
-    if graph
+    let declares_none = graph
         .parameters
         .iter()
-        .all(|parameter| parameter.is_implicit)
-        || known.contains(&name)
-    {
+        .all(|parameter| parameter.is_implicit);
+    if declares_none || known.contains(&name) {
         return Ok(());
     }
 
@@ -316,6 +323,11 @@ pub(super) fn merge(
             error.with_detail(found.message.clone())
         })
     })
+}
+
+/// Fails if any declared parameter has no value.
+pub(super) fn check_all_set(graph: &Graph, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
+    check_complete(graph, values, &|_| false)
 }
 
 /// Fails if a declared parameter has no value, unless it `may_be_missing`.

@@ -58,7 +58,7 @@ pub fn graph_of(template: &[u8]) -> Result<Digest, Error> {
     Ok(Template::decode(template)?.graph)
 }
 
-/// Returns when the template is durable.
+/// Stores a submission durably as a template, and returns the digest of the template.
 pub(super) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Digest, Error> {
     let Submission {
         graph,
@@ -82,7 +82,8 @@ pub(super) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Dig
     Ok(digest)
 }
 
-/// Loads a template as a submission, whose generated id follows from `name` and `request`.
+/// Loads a template of the pipeline `name` as a submission, with a run id derived from `request`.
+/// A caller that does not start a new run passes the default request id.
 pub(super) fn load(
     blobs: &ClusterBlobs,
     template: Digest,
@@ -125,7 +126,8 @@ fn read(blobs: &ClusterBlobs, blob: Digest) -> Result<Vec<u8>, Error> {
         .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
 }
 
-/// Follows what the kept versions of all pipelines refer to.
+/// Adds to `references` every blob that a kept version of a pipeline needs, so that garbage
+/// collection spares it.
 pub fn follow_all(
     driver: &NamespaceHandle,
     blobs: &ClusterBlobs,
@@ -197,7 +199,7 @@ pub fn latest_for(
             deployment.pipeline
         )));
     }
-    super::start::check_complete(&graph, parameters, &|_| false)?;
+    super::start::check_all_set(&graph, parameters)?;
     Ok(submission)
 }
 

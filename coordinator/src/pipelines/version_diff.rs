@@ -57,6 +57,7 @@ fn differences<T: PartialEq>(
         .filter(|(_, a, b)| a != b)
 }
 
+/// Lines such as `max_runs: 1 -> 2`. `values` has the old entries, then the new ones.
 fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
     let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
     differences(&values)
@@ -64,6 +65,7 @@ fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<Str
         .collect()
 }
 
+/// Lines such as `added step load`. `values` has the old entries, then the new ones.
 fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> Vec<String> {
     let mut all = differences(&values).map(|(name, old, new)| match (old, new) {
         (None, _) => format!("added {kind} {name}"),
@@ -150,15 +152,24 @@ struct StepDefinition<'a> {
     /// Empty unless the step is a task.
     fields: Vec<TaskField<'a>>,
     wait: Option<&'a Wait>,
-    when: Option<Option<&'a str>>,
+    when: When<'a>,
     predecessors: BTreeSet<(EdgeKind, &'a str)>,
 }
 
+#[derive(PartialEq)]
+enum When<'a> {
+    Unconditional,
+    Disabled,
+    Expression(&'a str),
+}
+
+/// The steps at every depth, by paths such as `each.fit` or `fork[left].fit`.
 fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
     let mut steps = BTreeMap::new();
-    let mut open = vec![(SectionNo(0), String::new())];
-    while let Some((number, prefix)) = open.pop() {
-        let section = graph.section(number);
+    // Each section comes with the prefix of the paths of its steps. Section 0 is the top level.
+    let mut unvisited = vec![(SectionNo(0), String::new())];
+    while let Some((section_number, prefix)) = unvisited.pop() {
+        let section = graph.section(section_number);
         let mut predecessors = vec![BTreeSet::new(); section.len() as usize];
         for from in section.nodes() {
             for (kind, to) in section.edges(from).iter() {
@@ -174,16 +185,17 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Success | NodeKind::Fail => continue,
                 NodeKind::Task(number) => {
                     fields = graph.task(number).fields();
+                    // An inherited field changes with an earlier step, which is reported instead.
                     fields.retain(|field| field.effect != FieldEffect::Inherited);
                 }
                 NodeKind::Composite(number) => {
                     let composite = graph.composite(number);
                     for branch in composite.branches() {
-                        open.push((branch.body, format!("{path}[{}].", branch.name)));
+                        unvisited.push((branch.body, format!("{path}[{}].", branch.name)));
                     }
                     if composite.branches().is_empty() {
                         for body in composite.sections() {
-                            open.push((body, format!("{path}.")));
+                            unvisited.push((body, format!("{path}.")));
                         }
                     }
                 }
@@ -191,9 +203,13 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Stub => {}
             }
 
-            let when = graph
-                .condition(number, node)
-                .map(|condition| condition.when.as_deref());
+            let when = match graph.condition(section_number, node) {
+                Some(condition) => condition
+                    .when
+                    .as_deref()
+                    .map_or(When::Disabled, When::Expression),
+                None => When::Unconditional,
+            };
             steps.insert(
                 path,
                 StepDefinition {
@@ -208,7 +224,8 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
     steps
 }
 
-/// A value that a deployment has set differs from an equal default: later deployments keep it.
+/// The text of each value, with defaults marked as such. Setting a parameter to its default value
+/// must count as a change, because later deployments keep a value that was set.
 fn parameters(submission: &Submission) -> BTreeMap<String, String> {
     let explicit = &submission.context.explicit_parameters;
     let mut described = BTreeMap::new();

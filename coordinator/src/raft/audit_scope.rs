@@ -80,7 +80,7 @@ impl AuditScope {
         self.lock().is_committed
     }
 
-    /// Makes commands depend on the caller's access.
+    /// Wraps commands so that `apply` refuses them if the caller has lost its access meanwhile.
     pub(super) fn authorize(&self, commands: Vec<Command>) -> Vec<Command> {
         let call = self.lock();
         let Some(caller) = &call.authorization else {
@@ -92,8 +92,9 @@ impl AuditScope {
             .collect()
     }
 
-    /// The command to propose right after the call's next change; None once the log has the record.
-    pub(super) fn command(&self) -> Option<Command> {
+    /// The command that commits the audit record, to be proposed right after the call's next
+    /// change. None once the log has the record.
+    pub(super) fn record_command(&self) -> Option<Command> {
         let call = self.lock();
         (!call.is_committed).then(|| Command::AuditChange(Box::new(call.record.clone())))
     }

@@ -26,9 +26,9 @@ use crate::raft::store::LocalSnapshots;
 const BACKUPS_DIR: &str = "backups";
 /// The backup interval, which bounds the work lost if all disks fail.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// A large state is written less often, so that backups take a small part of the time.
+/// The pause after a backup, as a multiple of its duration, so a large state is written less often.
 const IDLE_TO_WORK_RATIO: u32 = 20;
-/// One upload that hangs for a minute must not be followed by twenty without a backup.
+/// Caps that pause: an upload that hangs for a minute would otherwise cause one of twenty minutes.
 const BACKUP_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const RETAINED_BACKUPS: usize = 10;
 
@@ -37,7 +37,7 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     let frozen = driver.freeze()?;
     // A restored state starts a new log, so the term and the members do not matter.
     let index = frozen.last_applied();
-    let term = BOOTSTRAP.1;
+    let (_, term) = BOOTSTRAP;
     let meta = SnapshotMeta {
         index,
         term,
@@ -61,7 +61,8 @@ pub struct Backups {
     pub staging_dir: Mutex<PathBuf>,
     /// Whether this coordinator leads.
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The boot time up to which all changes are in a backup, or were another leader's concern.
+    /// The [`BootTime`] up to which all changes are in a backup. It also advances while another
+    /// coordinator leads, since backups are then that one's duty.
     pub covered_until: AtomicU64,
 }
 
@@ -86,7 +87,7 @@ impl Backups {
     }
 
     fn serve(&self) {
-        let mut last = LogIndex(0);
+        let mut backed_up = LogIndex(0);
         let mut interval = BACKUP_INTERVAL;
         let mut was_healthy = true;
         loop {
@@ -101,15 +102,15 @@ impl Backups {
             };
 
             let started_at = Instant::now();
-            let stored = if applied == last {
+            let stored = if applied == backed_up {
                 Ok(applied)
             } else {
-                self.store_one(RETAINED_BACKUPS)
+                self.upload_and_prune(RETAINED_BACKUPS)
             };
 
             match stored {
                 Ok(index) => {
-                    last = index;
+                    backed_up = index;
                     was_healthy = true;
                     self.cover_until(checked_at);
                 }
@@ -134,10 +135,12 @@ impl Backups {
                     .with_help("try again"),
             );
         }
-        self.store_one(1).map(drop)
+        self.upload_and_prune(1).map(drop)
     }
 
-    fn store_one(&self, retained: usize) -> Result<LogIndex, Error> {
+    /// Uploads a backup, and removes all but the newest `retained` backups. Returns the last log
+    /// entry that the new backup covers.
+    fn upload_and_prune(&self, retained: usize) -> Result<LogIndex, Error> {
         let staging_dir = self
             .staging_dir
             .lock()
@@ -145,6 +148,7 @@ impl Backups {
         let (index, path) = write_backup(&self.driver, &staging_dir)?;
         let now = clock::wall();
         let stored = self.runtime.block_on(async {
+            // Listings are sorted by name, which `backup_name` makes the order of creation.
             let last = self.store.list_after(BACKUPS_DIR, "").await?.pop();
             let name = format!("{BACKUPS_DIR}/{}", backup_name(last.as_deref(), index, now));
             self.store.put_files(&[(name, path)]).await?;
@@ -157,7 +161,7 @@ impl Backups {
             Ok(index)
         });
 
-        // A leftover only wastes space until the next backup overwrites it.
+        // A leftover only wastes space until the next backup removes it.
         let _ = fs::remove_dir_all(&*staging_dir);
         stored
     }
@@ -171,16 +175,17 @@ fn backup_name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
     format!("{order:020}-{index}-{}", now.0)
 }
 
+/// The last part of `ORDER-ENTRY-TIME`.
+fn time_in_name(name: &str) -> Option<WallTime> {
+    name.split('-').nth(2)?.parse().ok().map(WallTime)
+}
+
 /// The name and the time of the newest backup in a store.
 pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
     let newest = store.list_after(BACKUPS_DIR, "").await?.pop();
     Ok(newest.map(|name| {
-        let time = name
-            .split('-')
-            .nth(2)
-            .and_then(|time| time.parse().ok())
-            .unwrap_or_default();
-        (format!("{BACKUPS_DIR}/{name}"), WallTime(time))
+        let time = time_in_name(&name).unwrap_or(WallTime(0));
+        (format!("{BACKUPS_DIR}/{name}"), time)
     }))
 }
 

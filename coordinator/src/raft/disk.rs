@@ -94,6 +94,7 @@ fn serve(
     receiver: &Receiver<DiskRequest>,
     driver: &DriverHandle,
 ) -> Result<(), StoreError> {
+    // Exactly one of the two is set. The first write to a new log turns `create` into `store`.
     let (mut store, mut create) = match log {
         LogTarget::Open(store) => (Some(store), None),
         LogTarget::New(create) => (None, Some(create)),

@@ -53,7 +53,7 @@ pub enum DriverInput {
     Inspect(Inspection),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     CopyRuns(Namespace, Vec<RunId>, Box<dyn FnOnce(State) + Send>),
-    /// The last field dangles once the [`Subscription`] is dropped.
+    /// Adds a watcher. The `Weak` tells the driver whether its [`Subscription`] still exists.
     Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
     /// The write with this token is durable.
     Persisted(dagmar_replica::WriteToken),
@@ -65,7 +65,7 @@ pub enum DriverInput {
     Peer(PeerInput),
     /// Compact the log as soon as a snapshot covers its old entries.
     CompactLog,
-    /// A link has received something; the driver fetches it.
+    /// The transport to the workers has received something; the driver fetches it.
     Wake,
     Stop,
 }
@@ -79,7 +79,8 @@ pub struct Proposal {
 /// The channel for a reply; None if no client waits.
 pub type ReplySender = Option<Sender<Reply>>;
 
-/// A read of the state, run on the driver's thread.
+/// A read of the state, run on the driver's thread. The second argument lists the running trials;
+/// it is a function so that only the reads that need the list pay for it.
 pub type StateRead = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
 
 /// Which changes a read sees.
@@ -181,21 +182,17 @@ impl DriverHandle {
     }
 
     pub fn with_quarantine(quarantine: Quarantine) -> (DriverHandle, Receiver<DriverInput>) {
-        // Unbounded, yet small: each client waits for its reply, and the disk and the links have at
-        // most one message each in flight.
+        // Unbounded, yet small: each client waits for its reply, and the disk and the worker
+        // transport have at most one message each in flight.
         let (inputs, receiver) = unbounded();
-        let consistency = Consistency::Linearizable;
-        let (access, holds) = Default::default();
-        (
-            DriverHandle {
-                inputs,
-                access,
-                holds,
-                quarantine,
-                consistency,
-            },
-            receiver,
-        )
+        let handle = DriverHandle {
+            inputs,
+            access: PublishedAccess::default(),
+            holds: Holds::default(),
+            quarantine,
+            consistency: Consistency::Linearizable,
+        };
+        (handle, receiver)
     }
 
     /// A handle whose reads skip the round trip to a majority. Use it where stale data is harmless,
@@ -250,7 +247,8 @@ impl DriverHandle {
     }
 
     /// Proposes many commands at once, in order, so that they share entries of the log.
-    /// The first change of an audited call takes the call's record along.
+    ///
+    /// Within an [`AuditScope`], the call's audit record is committed along with its first change.
     pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let Some(scope) = AuditScope::current() else {
             return self.commit(commands);
@@ -259,7 +257,11 @@ impl DriverHandle {
 
         // Staging only uploads chunks for a later command, which is the one to audit.
         let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
-        let record = if is_change { scope.command() } else { None };
+        let record = if is_change {
+            scope.record_command()
+        } else {
+            None
+        };
         let Some(record) = record else {
             return self.commit(commands);
         };
@@ -292,8 +294,8 @@ impl DriverHandle {
             .collect()
     }
 
-    /// Runs a read on the driver's thread; keep it short. If the caller is isolated, so is the
-    /// read, and its panic continues in the caller.
+    /// Runs a read on the driver's thread; keep it short. If the caller runs under
+    /// [`panics::isolate`], a panic of the read is resumed in the caller, and the driver survives.
     pub fn read<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
@@ -330,23 +332,27 @@ impl DriverHandle {
         // One channel type for all reads: fifty instantiations would add 0.7 MB to the binary.
         let (sender, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
-        let read = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
-            let read = || -> Box<dyn Any + Send> { Box::new(read(state, running_trials)) };
+        let read_and_reply = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
+            let read_boxed = || -> Box<dyn Any + Send> { Box::new(read(state, running_trials)) };
             // A read changes nothing, so the driver can continue after its panic.
             let result = if is_isolated {
-                panics::isolate(read)
+                panics::isolate(read_boxed)
             } else {
-                Ok(read())
+                Ok(read_boxed())
             };
             // The client may have gone away meanwhile.
             let _ = sender.send(result);
         };
 
-        self.send(DriverInput::Read(Box::new(read), self.consistency))?;
+        self.send(DriverInput::Read(
+            Box::new(read_and_reply),
+            self.consistency,
+        ))?;
         let result = reply
             .recv()
             .map_err(|_| DriverStopped)?
             .unwrap_or_else(|panicked| panicked.resume());
+        // The downcast cannot fail, since `read_boxed` has boxed a `T`.
         result
             .downcast()
             .map(|result| *result)

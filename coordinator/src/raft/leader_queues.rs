@@ -31,7 +31,8 @@ pub trait TaskQueue: Send {
 
 /// Takes the alerts in the outbox from the driver, which it must never make wait.
 pub trait AlertQueue {
-    /// Queues what is new after an entry of this leader's own term, when the outbox is up to date.
+    /// Queues the alerts that are not queued yet. The driver calls this only for entries of its own
+    /// term as leader, because the outbox is not up to date before the first of those.
     fn on_applied(&mut self, term: Term, alerts: &Alerts);
 
     fn on_leadership_lost(&self);

@@ -28,7 +28,7 @@ pub struct OpenLog {
     pub owner: LogOwner,
     pub recovered: RecoveredLog,
     pub state: State,
-    /// Whether the first entry waits for a command. A new log starts with its submission.
+    /// True for a new log. A local run then delays the first write until its submission arrives.
     pub starts_with_command: bool,
 }
 

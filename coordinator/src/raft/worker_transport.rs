@@ -14,11 +14,12 @@ pub trait WorkerTransport {
 
     fn close(&mut self, stream: StreamNo);
 
-    /// Closes all streams, because this replica is no longer the leader. A single coordinator
-    /// always is.
+    /// Closes all streams, because this replica is no longer the leader. The default does nothing,
+    /// which suits a single coordinator: it never loses the leadership.
     fn close_all(&mut self) {}
 
-    /// Transmits what was sent, and appends what came back, in order. An error ends the driver.
+    /// Transmits the messages that `send` has queued, and appends the received events to `events`,
+    /// in order. An error ends the driver.
     fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()>;
 
     /// When `exchange` must be called again without a wake-up.

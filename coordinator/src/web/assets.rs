@@ -20,10 +20,11 @@ use super::download::is_unmodified;
 pub(super) const BUNDLE: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/web_bundle.rs"));
 const INDEX: &str = "index.html";
 /// The names in this directory contain a hash of their content.
-const HASHED: &str = "assets/";
+const HASHED_DIR: &str = "assets/";
 const OPENAPI_PATH: &str = "/openapi.json";
 
-/// Frames show artifacts, which have their own policy. WebAssembly decompresses Parquet files.
+/// The web UI's content security policy. It allows frames to show artifacts, which have their own
+/// policy, and WebAssembly to decompress Parquet files.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; \
     font-src 'self'; img-src 'self' data: blob:; frame-src 'self'; connect-src 'self'; \
     worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -93,7 +94,7 @@ impl Asset {
 
         // The ETag is weak because the plain and the gzipped body share it.
         let weak_tag = format!("W/{tag}");
-        let caching = if self.name.starts_with(HASHED) {
+        let caching = if self.name.starts_with(HASHED_DIR) {
             "public, max-age=31536000, immutable"
         } else {
             "no-cache"

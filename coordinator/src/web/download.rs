@@ -1,7 +1,7 @@
 //! `GET /artifacts/RUN/PATH?step=STEP`: one file, with ranges and conditional requests (RFC 9110).
 //! Signed URLs are served in the same way.
 //!
-//! The handler is a client of the gRPC methods next to it. So it works wherever they do: on a
+//! The handler is a client of the gRPC methods in the same router. It works wherever they do: on a
 //! follower, in a directory, and behind the proxy of `dagmar ui`.
 
 use std::ffi::OsStr;
@@ -77,6 +77,7 @@ struct Download {
 
 impl Download {
     fn from_uri(uri: &Uri, signer: &UrlSigner) -> Result<Download, Error> {
+        // A path outside `/artifacts/` has come through the other route, that of signed URLs.
         if is_download(uri.path()) {
             return Ok(Download {
                 selector: Some(parse_selector(uri)),
@@ -109,7 +110,7 @@ async fn respond(
         selector: download.selector.clone(),
     };
     let found = runs
-        .get_artifact(call(&request.extensions, lookup))
+        .get_artifact(on_behalf_of(&request.extensions, lookup))
         .await
         .map_err(|status| from_status(&status))?;
     let artifact = found.into_inner().artifact.unwrap_or_default();
@@ -150,7 +151,12 @@ async fn respond(
             offset: range.start,
             length: Some(length),
         };
-        read_body(&mut runs, call(&request.extensions, read), &artifact).await?
+        read_body(
+            &mut runs,
+            on_behalf_of(&request.extensions, read),
+            &artifact,
+        )
+        .await?
     } else {
         Body::empty()
     };
@@ -224,11 +230,12 @@ fn inline_type(name: &OsStr) -> Option<&'static str> {
     Some(content_type)
 }
 
-/// A call on behalf of the caller of the request with these extensions.
-pub(super) fn call<M>(extensions: &Extensions, message: M) -> tonic::Request<M> {
+/// Builds a gRPC request with the extensions of an incoming request, which hold its authenticated
+/// caller and its namespace.
+pub(super) fn on_behalf_of<M>(extensions: &Extensions, message: M) -> tonic::Request<M> {
     let mut call = tonic::Request::new(message);
     *call.extensions_mut() = extensions.clone();
-    // Behind `dagmar ui`, the call leaves this process without its extensions.
+    // Behind `dagmar ui`, the call goes over the network, where only headers travel.
     if let Some(name) = extensions
         .get::<Namespace>()
         .and_then(|namespace| namespace.as_str().parse().ok())
@@ -308,7 +315,8 @@ fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
     }
 }
 
-/// The part of a single range that is inside the file. A server may ignore any other header.
+/// Parses a `Range` header, and clips the range to the file, which may leave it empty. None for a
+/// header that is invalid or has several ranges: the RFC lets a server ignore those.
 fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     let (first, last) = header.strip_prefix("bytes=")?.trim().split_once('-')?;
     // `bytes=-500` means the last 500 bytes.

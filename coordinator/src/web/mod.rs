@@ -137,10 +137,13 @@ async fn json_gateway(request: Request, next: Next) -> Response {
         .map(axum::body::Body::new)
 }
 
+/// Whether the request comes from a sandboxed page, such as an HTML artifact.
+///
 /// A browser presents its client certificate on behalf of any page, also of a displayed artifact.
 /// The artifact's CSP and the CORS preflight already stop such calls; this does not rely on them.
 fn is_from_sandbox(headers: &HeaderMap) -> bool {
-    // Because of the web UI's referrer policy, some browsers hide its origin, too.
+    // A sandboxed page sends `Origin: null`. In some browsers the web UI does too, because of its
+    // referrer policy, but its requests are marked as `same-origin`.
     headers
         .get(header::ORIGIN)
         .is_some_and(|origin| origin == "null")

@@ -14,13 +14,14 @@ use dagmar_proto::v1::web_service_client::WebServiceClient;
 use dagmar_proto::v1::web_service_server::WebService;
 use tonic::{Request, Response, Status};
 
-use super::download::{call, file_name};
+use super::download::{file_name, on_behalf_of};
 use super::{LOGIN_SERVICE, METHOD_PREFIX, UI_METHODS};
 use crate::auth::caller::Caller;
 use crate::auth::credential::Credential;
 use crate::auth::rules;
 use crate::auth::signed_url::{ArtifactGrant, UrlSigner};
 
+/// The services that neither a directory nor a bundle has.
 const CLUSTER_SERVICES: [&str; 5] = [
     "ClusterService/",
     LOGIN_SERVICE,
@@ -67,7 +68,7 @@ impl UiSource {
         }
     }
 
-    /// The part of a session that depends on the caller.
+    /// The part of a session that depends on the caller. `named` is the namespace in the request.
     fn access(&self, caller: &Caller, named: Option<&Namespace>) -> v1::GetSessionResponse {
         let grants = match caller {
             Caller::Member(member) => Some(&member.grants),
@@ -104,13 +105,15 @@ impl WebService for WebGrpc {
     ) -> Result<Response<v1::GetSessionResponse>, Status> {
         let extensions = request.extensions();
         let access = if let UiSource::Proxy(_) = self.source {
-            // Unlike GetCaller, this needs no leader.
+            // Only the cluster knows the user's roles. Ask it with GetSession, which unlike
+            // GetCaller works while it has no leader.
             let mut coordinator = WebServiceClient::new(self.methods.clone());
             coordinator
-                .get_session(call(extensions, v1::GetSessionRequest {}))
+                .get_session(on_behalf_of(extensions, v1::GetSessionRequest {}))
                 .await?
                 .into_inner()
         } else {
+            // Without the header, the extension is only a default, and `access` picks a better one.
             let named = if request.metadata().contains_key(NAMESPACE_HEADER) {
                 extensions.get::<Namespace>()
             } else {
@@ -143,7 +146,7 @@ impl WebService for WebGrpc {
         let (_, extensions, v1::CreateArtifactUrlRequest { selector, inline }) =
             request.into_parts();
         let mut runs = RunServiceClient::new(self.methods.clone());
-        let lookup = call(
+        let lookup = on_behalf_of(
             &extensions,
             v1::GetArtifactRequest {
                 selector: selector.clone(),

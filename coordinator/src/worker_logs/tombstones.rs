@@ -17,7 +17,7 @@ use dagmar_daemon::clock;
 use dagmar_storage::files;
 use tokio::sync::watch;
 
-/// Workers that are offline for longer miss the deletion.
+/// How long a tombstone is kept. Workers that are offline for longer miss the deletion.
 const RETENTION: Duration = Duration::from_secs(400 * 24 * 3_600);
 
 /// The tombstone of one removal.
@@ -38,7 +38,7 @@ pub struct Tombstone {
 pub struct Tombstones {
     directory: PathBuf,
     /// Wakes the tasks that notify workers of new tombstones.
-    subscribe: watch::Sender<()>,
+    changed: watch::Sender<()>,
 }
 
 impl Tombstones {
@@ -46,17 +46,18 @@ impl Tombstones {
         files::create_dir_all(directory)?;
         Ok(Tombstones {
             directory: directory.to_owned(),
-            subscribe: watch::Sender::new(()),
+            changed: watch::Sender::new(()),
         })
     }
 
-    /// Adds a tombstone. Numbers are timestamps, so they increase even across data directories.
+    /// Adds a tombstone, and deletes those that have expired. The number of a tombstone is the time
+    /// of its creation in microseconds, so numbers increase even if the data directory is replaced.
     pub fn add(&self, tombstone: &Tombstone) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
         let numbers = self.numbers()?;
         let cutoff = now.saturating_sub(RETENTION.as_micros() as u64);
-        for number in numbers.range(..cutoff) {
-            let path = self.path(*number);
+        for expired in numbers.range(..cutoff) {
+            let path = self.path(*expired);
             fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
         // Workers ask for what follows their last number, so it must grow even if the clock goes
@@ -70,11 +71,11 @@ impl Tombstones {
 
     /// Prompts all workers to fetch new tombstones.
     pub fn notify_workers(&self) {
-        self.subscribe.send_replace(());
+        self.changed.send_replace(());
     }
 
     pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.subscribe.subscribe()
+        self.changed.subscribe()
     }
 
     /// The first tombstone after `number`, with its own number.
@@ -116,7 +117,6 @@ impl Tombstones {
 }
 
 impl Tombstone {
-    /// One line per item.
     pub fn encode(&self) -> String {
         let mut text = format!("namespace {}\nsince {}\n", self.namespace, self.since.0);
         for fence in self.attempts.iter() {

@@ -24,7 +24,7 @@ pub fn blob_chunks(
         let mut data = Vec::new();
         let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut data);
         // Only a short read shows the end, so a blob of whole chunks ends with an empty one.
-        is_last = !matches!(read, Ok(read) if read as u64 == CHUNK_BYTES);
+        is_last = !matches!(read, Ok(length) if length as u64 == CHUNK_BYTES);
         Some(read.map(|_| v1::BlobChunk {
             digest: blob.0.to_vec(),
             data,
@@ -33,7 +33,7 @@ pub fn blob_chunks(
     })
 }
 
-/// The blob of a piece, its bytes, and whether it is the last one.
+/// Returns the digest of the chunk's blob, the chunk's bytes, and whether it is the last chunk.
 pub fn blob_chunk_from_wire(
     chunk: v1::BlobChunk,
 ) -> Result<(Digest, Vec<u8>, bool), MalformedMessage> {

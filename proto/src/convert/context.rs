@@ -6,6 +6,8 @@ use prost_reflect::{Kind, MessageDescriptor};
 
 use crate::wire::take_field;
 
+const RUN_CONTEXT_TYPE: &str = "dagmar.v1.RunContext";
+
 /// Decodes and validates `SubmitRunRequest.context`. Unlike other messages it may have no unknown
 /// fields, since the run would silently ignore a part of its configuration.
 pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
@@ -15,7 +17,7 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
     let context = RunContext::from_bytes(bytes)?;
     let descriptor = crate::DECODED_DESCRIPTORS
         .as_ref()
-        .and_then(|descriptors| descriptors.get_message_by_name(MESSAGE));
+        .and_then(|descriptors| descriptors.get_message_by_name(RUN_CONTEXT_TYPE));
     if let Some(descriptor) = descriptor {
         reject_unknown_fields(&descriptor, bytes)?;
     }
@@ -23,17 +25,15 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
     Ok(context)
 }
 
-const MESSAGE: &str = "dagmar.v1.RunContext";
-
+/// The message must have been decoded before, because a malformed field silently ends this check.
 fn reject_unknown_fields(
     message: &MessageDescriptor,
     mut rest: &[u8],
 ) -> Result<(), InvalidContext> {
     while let Some(field) = take_field(&mut rest) {
         let Some(descriptor) = message.get_field(field.number) else {
-            let message = message.name().to_owned();
             return Err(InvalidContext::UnknownField {
-                message,
+                message: message.name().to_owned(),
                 number: field.number,
             });
         };
@@ -73,7 +73,7 @@ mod tests {
         let descriptor = crate::DECODED_DESCRIPTORS
             .as_ref()
             .unwrap()
-            .get_message_by_name(MESSAGE)
+            .get_message_by_name(RUN_CONTEXT_TYPE)
             .unwrap();
         let message = DynamicMessage::decode(descriptor, context.to_bytes()).unwrap();
         let expected = serde_json::json!({

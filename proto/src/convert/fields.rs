@@ -11,7 +11,8 @@ pub trait WireField: Sized {
     fn from_wire(wire: Self::Wire) -> Result<Self, MalformedMessage>;
 }
 
-/// Implements [`WireField`] with an expression for each direction.
+/// Implements [`WireField`] with an expression for each direction:
+/// `wire_field! { Ours => Wire, |ours| to_wire, |wire| from_wire }`.
 macro_rules! wire_field {
     ($ours:ty => $wire:ty, |$value:ident| $to:expr, |$message:ident| $from:expr) => {
         impl $crate::convert::fields::WireField for $ours {
@@ -34,7 +35,8 @@ pub(super) use wire_field;
 /// It compiles only if the table has every field of both.
 ///
 /// A row is `field [=> name in the message] [with module]`. The module converts the field instead of
-/// [`plain`].
+/// [`plain`]. It has the functions `to_wire` and `from_wire`; the second one also gets the name of
+/// the field, for its errors.
 ///
 /// ```text
 /// wire_struct! {
@@ -49,13 +51,14 @@ macro_rules! wire_struct {
     ($ours:ident <=> $wire:ident {
         $($field:ident $(=> $renamed:ident)? $(with $module:ident)?,)+
     }) => {
-        // Each `[…]` holds an optional override and then its default. `@rows` uses the first.
+        // A macro cannot give an optional argument a default. So each `[…]` lists the argument, if
+        // there is one, and then its default, and the `@rows` rule takes whichever comes first.
         $crate::convert::fields::wire_struct! {
             @rows $ours $wire $({ $field [$($renamed)? $field] [$($module)? plain] })+
         }
     };
     (@rows $ours:ident $wire:ident $({
-        $field:ident [$name:ident $($own_name:ident)?] [$module:ident $($default:ident)?]
+        $field:ident [$name:ident $($unused_name:ident)?] [$module:ident $($unused_module:ident)?]
     })+) => {
         impl From<&$ours> for $crate::v1::$wire {
             fn from(value: &$ours) -> Self {
@@ -108,7 +111,7 @@ impl<T: WireField> WireField for Vec<T> {
     }
 }
 
-/// A field whose type determines its form.
+/// A field that is converted by the [`WireField`] implementation of its type.
 pub mod plain {
     use super::{MalformedMessage, WireField};
 
@@ -137,7 +140,7 @@ pub mod required_field {
     }
 }
 
-/// A dot path, which messages hold as a step path.
+/// The path of a step, which is `each.3.fit` in our types and `each[3].fit` in messages.
 pub mod step_path {
     use std::sync::Arc;
 

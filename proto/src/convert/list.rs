@@ -1,4 +1,4 @@
-//! Conversion of run list queries.
+//! Conversion of run list queries, their results, and estimated end times.
 
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};

@@ -4,7 +4,7 @@ use dagmar_common::graph::Placement;
 
 use crate::v1;
 
-/// The requirements other than CPUs.
+/// What the steps of a group require of a worker, apart from CPUs.
 impl From<&v1::QueuedSteps> for Placement {
     fn from(group: &v1::QueuedSteps) -> Self {
         let amounts = group

@@ -35,6 +35,27 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
     }
 }
 
+/// Converts a request to a submission. The graph stays encoded, and is validated when it is
+/// decoded.
+pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, MalformedMessage> {
+    let mut parameters = values_from_wire(message.parameters)?;
+    parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
+    if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+        return Err(MalformedMessage("parameters (duplicate name)"));
+    }
+
+    Ok(Submission {
+        request: request_id(&message.request_id)?,
+        run: RunId::new(&message.run_id),
+        is_id_generated: message.run_id_generated,
+        tag: message.tag,
+        graph: message.graph,
+        parameters,
+        context: RunContext::from_bytes(&message.context)
+            .map_err(|_| MalformedMessage("context"))?,
+    })
+}
+
 impl From<&TransferredSteps> for v1::TransferredSteps {
     fn from(transferred: &TransferredSteps) -> Self {
         let steps = transferred.steps.iter().map(Into::into).collect();
@@ -56,26 +77,6 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
             .collect::<Result<_, _>>()?;
         Ok(TransferredSteps::new(message.generation, steps))
     }
-}
-
-/// Checks the fields only; decoding the graph validates it.
-pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, MalformedMessage> {
-    let mut parameters = values_from_wire(message.parameters)?;
-    parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
-    if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-        return Err(MalformedMessage("parameters (duplicate name)"));
-    }
-
-    Ok(Submission {
-        request: request_id(&message.request_id)?,
-        run: RunId::new(&message.run_id),
-        is_id_generated: message.run_id_generated,
-        tag: message.tag,
-        graph: message.graph,
-        parameters,
-        context: RunContext::from_bytes(&message.context)
-            .map_err(|_| MalformedMessage("context"))?,
-    })
 }
 
 impl From<&RunSummary> for v1::RunSummary {
@@ -128,8 +129,10 @@ wire_field! { RunSummary => v1::RunSummary, |run| run.into(), |run| run.try_into
 
 impl From<&RunRecord> for v1::RunRecord {
     fn from(record: &RunRecord) -> Self {
+        // A `RunRecord` has no field for the pipeline, so that of the summary stays empty.
+        let pipeline = "";
         v1::RunRecord {
-            summary: Some((&RunSummary::of(record, "")).into()),
+            summary: Some((&RunSummary::of(record, pipeline)).into()),
             initial_parameters: values_to_wire(&record.initial_parameters),
             final_parameters: values_to_wire(&record.final_parameters),
             context: Some(record.context.clone()),

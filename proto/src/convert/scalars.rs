@@ -129,7 +129,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
     }
 }
 
-/// The key of the output that a message names.
+/// Combines the kind and the name of an output, which are separate in messages, into its key.
 pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, MalformedMessage> {
     if kind == i32::from(v1::OutputKind::Unspecified) {
         return Ok(OutputKind::Parameter.key(name));
@@ -361,6 +361,7 @@ impl From<v1::ResourceUsage> for ResourceUsage {
     }
 }
 
+/// The message does not name the worker: the coordinator fills in the holder of the lease.
 impl From<LogRange> for v1::LogRange {
     fn from(range: LogRange) -> Self {
         let LogRange {
@@ -369,7 +370,7 @@ impl From<LogRange> for v1::LogRange {
             offset,
             length,
             dropped_bytes,
-            ..
+            worker: _,
         } = range;
         v1::LogRange {
             segment,

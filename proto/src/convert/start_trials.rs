@@ -23,7 +23,8 @@ use super::scalars::{digest, named_value, output_key, required};
 use super::worker::parse_canonical_json;
 use crate::v1;
 
-/// Separates the names of one map. It cannot occur in the name of a parameter.
+/// A matrix has several names of items and of lists, which are sent joined with this separator. It
+/// cannot occur in the name of a parameter.
 const NAME_SEPARATOR: &str = " ";
 
 /// Slots of each kind that both ends of a stream remember.
@@ -45,80 +46,21 @@ impl StartEncoder {
     pub fn encode(&mut self, starts: &[StartTrial]) -> v1::StartTrials {
         let mut entries = Vec::with_capacity(starts.len() + 1);
         for start in starts {
-            let task = self.task(start, &mut entries);
-            let base = start
+            let task_slot = self.intern_task(start, &mut entries);
+            let base_slot = start
                 .scope
                 .base
                 .as_ref()
-                .map(|base| self.scope(base, &mut entries));
-            let TrialName {
-                run,
-                run_id,
-                tag,
-                path,
-                node,
-                attempt,
-                indices,
-                maps,
-                granted,
-                ..
-            } = &start.name;
-            let trial = v1::StartTrial {
-                fence: start.fence.0,
-                task,
-                scope: Some(scope_to_wire(&start.scope.overlay, base)),
-                run_number: run.0,
-                namespace: start.name.namespace.to_field(),
-                run_id: run_id.as_str().to_owned(),
-                origin_micros: start.name.origin.0,
-                tag: tag.to_string(),
-                scheduled_micros: start.name.scheduled_time.map(|time| time.0),
-                path: path.to_string(),
-                node: node.0,
-                attempt: *attempt,
-                indices: indices.to_vec(),
-                items: maps
-                    .iter()
-                    .map(|map| map.items.join(NAME_SEPARATOR))
-                    .collect(),
-                grant_index: granted.0,
-                lists: maps
-                    .iter()
-                    .map(|map| map.lists.join(NAME_SEPARATOR))
-                    .collect(),
-                code_snapshot: start
-                    .code_snapshot
-                    .map_or_else(Vec::new, |code| code.0.to_vec()),
-                project: start.project.to_string(),
-                has_namespaces: start.has_namespaces,
-                may_have_checkpoint: start.may_have_checkpoint,
-                outdated_checkpoint: start
-                    .outdated_checkpoint
-                    .map_or_else(Vec::new, |root| root.0.to_vec()),
-                reuse: i32::from(match start.reuse {
-                    Reuse::Cache => v1::Reuse::Unspecified,
-                    Reuse::OwnResult => v1::Reuse::OwnResult,
-                    Reuse::Nothing => v1::Reuse::Nothing,
-                }),
-                in_place_snapshot: start
-                    .in_place_snapshot
-                    .map_or_else(Vec::new, |snapshot| snapshot.0.to_vec()),
-                preceding_steps: start
-                    .preceding_steps
-                    .as_deref()
-                    .map(|preceding| PrecedingSteps {
-                        state: preceding.state.to_string(),
-                        failures_json: preceding.failures.to_string(),
-                    }),
-            };
+                .map(|base| self.intern_scope(base, &mut entries));
+            let trial = trial_to_wire(start, task_slot, base_slot);
             entries.push(entry(v1::start_entry::Entry::Trial(trial)));
         }
         v1::StartTrials { entries }
     }
 
-    /// Returns the slot of the task, and defines it if it is new. The declared types share the
-    /// slot, because a task belongs to only one graph.
-    fn task(&mut self, start: &StartTrial, entries: &mut Vec<v1::StartEntry>) -> u32 {
+    /// Returns the slot of the trial's task, and appends its definition to `entries` if it is new.
+    /// The declared parameter types of the graph share the slot, since a task has only one graph.
+    fn intern_task(&mut self, start: &StartTrial, entries: &mut Vec<v1::StartEntry>) -> u32 {
         if let Some(slot) = self.tasks.find(&start.task) {
             return slot;
         }
@@ -132,12 +74,16 @@ impl StartEncoder {
         slot
     }
 
-    /// Underlying scopes come first, since a definition refers only to earlier ones.
-    fn scope(&mut self, scope: &Arc<Scope>, entries: &mut Vec<v1::StartEntry>) -> u32 {
+    /// Returns the slot of a scope, and appends its definition to `entries` if it is new. Its base
+    /// is defined first, because a definition can refer only to earlier ones.
+    fn intern_scope(&mut self, scope: &Arc<Scope>, entries: &mut Vec<v1::StartEntry>) -> u32 {
         if let Some(slot) = self.scopes.find(scope) {
             return slot;
         }
-        let base = scope.base.as_ref().map(|base| self.scope(base, entries));
+        let base = scope
+            .base
+            .as_ref()
+            .map(|base| self.intern_scope(base, entries));
         let slot = self.scopes.allocate(scope);
         let scope = scope_to_wire(&scope.overlay, base);
         let definition = v1::ScopeDefinition {
@@ -149,7 +95,8 @@ impl StartEncoder {
     }
 }
 
-/// Values keyed by pointer. An entry keeps its value alive, so its address is not reused.
+/// Assigns slots to values by their addresses. An entry keeps its value alive, so its address is
+/// not reused. When all slots are taken, the clock (second chance) algorithm evicts one.
 struct Slots<T> {
     by_address: HashMap<usize, u32>,
     entries: Vec<Slot<T>>,
@@ -180,7 +127,7 @@ impl<T> Slots<T> {
         Some(slot)
     }
 
-    /// A free slot, else one that was not used since the hand last passed it.
+    /// Puts a value into a free slot, or else into one that was not used since the hand passed it.
     fn allocate(&mut self, value: &Arc<T>) -> u32 {
         let new = Slot {
             value: value.clone(),
@@ -211,6 +158,55 @@ fn address<T>(value: &Arc<T>) -> usize {
 
 fn entry(entry: v1::start_entry::Entry) -> v1::StartEntry {
     v1::StartEntry { entry: Some(entry) }
+}
+
+/// `base_slot` is the slot of the scope that underlies the trial's own values.
+fn trial_to_wire(start: &StartTrial, task_slot: u32, base_slot: Option<u32>) -> v1::StartTrial {
+    let name = &start.name;
+    v1::StartTrial {
+        fence: start.fence.0,
+        task: task_slot,
+        scope: Some(scope_to_wire(&start.scope.overlay, base_slot)),
+        run_number: name.run.0,
+        namespace: name.namespace.to_field(),
+        run_id: name.run_id.as_str().to_owned(),
+        origin_micros: name.origin.0,
+        tag: name.tag.to_string(),
+        scheduled_micros: name.scheduled_time.map(|time| time.0),
+        path: name.path.to_string(),
+        node: name.node.0,
+        attempt: name.attempt,
+        indices: name.indices.to_vec(),
+        items: name
+            .maps
+            .iter()
+            .map(|map| map.items.join(NAME_SEPARATOR))
+            .collect(),
+        grant_index: name.granted.0,
+        lists: name
+            .maps
+            .iter()
+            .map(|map| map.lists.join(NAME_SEPARATOR))
+            .collect(),
+        code_snapshot: optional_digest_bytes(start.code_snapshot),
+        project: start.project.to_string(),
+        has_namespaces: start.has_namespaces,
+        may_have_checkpoint: start.may_have_checkpoint,
+        outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
+        reuse: i32::from(match start.reuse {
+            Reuse::Cache => v1::Reuse::Unspecified,
+            Reuse::OwnResult => v1::Reuse::OwnResult,
+            Reuse::Nothing => v1::Reuse::Nothing,
+        }),
+        in_place_snapshot: optional_digest_bytes(start.in_place_snapshot),
+        preceding_steps: start
+            .preceding_steps
+            .as_deref()
+            .map(|preceding| PrecedingSteps {
+                state: preceding.state.to_string(),
+                failures_json: preceding.failures.to_string(),
+            }),
+    }
 }
 
 fn scope_to_wire(view: &ValueView, base: Option<u32>) -> v1::Scope {
@@ -260,16 +256,16 @@ impl StartDecoder {
                     )?;
                 }
                 v1::start_entry::Entry::Scope(definition) => {
-                    let scope = self.scope(required(definition.scope, "scope")?)?;
+                    let scope = self.decode_scope(required(definition.scope, "scope")?)?;
                     define_slot(&mut self.scopes, definition.slot, Arc::new(scope))?;
                 }
-                v1::start_entry::Entry::Trial(trial) => starts.push(self.start(trial)?),
+                v1::start_entry::Entry::Trial(trial) => starts.push(self.decode_trial(trial)?),
             }
         }
         Ok(starts)
     }
 
-    fn start(&self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
+    fn decode_trial(&self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
         let (task, kinds) = self
             .tasks
             .get(trial.task as usize)
@@ -302,9 +298,10 @@ impl StartDecoder {
                 granted: LogIndex(trial.grant_index),
             },
             task,
-            scope: self.scope(required(trial.scope, "scope")?)?,
+            scope: self.decode_scope(required(trial.scope, "scope")?)?,
             kinds,
             code_snapshot: optional_digest(&trial.code_snapshot)?,
+            // The default avoids an allocation for each trial.
             project: if trial.project.is_empty() {
                 Arc::default()
             } else {
@@ -328,7 +325,7 @@ impl StartDecoder {
         })
     }
 
-    fn scope(&self, message: v1::Scope) -> Result<Scope, MalformedMessage> {
+    fn decode_scope(&self, message: v1::Scope) -> Result<Scope, MalformedMessage> {
         let base = match message.base {
             Some(slot) => Some(
                 self.scopes
@@ -359,6 +356,10 @@ fn split_names(names: &str) -> Vec<Arc<str>> {
         .split_terminator(NAME_SEPARATOR)
         .map(Arc::from)
         .collect()
+}
+
+fn optional_digest_bytes(digest: Option<Digest>) -> Vec<u8> {
+    digest.map_or_else(Vec::new, |digest| digest.0.to_vec())
 }
 
 fn optional_digest(bytes: &[u8]) -> Result<Option<Digest>, MalformedMessage> {

@@ -10,7 +10,6 @@ use super::MalformedMessage;
 use super::fields::{WireField, required_field, step_path, wire_struct};
 use crate::v1;
 
-/// The default page size.
 const PAGE_SIZE_DEFAULT: u32 = 200;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
@@ -51,7 +50,7 @@ pub fn timeline_from_wire(response: v1::GetTimelineResponse) -> Result<Timeline,
     })
 }
 
-/// Values can be large, so only the row at `path` includes them.
+/// Outputs and parameters can be large, so only the row at `path` includes them.
 pub fn timeline_response(
     summary: &RunSummary,
     timeline: &Timeline,

@@ -118,6 +118,7 @@ impl From<LogFragment> for v1::ReadLogsResponse {
                 dropped_bytes: end.dropped_bytes,
                 is_truncated: end.is_truncated,
             }),
+            // Set by the gRPC handler, which counts the bytes that it has sent.
             next_offset: 0,
         }
     }

@@ -24,6 +24,7 @@ use super::scalars::{
 use super::start_trials::{StartDecoder, StartEncoder};
 use crate::v1;
 
+/// Encodes a message from a worker. [`from_worker`] decodes it.
 pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     use v1::lease_request::Message;
     let Sequenced { sequence, message } = message;
@@ -124,10 +125,11 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
     })
 }
 
-/// `starts` remembers what this stream has defined already.
+/// Encodes a message to a worker. A stream must use one `encoder` for all its messages, because it
+/// remembers which tasks and scopes the worker has already received.
 pub fn lease_response(
     message: Sequenced<ToWorker>,
-    starts: &mut StartEncoder,
+    encoder: &mut StartEncoder,
 ) -> v1::LeaseResponse {
     use v1::lease_response::Message;
     let Sequenced { sequence, message } = message;
@@ -145,7 +147,7 @@ pub fn lease_response(
             })
         }
         ToWorker::HeartbeatAck { number } => Message::HeartbeatAck(number),
-        ToWorker::Start(trials) => Message::Start(starts.encode(&trials)),
+        ToWorker::Start(trials) => Message::Start(encoder.encode(&trials)),
         ToWorker::Recorded(fences) => Message::Recorded(fences_to_wire(&fences)),
         ToWorker::Rejected(fences) => Message::Rejected(fences_to_wire(&fences)),
         ToWorker::Cancel(fences) => Message::Cancel(fences_to_wire(&fences)),
@@ -161,10 +163,11 @@ pub fn lease_response(
     }
 }
 
-/// `starts` holds what this stream has defined so far.
+/// Decodes a [`lease_response`]. All messages of a stream must pass through one `decoder`, in
+/// order.
 pub fn to_worker(
     response: v1::LeaseResponse,
-    starts: &mut StartDecoder,
+    decoder: &mut StartDecoder,
 ) -> Result<Sequenced<ToWorker>, MalformedMessage> {
     use v1::lease_response::Message;
     let message = match required(response.message, "lease response")? {
@@ -179,7 +182,7 @@ pub fn to_worker(
             })
         }
         Message::HeartbeatAck(number) => ToWorker::HeartbeatAck { number },
-        Message::Start(trials) => ToWorker::Start(starts.decode(trials)?),
+        Message::Start(trials) => ToWorker::Start(decoder.decode(trials)?),
         Message::Recorded(fences) => ToWorker::Recorded(fences_from_wire(fences)),
         Message::Rejected(fences) => ToWorker::Rejected(fences_from_wire(fences)),
         Message::Cancel(fences) => ToWorker::Cancel(fences_from_wire(fences)),

@@ -50,7 +50,7 @@ fn has_content_type(headers: &HeaderMap, content_type: &str) -> bool {
 }
 
 /// Makes the call that a request describes, and responds in JSON. The service sees the request's
-/// extensions, but none of its headers. The caller bounds the body, and its
+/// extensions, but none of its headers. The caller must limit the size of the body, and its
 /// [footprint](crate::footprint::transcoding_footprint).
 pub async fn transcode<S>(request: Request<Body>, service: S) -> Response<Body>
 where
@@ -63,7 +63,6 @@ where
         .unwrap_or_else(|status| error_response(&from_status(&status)))
 }
 
-/// An error response.
 pub fn error_response(error: &Error) -> Response<Body> {
     let status = match to_status(error).code() {
         tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
@@ -106,27 +105,12 @@ where
         ))
     })?;
 
-    // Prevents CSRF: browsers send other content types cross-origin without a preflight.
-    if !has_content_type(&head.headers, JSON) {
-        let error = Error::new(Code::Usage, format!("the content type must be {JSON}"));
-        return Err(to_status(
-            &error.with_help(format!("curl -H 'content-type: {JSON}'")),
-        ));
-    }
-
-    let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
-    let body = body
-        .collect()
+    let message = read_message(&method, &head.headers, body)
         .await
-        .map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
-    let message = parse_message(method.input(), &body.to_bytes()).map_err(|error| {
-        usage_error(format!(
-            "the request is not a valid {} in JSON: {error}",
-            method.input().name()
-        ))
-    })?;
+        .map_err(|error| to_status(&error))?;
     let mut request = tonic::Request::new(message);
     *request.extensions_mut() = head.extensions;
+
     let mut client = Grpc::new(service).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client
         .ready()
@@ -160,6 +144,31 @@ where
     }
 }
 
+/// Reads the JSON body of a call as the request message of its method.
+async fn read_message(
+    method: &MethodDescriptor,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<DynamicMessage, Error> {
+    let usage_error = |message: String| Error::new(Code::Usage, message);
+    // Prevents CSRF: browsers send other content types cross-origin without a preflight.
+    if !has_content_type(headers, JSON) {
+        let error = usage_error(format!("the content type must be {JSON}"));
+        return Err(error.with_help(format!("curl -H 'content-type: {JSON}'")));
+    }
+
+    let body = body
+        .collect()
+        .await
+        .map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
+    parse_message(method.input(), &body.to_bytes()).map_err(|error| {
+        usage_error(format!(
+            "the request is not a valid {} in JSON: {error}",
+            method.input().name()
+        ))
+    })
+}
+
 /// Finds the method at a path such as `/dagmar.v1.RunService/ListRuns`.
 pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
@@ -170,7 +179,8 @@ pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
         .find(|method| method.name() == name && !method.is_client_streaming())
 }
 
-/// One line of JSON. 64-bit integers stay numbers, since ours fit in those of JavaScript.
+/// One line of JSON. The standard mapping writes 64-bit integers as strings. Here they stay
+/// numbers, because ours are small enough for JavaScript.
 fn json_line(message: &DynamicMessage) -> Vec<u8> {
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     let mut line = Vec::new();

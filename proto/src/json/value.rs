@@ -14,8 +14,9 @@ pub fn parse_message(descriptor: MessageDescriptor, text: &[u8]) -> Result<Dynam
     DynamicMessage::deserialize(descriptor, NativeNumbers(serde_json::from_slice(text)?))
 }
 
-/// A value that presents numbers as numbers. With `arbitrary_precision`, serde_json presents them
-/// as maps to `deserialize_any`.
+/// Deserializes from a JSON value, and passes its numbers to the visitor as `u64`, `i64` or `f64`.
+/// We enable the feature `arbitrary_precision`, with which serde_json itself can pass a number as a
+/// map, and prost-reflect would reject that.
 struct NativeNumbers(Value);
 
 impl<'de> Deserializer<'de> for NativeNumbers {

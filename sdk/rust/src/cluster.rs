@@ -29,7 +29,7 @@ impl Cluster {
     pub fn connect(target: &str) -> Result<Cluster, Error> {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;
-        let client = Client::connect(&addresses, &credentials)?.with_notices(stderr());
+        let client = Client::connect(&addresses, &credentials)?.with_notices(stderr_notices());
         Ok(Cluster {
             client: client.in_namespace(contexts::selected_namespace(target)?),
         })
@@ -93,7 +93,7 @@ impl Pipeline {
     pub fn run_on(&self, cluster: &Cluster) -> Result<Run, Error> {
         let service = &cluster.client;
         let project = ProjectDir::current()?;
-        let notices = stderr();
+        let notices = stderr_notices();
         let builder = SubmissionBuilder::new(service, &project, notices.clone());
         let pipeline = builder.compile(&self.source(&project))?;
         notices.info(pipeline.warnings.render(false));
@@ -113,7 +113,7 @@ impl Pipeline {
 }
 
 /// Prints notices on stderr, as the `dagmar` binary does for a local run.
-pub(crate) fn stderr() -> Notices {
+pub(crate) fn stderr_notices() -> Notices {
     Notices::new(|level, text| {
         let prefix = if level == NoticeLevel::Warning {
             "warning: "

@@ -76,7 +76,7 @@ impl Functions {
         }
         let name = arguments.next()?;
         let result = match self.0.get(&name) {
-            Some(function) => call(function),
+            Some(function) => run_as_step(function),
             None => Err(format!("function `{name}` is not registered in this program").into()),
         };
         Some(match result {
@@ -89,15 +89,16 @@ impl Functions {
     }
 }
 
-fn call(function: &Function) -> Result<(), Failure> {
-    let mut parameters = read("DAGMAR_PARAMETERS")?;
+/// Calls a function with the parameters of the current step, and writes the step's outputs.
+fn run_as_step(function: &Function) -> Result<(), Failure> {
+    let mut parameters = read_json_file("DAGMAR_PARAMETERS")?;
     // Inside a map, the list being iterated is passed in a separate file.
     if env::var_os("DAGMAR_LISTS").is_some() {
-        parameters.extend(read("DAGMAR_LISTS")?);
+        parameters.extend(read_json_file("DAGMAR_LISTS")?);
     }
 
-    let written = match function(Json::Object(parameters))? {
-        Json::Object(written) => written,
+    let outputs = match function(Json::Object(parameters))? {
+        Json::Object(outputs) => outputs,
         Json::Null => return Ok(()),
         other => {
             return Err(
@@ -106,20 +107,20 @@ fn call(function: &Function) -> Result<(), Failure> {
         }
     };
 
-    let mut output = OpenOptions::new()
+    let mut output_file = OpenOptions::new()
         .create(true)
         .append(true)
         .open(env::var("DAGMAR_OUTPUT")?)?;
 
     // Compact JSON contains no line breaks, so each output takes exactly one line.
-    for (name, value) in &written {
-        writeln!(output, "{name}={value}")?;
+    for (name, value) in &outputs {
+        writeln!(output_file, "{name}={value}")?;
     }
     Ok(())
 }
 
 /// Reads the JSON file that an environment variable points to.
-fn read(variable: &str) -> Result<Map<String, Json>, Failure> {
+fn read_json_file(variable: &str) -> Result<Map<String, Json>, Failure> {
     let path = env::var(variable)
         .map_err(|_| format!("{variable} is not set; `{CALL_ARGUMENT}` is for internal use"))?;
     Ok(serde_json::from_str(&fs::read_to_string(path)?)?)

@@ -118,7 +118,7 @@ impl Steps {
         Steps(self.0.set(name, step.0.to_json()))
     }
 
-    fn branch(&self) -> String {
+    fn to_branch_json(&self) -> String {
         Keys::default().set("steps", self.0.to_json()).to_json()
     }
 }
@@ -187,7 +187,7 @@ impl Step {
             .with("type", "map")
             .with("iterate_on", list)
             .with("iterate_as", item)
-            .with_raw("branch", steps.branch())
+            .with_json_text("branch", steps.to_branch_json())
     }
 
     /// Runs `steps` once for each combination of the values, with each key as a parameter. A value
@@ -199,8 +199,8 @@ impl Step {
         }
         Step(Keys::default())
             .with("type", "map")
-            .with_raw("matrix", keys.to_json())
-            .with_raw("branch", steps.branch())
+            .with_json_text("matrix", keys.to_json())
+            .with_json_text("branch", steps.to_branch_json())
     }
 
     /// For a map over a directory: selects its files, such as `**/*.jpg`.
@@ -231,11 +231,11 @@ impl Step {
     pub fn parallel<'a>(branches: impl IntoIterator<Item = (&'a str, Steps)>) -> Self {
         let mut keys = Keys::default();
         for (name, steps) in branches {
-            keys = keys.set(name, steps.branch());
+            keys = keys.set(name, steps.to_branch_json());
         }
         Step(Keys::default())
             .with("type", "parallel")
-            .with_raw("branches", keys.to_json())
+            .with_json_text("branches", keys.to_json())
     }
 
     /// Says what the step does, for `dagmar show`, the web UI and diagrams.
@@ -279,10 +279,10 @@ impl Step {
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `pool`, `when` and so on.
     #[must_use]
     pub fn with(self, key: &str, value: impl Into<Json>) -> Self {
-        self.with_raw(key, value.into().to_string())
+        self.with_json_text(key, value.into().to_string())
     }
 
-    fn with_raw(self, key: &str, text: String) -> Self {
+    fn with_json_text(self, key: &str, text: String) -> Self {
         Step(self.0.set(key, text))
     }
 }

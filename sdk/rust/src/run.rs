@@ -50,7 +50,7 @@ impl Pipeline {
             ..self.source(&project)
         }
         .compile()?;
-        cluster::stderr().info(pipeline.warnings.render(false));
+        cluster::stderr_notices().info(pipeline.warnings.render(false));
         Ok(files::replace(
             &project.working_dir().join(file),
             &graph_file::seal(&pipeline.graph),
@@ -83,12 +83,12 @@ impl Pipeline {
         }
 
         let output = child.wait_with_output().map_err(Error::Program)?;
-        let log: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let response: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         // Both a failed run and a refusal exit with an error, but only a run log has a `run_id`.
-        if log["run_id"].is_null() {
-            return Err(Error::Refused(error_text(&log)));
+        if response["run_id"].is_null() {
+            return Err(Error::Refused(error_text(&response)));
         }
-        Run { log }.into_result(output.status.success())
+        Run { log: response }.into_result(output.status.success())
     }
 }
 

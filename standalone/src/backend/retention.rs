@@ -50,7 +50,8 @@ impl StandaloneBackend {
         Ok(())
     }
 
-    /// The submission ends when the result is dropped.
+    /// Takes the lock that [`Self::begin_submission`] has acquired. Dropping it lets deletions go
+    /// on.
     pub(crate) fn take_submission_lock(&self) -> Option<File> {
         self.submission_lock
             .lock()
@@ -58,7 +59,8 @@ impl StandaloneBackend {
             .take()
     }
 
-    /// Removes the spare inputs and the cache entries that deleted blobs may have left.
+    /// Removes files that may stem from deleted blobs: the unpacked inputs that are kept for reuse,
+    /// and the cache entries whose traces are gone.
     fn remove_derived_files(&self) -> Result<(), Error> {
         let _ = std::fs::remove_dir_all(spare_inputs_dir(&self.project.catalog()));
         let Some(store) = self.existing_catalog()? else {
@@ -138,7 +140,8 @@ impl Retention for StandaloneBackend {
     ) -> Result<(), Error> {
         checkpoint::follow(&checkpoints::list(&self.project)?, removed, references)?;
 
-        // The log of a resumed run does not name its later snapshots.
+        // Code snapshots that were taken after a run was submitted, such as on a resume, are named
+        // only in its live directory, and not in its log.
         for (run, _) in live_directory::list(&self.project)? {
             let mut context = RunContext::default();
             recorded_code::apply(&self.project.live_dir(&run), &mut context)?;
@@ -181,7 +184,9 @@ impl Retention for StandaloneBackend {
             .existing_catalog()?
             .map(|store| lock_catalog(store, File::lock))
             .transpose()?;
-        work(0)
+        // This backend does not count submissions.
+        let submission_count = 0;
+        work(submission_count)
     }
 
     fn begin_removal(

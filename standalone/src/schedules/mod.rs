@@ -74,14 +74,16 @@ pub fn schedule_of(
         .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
     let settings = &graph.settings;
     let triggers = &graph.settings.triggers;
-    let others = [
+    let event_triggers = [
         ("on.success", !triggers.success.is_empty()),
         ("on.objects", triggers.objects.is_some()),
     ];
 
-    // A partition must not start before all of its conditions hold.
-    let is_needed = settings.partition.is_some() || triggers.schedule.is_none();
-    if let Some((key, _)) = others.iter().find(|(_, is_used)| *is_used && is_needed) {
+    // Only a coordinator observes events. They can be ignored if a schedule starts runs as well,
+    // except with partitions: a partition must not start before all of its triggers have fired.
+    let depends_on_events = settings.partition.is_some() || triggers.schedule.is_none();
+    if depends_on_events && let Some((key, _)) = event_triggers.iter().find(|(_, is_used)| *is_used)
+    {
         return Err(
             Error::new(Code::Usage, format!("`{key}` needs a coordinator"))
                 .with_help("dagmar dev    starts one on this machine")
@@ -92,26 +94,13 @@ pub fn schedule_of(
     let Some(trigger) = &triggers.schedule else {
         return Ok(None);
     };
-    let is_missing = |parameter: &&Parameter| {
-        !parameter.is_bound
-            && pipeline
-                .parameters
-                .iter()
-                .all(|(name, _)| **name != *parameter.name)
-    };
-
-    if let Some(Parameter { name, .. }) = graph.parameters.iter().find(is_missing) {
-        return Err(
-            Error::new(Code::Usage, format!("missing value for parameter {name}"))
-                .with_help(format!("dagmar schedule install FILE -p {name}=…")),
-        );
-    }
+    check_parameters_have_values(pipeline, &graph.parameters)?;
 
     let limits = [
         ("catch_up", trigger.catch_up.is_some()),
         ("max_runs", settings.max_runs.is_some()),
     ];
-    for (key, is_used) in others.into_iter().chain(limits) {
+    for (key, is_used) in event_triggers.into_iter().chain(limits) {
         if is_used {
             notices.warn(format!(
                 "`{key}` has no effect on this machine; it needs `dagmar deploy`"
@@ -119,6 +108,26 @@ pub fn schedule_of(
         }
     }
     settings.schedule()
+}
+
+fn check_parameters_have_values(
+    pipeline: &CompiledPipeline,
+    declared: &[Parameter],
+) -> Result<(), Error> {
+    for Parameter { name, is_bound, .. } in declared {
+        let is_given = pipeline
+            .parameters
+            .iter()
+            .any(|(given, _)| **given == **name);
+        // A bound parameter gets its value from the logical time of each run.
+        if !is_given && !is_bound {
+            return Err(
+                Error::new(Code::Usage, format!("missing value for parameter {name}"))
+                    .with_help(format!("dagmar schedule install FILE -p {name}=…")),
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Installs a schedule in systemd, or in cron if systemd is unavailable. At each due time, `dagmar
@@ -130,16 +139,6 @@ pub fn install(
     schedule: &Schedule,
     arguments: Vec<String>,
 ) -> Result<Vec<String>, Error> {
-    let environment = INHERITED_VARIABLES
-        .into_iter()
-        .chain(SnapshotLimits::VARIABLES)
-        .filter_map(|name| {
-            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
-            Some((name.to_owned(), value))
-        });
-    let passed = pipeline.passed.iter().flat_map(PassedVariables::values);
-    let passed = passed.map(|(name, value)| (name.to_owned(), value.to_owned()));
-
     let context = &pipeline.context;
     let suffix = context
         .python_pipeline
@@ -153,7 +152,7 @@ pub fn install(
         cron: schedule.cron.as_str().to_owned(),
         time_zone: schedule.time_zone.clone(),
         arguments,
-        environment: environment.chain(passed).collect(),
+        environment: captured_environment(pipeline),
     };
     let program = current_exe()?;
     local.save(name)?;
@@ -169,6 +168,20 @@ pub fn install(
     };
     hints.push(format!("run now    dagmar schedule start {name}"));
     Ok(hints)
+}
+
+/// The variables of the installing shell that scheduled runs get.
+fn captured_environment(pipeline: &CompiledPipeline) -> BTreeMap<String, String> {
+    let inherited = INHERITED_VARIABLES
+        .into_iter()
+        .chain(SnapshotLimits::VARIABLES)
+        .filter_map(|name| {
+            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+            Some((name.to_owned(), value))
+        });
+    let passed = pipeline.passed.iter().flat_map(PassedVariables::values);
+    let passed = passed.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    inherited.chain(passed).collect()
 }
 
 /// All schedules of the user, by name.

@@ -34,8 +34,8 @@ pub(super) fn install(
         timer_text(local, schedule).as_bytes(),
     )?;
     systemctl(&["daemon-reload"])?;
-    // A running timer picks up new times only when it is restarted.
     systemctl(&["enable", &timer])?;
+    // A running timer picks up new times only when it is restarted.
     systemctl(&["restart", &timer])
 }
 
@@ -73,7 +73,7 @@ fn systemctl(arguments: &[&str]) -> Result<(), Error> {
 }
 
 /// The header of both units. Unescaped percent signs would be specifiers.
-fn description(local: &LocalSchedule) -> String {
+fn unit_header(local: &LocalSchedule) -> String {
     let file = local.file.display();
     let directory = local.directory.display();
     let text = format!("Dagmar runs {file} in {directory}").replace('%', "%%");
@@ -87,11 +87,11 @@ fn service_text(name: &str, local: &LocalSchedule, program: &Path) -> String {
         .replace('\\', "\\\\")
         .replace('"', "\\\"")
         .replace('%', "%%");
-    let head = description(local);
+    let head = unit_header(local);
     format!("{head}\n[Service]\nType=oneshot\nExecStart=\"{program}\" schedule start {name}\n")
 }
 
-/// A run that was missed while the machine slept starts when it wakes.
+/// With `Persistent`, a run that was missed while the machine slept starts when it wakes.
 fn timer_text(local: &LocalSchedule, schedule: &Schedule) -> String {
     let zone = schedule
         .time_zone
@@ -103,7 +103,7 @@ fn timer_text(local: &LocalSchedule, schedule: &Schedule) -> String {
         .iter()
         .map(|time| format!("OnCalendar={time}{zone}\n"))
         .collect();
-    let head = description(local);
+    let head = unit_header(local);
     format!(
         "{head}\n[Timer]\n{times}Persistent=true\nAccuracySec=1s\n\n\
          [Install]\nWantedBy=timers.target\n"

@@ -16,7 +16,7 @@ use dagmar_daemon::clock;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1::{self, WorkerStatus};
 
-use crate::job::{ActiveJobs, WorkerTemplate};
+use crate::job::{ActiveJobs, Job, WorkerTemplate};
 use crate::job_scheduler::{JobScheduler, SchedulerCommand};
 use crate::policy::{
     Demand, JoinedWorker, Observation, ScalingGroup, ScalingPolicy, ScalingReview,
@@ -86,33 +86,46 @@ impl Autoscaler {
 
         // Cancel before submitting, so that the freed slots can be used in this poll.
         let mut errors = Vec::new();
-        for (job, reason) in self.review(&observed).stuck_jobs {
-            match self.cancel(&job, reason.as_deref()) {
-                Ok(()) => drop(observed.jobs.remove(&job)),
+        for job in self.review_and_report(&observed).stuck_jobs {
+            match self.cancel(&job.name, job.reason.as_deref()) {
+                Ok(()) => drop(observed.jobs.remove(&job.name)),
                 Err(error) => errors.push(error),
             }
         }
 
-        self.policy
-            .scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
-                let submitted =
-                    self.scheduler
-                        .submit(job, &self.template, &self.scheduler_arguments);
-                let size = job.describe_size();
-                let Err(mut error) = submitted else {
-                    self.notices
-                        .info(format!("submitted job {}: {size}", job.name));
-                    return true;
-                };
-                error.message = format!("cannot submit a job with {size}: {}", error.message);
-                errors.push(error.with_help("dagmar top --once    lists the queued steps"));
-                false
-            });
+        errors.extend(self.submit_jobs(&observed, random_suffix()?));
+
         let last = errors.pop();
         for error in errors.iter() {
             self.notices.info(error.report());
         }
         last.map_or(Ok(()), Err)
+    }
+
+    /// Submits the jobs that the policy asks for, and returns an error for each rejected one.
+    fn submit_jobs(&mut self, observed: &Observation, suffix: u32) -> Vec<Error> {
+        let mut errors = Vec::new();
+        let mut submit = |job: &Job| {
+            let submitted = self
+                .scheduler
+                .submit(job, &self.template, &self.scheduler_arguments);
+            let is_accepted = submitted.is_ok();
+            let size = job.describe_size();
+            match submitted {
+                Ok(()) => {
+                    self.notices
+                        .info(format!("submitted job {}: {size}", job.name));
+                }
+                Err(mut error) => {
+                    error.message = format!("cannot submit a job with {size}: {}", error.message);
+                    errors.push(error.with_help("dagmar top --once    lists the queued steps"));
+                }
+            }
+            is_accepted
+        };
+        self.policy
+            .scale_up(clock::boot(), observed, suffix, &mut submit);
+        errors
     }
 
     /// Returns the commands that would submit jobs for the queued steps, if the group were empty.
@@ -121,7 +134,7 @@ impl Autoscaler {
             demand: self.demand()?,
             ..Observation::default()
         };
-        self.review(&observed);
+        self.review_and_report(&observed);
         let mut commands = Vec::new();
         let arguments = &self.scheduler_arguments;
         self.policy
@@ -135,8 +148,7 @@ impl Autoscaler {
         Ok(commands)
     }
 
-    /// Reviews the outcome of earlier jobs, and reports the problems.
-    fn review(&mut self, observed: &Observation) -> ScalingReview {
+    fn review_and_report(&mut self, observed: &Observation) -> ScalingReview {
         let review = self.policy.review(clock::boot(), observed);
         for job in &review.failed_jobs {
             self.notices.info(format!(
@@ -201,7 +213,8 @@ impl Autoscaler {
     }
 
     fn demand(&self) -> Result<Vec<Demand>, Error> {
-        let queue = self.client.queue_by(true)?;
+        let group_by_time_limit = true;
+        let queue = self.client.queue_by(group_by_time_limit)?;
         let namespace = self.template.namespace.to_field();
         let demand = queue
             .iter()

@@ -23,7 +23,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// `2 CPUs and 1 GPU for 1h5m`
+    /// For example, `2 CPUs and 1 GPU for 1h5m`.
     pub fn describe_size(&self) -> String {
         let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)]
             .into_iter()
@@ -68,7 +68,7 @@ pub struct WorkerTemplate {
 impl WorkerTemplate {
     /// The command line for one job, without the program and `--data`.
     pub(crate) fn arguments(&self, job: &Job) -> Vec<String> {
-        let seconds = |span: Span| format!("{}s", span.0 / 1_000_000);
+        let seconds = |span: Span| format!("{}s", span.as_std().as_secs());
         let mut flags = vec![
             ("--join", self.join.clone()),
             ("--name", job.name.clone()),
@@ -114,7 +114,7 @@ impl WorkerTemplate {
     }
 
     /// The job script, which removes the worker's data when it exits. `extra` are additional worker
-    /// arguments, in shell syntax.
+    /// arguments, in shell syntax and with a leading space.
     pub(crate) fn script(&self, job: &Job, extra: &str) -> String {
         let arguments = self.arguments(job);
         let command: Vec<String> = std::iter::once(&self.program)

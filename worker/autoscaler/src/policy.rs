@@ -63,7 +63,8 @@ pub struct JoinedWorker {
     pub is_idle: bool,
 }
 
-/// The state of the autoscaler between polls.
+/// The state of the autoscaler between polls. A class is keyed by the prefix of its job names,
+/// `GROUP-CLASS-`.
 pub struct ScalingPolicy {
     group: ScalingGroup,
     /// The number of queued steps of each class at the last poll; None before the first poll.
@@ -92,11 +93,17 @@ pub struct ScalingReview {
     pub unusable_workers: Vec<(String, String)>,
     /// Jobs that ended before their worker joined.
     pub failed_jobs: Vec<String>,
-    /// Pending jobs to cancel, each with the external scheduler's reason; None if it only timed
-    /// out.
-    pub stuck_jobs: Vec<(String, Option<String>)>,
+    pub stuck_jobs: Vec<StuckJob>,
     /// Requirements that no worker of this group can meet.
     pub unsatisfiable: Vec<String>,
+}
+
+/// A pending job to cancel.
+#[derive(Debug, PartialEq, Eq)]
+pub struct StuckJob {
+    pub name: String,
+    /// Why the external scheduler can never start it; None if it has only timed out.
+    pub reason: Option<String>,
 }
 
 impl ScalingPolicy {
@@ -117,7 +124,8 @@ impl ScalingPolicy {
     /// Checks the outcome of earlier jobs. Call this first in each poll.
     pub fn review(&mut self, now: BootTime, observed: &Observation) -> ScalingReview {
         if self.previous_demand.is_none() {
-            // Adopt the jobs that an earlier autoscaler submitted.
+            // This is the first poll. Adopt the jobs that an earlier autoscaler submitted, except
+            // those whose workers are busy and thus known to be usable.
             for job in observed.jobs.keys() {
                 let worker = observed.workers.get(job);
                 if worker.is_none_or(|worker| worker.is_idle) {
@@ -133,12 +141,13 @@ impl ScalingPolicy {
             .map(|demand| format_requirements(demand.cpu_millis, &demand.placement))
             .collect();
 
-        // First, so that only jobs without a worker are left for the other two.
-        let unusable_workers = self.unusable_workers(now, observed);
+        // The order matters: each of the three checks removes the jobs that it has dealt with from
+        // `pending`, and the next one sees only the rest.
+        let unusable_workers = self.review_new_workers(now, observed);
         ScalingReview {
             unusable_workers,
-            failed_jobs: self.failed_jobs(now, observed),
-            stuck_jobs: self.stuck_jobs(now, observed),
+            failed_jobs: self.take_failed_jobs(now, observed),
+            stuck_jobs: self.take_stuck_jobs(now, observed),
             unsatisfiable,
         }
     }
@@ -152,37 +161,37 @@ impl ScalingPolicy {
         mut suffix: u32,
         submit: &mut dyn FnMut(&Job) -> bool,
     ) {
-        let mut classes = BTreeMap::new();
+        let mut current_demand = BTreeMap::new();
         let mut free_slots =
             u64::from(self.group.max_workers).saturating_sub(observed.jobs.len() as u64);
         for demand in &observed.demand {
-            let prefix = self.group.prefix(demand);
+            let prefix = self.group.class_prefix(demand);
             for _ in 0..self.jobs_needed(now, observed, demand).min(free_slots) {
                 suffix = suffix.wrapping_add(1);
-                let job = self.group.job(demand, self.job_size(demand));
-                let job = Job {
-                    name: format!("{prefix}{suffix:08x}"),
-                    ..job
-                };
+                let name = format!("{prefix}{suffix:08x}");
+                let job = self.group.job(name, demand, self.steps_per_job(demand));
                 if !submit(&job) {
                     self.shrink(demand);
-                    self.back_off(now, std::iter::once(&job.name));
+                    self.record_failures(now, std::iter::once(&job.name));
                     break;
                 }
                 self.pending.insert(job.name, now);
                 free_slots -= 1;
             }
-            classes.insert(prefix, demand.steps);
+            current_demand.insert(prefix, demand.steps);
         }
 
         self.size_limits
-            .retain(|class, _| classes.contains_key(class));
-        self.previous_demand = Some(classes);
+            .retain(|class, _| current_demand.contains_key(class));
+        self.previous_demand = Some(current_demand);
     }
 
     /// The number of these steps that the next job is sized for.
-    fn job_size(&self, demand: &Demand) -> u64 {
-        let limit = self.size_limits.get(&self.group.prefix(demand)).copied();
+    fn steps_per_job(&self, demand: &Demand) -> u64 {
+        let limit = self
+            .size_limits
+            .get(&self.group.class_prefix(demand))
+            .copied();
         // If fewer steps are queued than fit, a smaller worker is enough.
         demand
             .steps
@@ -190,11 +199,13 @@ impl ScalingPolicy {
             .max(1)
     }
 
-    /// Halves the size of future jobs for these steps: a node may fit each step, but not all of
-    /// them.
+    /// Halves the size of future jobs for these steps: a host may have room for one step, but not
+    /// for as many as the job was sized for.
     fn shrink(&mut self, demand: &Demand) {
-        self.size_limits
-            .insert(self.group.prefix(demand), self.job_size(demand) / 2);
+        self.size_limits.insert(
+            self.group.class_prefix(demand),
+            self.steps_per_job(demand) / 2,
+        );
     }
 
     /// Records that a job could not be cancelled and still occupies its slot.
@@ -204,35 +215,45 @@ impl ScalingPolicy {
 
     /// The number of additional jobs that these steps need.
     fn jobs_needed(&self, now: BootTime, observed: &Observation, demand: &Demand) -> u64 {
-        let prefix = self.group.prefix(demand);
-        let limit = match self.backoffs.get(&prefix) {
-            _ if !self.group.satisfies(&demand.placement) => 0,
-            Some(backoff) if now < backoff.until => 0,
-            // Probe with a single job, which leaves capacity for other steps.
-            Some(_) => 1,
-            None => u64::MAX,
-        };
+        if !self.group.satisfies(&demand.placement) {
+            return 0;
+        }
+        let prefix = self.group.class_prefix(demand);
 
         // Count only demand that has lasted for two polls: a step that is queued briefly between
-        // two others needs no worker of its own.
-        let previous = self
-            .previous_demand
-            .as_ref()
-            .map(|classes| classes.get(&prefix).copied().unwrap_or(0));
-        let steps = previous.unwrap_or(u64::MAX).min(demand.steps);
-        let needed = steps.div_ceil(self.group.concurrency(demand, self.job_size(demand)));
+        // two others needs no worker of its own. In the first poll, all demand counts.
+        let lasting_steps = match &self.previous_demand {
+            Some(previous) => previous
+                .get(&prefix)
+                .copied()
+                .unwrap_or(0)
+                .min(demand.steps),
+            None => demand.steps,
+        };
+        let wanted = lasting_steps.div_ceil(demand.concurrency(self.steps_per_job(demand)));
+        let allowed = match self.backoffs.get(&prefix) {
+            Some(backoff) if now < backoff.until => 0,
+            // After a backoff, probe with a single job, which leaves capacity for other steps.
+            Some(_) => wanted.min(1),
+            None => wanted,
+        };
 
-        // If an idle worker cannot take the steps, an identical one would be idle too.
+        // Subtract the jobs whose workers have yet to join. Also subtract idle workers that cannot
+        // take the steps, since an identical replacement would be idle too.
         let is_unusable =
             |worker: &JoinedWorker| worker.is_idle && worker.mismatch(demand).is_some();
         let jobs = observed.jobs.keys().filter(|job| job.starts_with(&prefix));
         let unused = jobs.filter(|job| observed.workers.get(*job).is_none_or(is_unusable));
-        needed.min(limit).saturating_sub(unused.count() as u64)
+        allowed.saturating_sub(unused.count() as u64)
     }
 
-    /// The new workers that cannot take their steps. Any other new worker resets the backoff of its
-    /// class.
-    fn unusable_workers(&mut self, now: BootTime, observed: &Observation) -> Vec<(String, String)> {
+    /// Removes the jobs whose workers have joined from `pending`. A worker that can take its steps
+    /// resets the backoff of its class. The others count as failures and are returned with reasons.
+    fn review_new_workers(
+        &mut self,
+        now: BootTime,
+        observed: &Observation,
+    ) -> Vec<(String, String)> {
         let mut unusable_workers = Vec::new();
         for (job, worker) in &observed.workers {
             if self.pending.remove(job).is_none() {
@@ -241,61 +262,61 @@ impl ScalingPolicy {
             let demand = observed
                 .demand
                 .iter()
-                .find(|demand| self.group.prefix(demand) == class_of(job));
+                .find(|demand| self.group.class_prefix(demand) == class_prefix_of(job));
             if let Some(mismatch) = demand.and_then(|demand| worker.mismatch(demand)) {
                 unusable_workers.push((job.clone(), mismatch));
             } else {
-                self.backoffs.remove(class_of(job));
+                self.backoffs.remove(class_prefix_of(job));
             }
         }
-        self.back_off(now, unusable_workers.iter().map(|(job, _)| job));
+        self.record_failures(now, unusable_workers.iter().map(|(job, _)| job));
         unusable_workers
     }
 
-    /// The jobs that ended before their worker joined. Each triggers a backoff.
-    fn failed_jobs(&mut self, now: BootTime, observed: &Observation) -> Vec<String> {
+    /// Takes the pending jobs that have ended, and records them as failures.
+    fn take_failed_jobs(&mut self, now: BootTime, observed: &Observation) -> Vec<String> {
         let is_gone = |job: &&String| !observed.jobs.contains_key(*job);
         let failed_jobs: Vec<String> = self.pending.keys().filter(is_gone).cloned().collect();
-        self.back_off(now, failed_jobs.iter());
+        self.record_failures(now, failed_jobs.iter());
         failed_jobs
     }
 
-    /// The jobs that can never start, or have waited for too long.
-    fn stuck_jobs(
-        &mut self,
-        now: BootTime,
-        observed: &Observation,
-    ) -> Vec<(String, Option<String>)> {
+    /// Takes the pending jobs that can never start or have waited for too long, and records them as
+    /// failures. One that can never start may be too large, so its class gets smaller jobs.
+    fn take_stuck_jobs(&mut self, now: BootTime, observed: &Observation) -> Vec<StuckJob> {
         let timeout = self.group.start_timeout;
         let mut stuck_jobs = Vec::new();
         for (job, since) in &self.pending {
             let reason = observed.jobs.get(job).cloned().flatten();
             let is_late = timeout.is_some_and(|timeout| now >= *since + timeout);
             if reason.is_some() || is_late {
-                stuck_jobs.push((job.clone(), reason));
+                stuck_jobs.push(StuckJob {
+                    name: job.clone(),
+                    reason,
+                });
             }
         }
         for demand in &observed.demand {
-            let class = self.group.prefix(demand);
+            let class = self.group.class_prefix(demand);
             if stuck_jobs
                 .iter()
-                .any(|(job, reason)| reason.is_some() && class_of(job) == class)
+                .any(|job| job.reason.is_some() && class_prefix_of(&job.name) == class)
             {
                 self.shrink(demand);
             }
         }
-        self.back_off(now, stuck_jobs.iter().map(|(job, _)| job));
+        self.record_failures(now, stuck_jobs.iter().map(|job| &job.name));
         stuck_jobs
     }
 
-    /// Starts or extends the backoff for the classes of these jobs.
-    fn back_off<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
+    /// Removes these jobs from `pending`, and starts or extends the backoff of their classes.
+    fn record_failures<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
         // Jobs of one class that fail together count as one failure, or a single bad batch would
         // push the delay to its maximum.
         let mut classes = BTreeSet::new();
         for job in jobs {
             self.pending.remove(job);
-            classes.insert(class_of(job));
+            classes.insert(class_prefix_of(job));
         }
 
         for class in classes {
@@ -358,7 +379,7 @@ impl ScalingGroup {
 
     /// The name prefix of all jobs for this class of step. It is deterministic, so that a new
     /// autoscaler recognizes the jobs of an earlier one.
-    fn prefix(&self, demand: &Demand) -> String {
+    fn class_prefix(&self, demand: &Demand) -> String {
         let mut needs = format_requirements(demand.cpu_millis, &demand.placement);
         if let Some(limit) = demand.time_limit {
             needs += &format!(" for {}", limit.0);
@@ -373,46 +394,51 @@ impl ScalingGroup {
     /// Whether this group's workers have the labels and custom resources that a step requires. CPUs,
     /// memory and GPUs are requested per job.
     fn satisfies(&self, placement: &Placement) -> bool {
-        let amounts = placement
+        let mut custom_resources = placement
             .amounts
             .iter()
             .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
         placement.allows(&self.labels)
-            && amounts
-                .into_iter()
-                .all(|(name, need)| amount_of(&self.resources, name) >= *need)
+            && custom_resources.all(|(name, need)| amount_of(&self.resources, name) >= *need)
     }
 
-    /// An unnamed job, sized for `steps` of these steps.
-    fn job(&self, demand: &Demand, steps: u64) -> Job {
-        let amount = |name| amount_of(&demand.placement.amounts, name);
-        let cpus = (u64::from(demand.cpu_millis) * steps)
-            .div_ceil(1_000)
-            .max(1);
+    /// A job that is sized for `steps` of these steps.
+    fn job(&self, name: String, demand: &Demand, steps: u64) -> Job {
+        let amount = |resource| amount_of(&demand.placement.amounts, resource);
         Job {
-            name: String::new(),
-            cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
+            name,
+            cpus: demand.cpus_for(steps),
             memory_mib: (amount(MEMORY) * steps).div_ceil(1 << 20),
             gpus: amount(GPUS) * steps,
+            // A step may start at the very end of the worker's lifetime.
             time_limit: demand
                 .time_limit
                 .map(|limit| Span(self.lifetime.0 + limit.0 + STARTUP_MARGIN.0)),
         }
     }
+}
 
-    /// The number of these steps that such a worker can run concurrently. It is higher if each
-    /// needs only a fraction of a CPU.
-    fn concurrency(&self, demand: &Demand, steps: u64) -> u64 {
-        if !demand.placement.amounts.is_empty() {
+impl Demand {
+    /// The whole CPUs of a job that is sized for `steps` of these steps.
+    fn cpus_for(&self, steps: u64) -> u32 {
+        let cpus = (u64::from(self.cpu_millis) * steps).div_ceil(1_000).max(1);
+        u32::try_from(cpus).unwrap_or(u32::MAX)
+    }
+
+    /// How many of these steps run at once in a job that is sized for `steps` of them. That can be
+    /// more than `steps` if they need only CPUs, which are rounded up: a job for one step of 0.25
+    /// CPUs runs four.
+    fn concurrency(&self, steps: u64) -> u64 {
+        if !self.placement.amounts.is_empty() {
             return steps.max(1);
         }
-        let cpu_millis = u64::from(self.job(demand, steps).cpus) * 1_000;
-        (cpu_millis / u64::from(demand.cpu_millis.max(1))).max(1)
+        let cpu_millis = u64::from(self.cpus_for(steps)) * 1_000;
+        (cpu_millis / u64::from(self.cpu_millis.max(1))).max(1)
     }
 }
 
 /// The part of a job's name that all jobs of its class have.
-fn class_of(job: &str) -> &str {
+fn class_prefix_of(job: &str) -> &str {
     job.rfind('-').map_or(job, |dash| &job[..=dash])
 }
 

@@ -6,8 +6,9 @@
 //! fit blocks every later one that needs CPUs, so that small trials never starve a big one. A trial
 //! whose older process is still running is parked and blocks no other.
 //!
-//! Each tenant has its own supervisor, which knows nothing of the others. There is a surplus only
-//! while one tenant has all the dispatched trials.
+//! Each tenant has its own supervisor, which knows nothing of the others. Two supervisors with a
+//! surplus would each fill all CPUs, so there is a surplus only while one tenant has all the
+//! dispatched trials.
 
 use std::collections::BTreeMap;
 
@@ -84,14 +85,15 @@ impl Admission {
             .get(&start.tenant())
             .copied()
             .unwrap_or(0);
-        let is_shared = own_millis < self.dispatched_millis;
+        let has_other_tenants = own_millis < self.dispatched_millis;
 
         // A trial with execution guarantees must not wait in the supervisor's queue. There it would
         // count as started if the supervisor dies, and an exclusive trial could miss its deadline.
-        let oversubscription = if is_shared || !start.task.guarantees.is_none() {
+        let oversubscription = if has_other_tenants || !start.task.guarantees.is_none() {
             1
         } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
-            // One workspace is made while another trial runs; more would only take space.
+            // The trial needs a workspace. Preparing one for each running trial keeps the CPUs
+            // busy, and more would only take disk space.
             2
         } else {
             1 + SUPERVISOR_QUEUE_FACTOR
@@ -113,6 +115,7 @@ impl Admission {
         self.dispatched_millis -= request;
         *self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
         let Some(trial) = &lease.trial else { return };
+        // At most one lease of a trial is parked, because a newer one returns those before it.
         let next = self
             .parked
             .iter()

@@ -40,6 +40,12 @@ enum ExclusiveDeadline {
     Unlimited,
 }
 
+/// A trial that has just left the executor.
+struct ReleasedProcess {
+    /// Why the agent was stopping it, if it was.
+    stopping: Option<StopCause>,
+}
+
 /// One worker's side of the lease protocol, from its first hello to its last outcome.
 #[derive(Debug)]
 pub struct Agent {
@@ -58,6 +64,7 @@ pub struct Agent {
     outcomes_wait_since: Option<BootTime>,
     /// The leader knows a newer incarnation of this worker; this one starts nothing new.
     is_stale: bool,
+    /// Whether `AgentOutput::Rejoin` has been emitted.
     is_rejoining: bool,
     /// Shared by every outcome that has no last lines.
     no_lines: Arc<str>,
@@ -116,18 +123,7 @@ impl Agent {
         for input in inputs.drain(..) {
             self.handle(input, out);
         }
-        let deadline = self.exclusive_deadline;
-        let is_eligible = |start: &StartTrial| {
-            !start.task.guarantees.exclusive || deadline.allows_start(now.boot)
-        };
-        while let Some(start) = self.admission.next(is_eligible) {
-            if let Some(lease) = self.fences.get_mut(start.fence) {
-                lease.phase = LeasePhase::DISPATCHED;
-                lease.is_recorded = true;
-            }
-            out.push(AgentOutput::Run(start));
-        }
-
+        self.dispatch_queued(out);
         self.check_residents(out);
         self.send_outbox(out);
         // Take a new id only after everything held under the old one has been reported.
@@ -143,8 +139,7 @@ impl Agent {
             .outcomes_wait_since
             .map(|since| since + OUTCOME_BATCH_DELAY);
         let stream = self.stream.as_ref().map(Stream::next_wakeup);
-        let is_established = self.stream.as_ref().is_some_and(Stream::is_established);
-        let check_at = if is_established {
+        let check_at = if self.has_session() {
             self.residents.next_check()
         } else {
             None
@@ -191,18 +186,35 @@ impl Agent {
             }
             AgentInput::ProcessStarted { fence, at } => self.on_process_started(fence, at),
             AgentInput::ProcessEnded(outcome) => self.on_process_ended(outcome),
-            AgentInput::ProcessNotStarted { fence } => self.on_process_gone(fence, false),
+            AgentInput::ProcessNotStarted { fence } => {
+                self.end_without_outcome(fence, LeasePhase::Gone { started: false })
+            }
             AgentInput::StagingFailed { fence, reason } => {
-                if self.release_process(fence).is_some() {
-                    self.transition(fence, LeasePhase::NotStaged(reason.into()));
-                }
+                self.end_without_outcome(fence, LeasePhase::NotStaged(reason.into()));
             }
             AgentInput::HealthChecked { unhealthy_reason } => {
                 self.on_health_checked(unhealthy_reason, out)
             }
-            AgentInput::ProcessStopped { fence } => self.on_process_gone(fence, true),
+            AgentInput::ProcessStopped { fence } => {
+                self.end_without_outcome(fence, LeasePhase::Gone { started: true })
+            }
             AgentInput::ShutDown => self.shut_down(out),
             AgentInput::Drain => self.drain(out),
+        }
+    }
+
+    /// Passes queued trials to the executor, for as long as it has room.
+    fn dispatch_queued(&mut self, out: &mut Vec<AgentOutput>) {
+        let now = self.now.boot;
+        let deadline = self.exclusive_deadline;
+        let is_eligible =
+            |start: &StartTrial| !start.task.guarantees.exclusive || deadline.allows_start(now);
+        while let Some(start) = self.admission.next(is_eligible) {
+            if let Some(lease) = self.fences.get_mut(start.fence) {
+                lease.phase = LeasePhase::DISPATCHED;
+                lease.is_recorded = true;
+            }
+            out.push(AgentOutput::Run(start));
         }
     }
 
@@ -239,7 +251,7 @@ impl Agent {
         self.stream = Some(stream);
         // A local session gets no hello response, which would otherwise trigger the reports.
         if local_session.is_some() {
-            self.report_ended();
+            self.rebuild_outbox();
         }
     }
 
@@ -324,17 +336,17 @@ impl Agent {
                 LeaseVerdict::Cancel => self.cancel(fence, out),
             }
         }
-        self.report_ended();
+        self.rebuild_outbox();
     }
 
-    /// Reports every fence that is finished or gone on a new stream.
-    fn report_ended(&mut self) {
-        // Rebuilt from scratch, since a verdict of a hello may have put a fence into it already.
+    /// Reports on a new stream when each running process started, and every fence that has ended.
+    fn rebuild_outbox(&mut self) {
+        // Carrying out a verdict may have reported a fence already, which must not be sent twice.
         self.outbox = Outbox::default();
         let mut ended = Vec::new();
         for (fence, lease) in self.fences.iter() {
             match lease.phase {
-                // The hello has no times, and the trial may have been queued by then.
+                // The hello has no start times, and may even have listed this trial as queued.
                 LeasePhase::Running {
                     started_at: Some(at),
                     ..
@@ -356,7 +368,6 @@ impl Agent {
 
     fn start(&mut self, start: StartTrial) {
         let fence = start.fence;
-        let cpu_millis = start.task.resources.cpu_millis;
         if self.fences.get(fence).is_some() {
             // A repeated start is answered with the state of the first one (lease rule L10).
             self.report(fence);
@@ -364,32 +375,34 @@ impl Agent {
         }
 
         if self.is_stale || self.is_shutting_down || self.unhealthy.is_some() {
-            self.fences.insert(
-                fence,
-                Lease::new(None, 0, LeasePhase::Gone { started: false }),
-            );
-            self.report(fence);
+            self.end_without_process(fence, LeasePhase::Gone { started: false });
             return;
         }
 
         let namespace = &start.name.namespace;
         if !self.identity.namespaces.contains(namespace) {
             let reason = format!("this worker does not serve the namespace `{namespace}`");
-            self.fences.insert(
-                fence,
-                Lease::new(None, 0, LeasePhase::NotStaged(reason.into())),
-            );
-            self.report(fence);
+            self.end_without_process(fence, LeasePhase::NotStaged(reason.into()));
             return;
         }
 
         if start.task.function == Function::Noop {
-            self.fences
-                .insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
-            self.report(fence);
+            self.end_without_process(fence, LeasePhase::NoOp(self.now.wall));
             return;
         }
 
+        self.queue_if_newest(start);
+    }
+
+    /// Adds and reports a fence that ends at once, and so needs neither a trial key nor CPUs.
+    fn end_without_process(&mut self, fence: Fence, phase: LeasePhase) {
+        self.fences.insert(fence, Lease::new(None, 0, phase));
+        self.report(fence);
+    }
+
+    fn queue_if_newest(&mut self, start: StartTrial) {
+        let fence = start.fence;
+        let cpu_millis = start.task.resources.cpu_millis;
         let trial = TrialKey::from_name(&start.name);
         let others: Vec<Fence> = self.fences.fences_of(&trial).collect();
         let is_older = others.last().is_some_and(|newest| *newest > fence);
@@ -423,26 +436,24 @@ impl Agent {
     }
 
     /// Forgets fences that the leader answered. A trial that still runs or waits is kept.
-    fn on_acknowledged(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
-        fences.retain(|fence| {
+    fn on_acknowledged(&mut self, fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
+        let mut recorded_on_disk = Vec::new();
+        for fence in fences {
             let has_ended = self
                 .fences
-                .get(*fence)
+                .get(fence)
                 .is_some_and(|lease| lease.phase.has_ended());
-            if !has_ended {
-                return false;
+            if has_ended && let Some(lease) = self.fences.remove(fence) {
+                if let Some(function) = lease.resident {
+                    self.residents.touch(function, self.now.boot);
+                }
+                if lease.is_recorded {
+                    recorded_on_disk.push(fence);
+                }
             }
-            let Some(lease) = self.fences.remove(*fence) else {
-                return false;
-            };
-            if let Some(function) = lease.resident {
-                self.residents.touch(function, self.now.boot);
-            }
-            // Keep only the fences that may have records on disk to delete.
-            lease.is_recorded
-        });
-        if !fences.is_empty() {
-            out.push(AgentOutput::Forget(fences));
+        }
+        if !recorded_on_disk.is_empty() {
+            out.push(AgentOutput::Forget(recorded_on_disk));
         }
     }
 
@@ -453,11 +464,7 @@ impl Agent {
             Some(_) => {}
             None => {
                 // The start never arrived, and the leader will not send it after a cancel.
-                self.fences.insert(
-                    fence,
-                    Lease::new(None, 0, LeasePhase::Gone { started: false }),
-                );
-                self.report(fence);
+                self.end_without_process(fence, LeasePhase::Gone { started: false });
             }
         }
     }
@@ -541,7 +548,7 @@ impl Agent {
 
     fn on_process_ended(&mut self, mut outcome: Outcome) {
         let fence = outcome.fence;
-        let Some(stopping) = self.release_process(fence) else {
+        let Some(ReleasedProcess { stopping }) = self.release_process(fence) else {
             return;
         };
         match stopping {
@@ -561,21 +568,20 @@ impl Agent {
         );
     }
 
-    fn on_process_gone(&mut self, fence: Fence, started: bool) {
+    fn end_without_outcome(&mut self, fence: Fence, phase: LeasePhase) {
         if self.release_process(fence).is_some() {
-            self.transition(fence, LeasePhase::Gone { started });
+            self.transition(fence, phase);
         }
     }
 
-    /// Frees the CPUs of a trial that left the executor, and returns why it was being stopped.
-    /// None if the executor did not have this fence.
-    fn release_process(&mut self, fence: Fence) -> Option<Option<StopCause>> {
+    /// Frees the CPUs of a trial that left the executor; None if the executor did not have it.
+    fn release_process(&mut self, fence: Fence) -> Option<ReleasedProcess> {
         let lease = self.fences.get(fence)?;
         let LeasePhase::Running { stopping, .. } = lease.phase else {
             return None;
         };
         self.admission.release(lease);
-        Some(stopping)
+        Some(ReleasedProcess { stopping })
     }
 
     fn transition(&mut self, fence: Fence, phase: LeasePhase) {
@@ -583,6 +589,24 @@ impl Agent {
             lease.phase = phase;
             self.report(fence);
         }
+    }
+
+    /// Returns all trials that have not started, and any that arrive from now on.
+    fn shut_down(&mut self, out: &mut Vec<AgentOutput>) {
+        self.is_shutting_down = true;
+        let held = self.fences.iter().map(|(fence, _)| fence).collect();
+        self.recall(held, out);
+    }
+
+    /// Offers no CPUs from the next hello on, so that the leader grants nothing more. Running
+    /// trials continue.
+    fn drain(&mut self, out: &mut Vec<AgentOutput>) {
+        self.identity.cpu_millis = 0;
+        self.disconnect(DisconnectReason::Draining, out);
+    }
+
+    fn is_draining(&self) -> bool {
+        self.identity.cpu_millis == 0
     }
 
     /// Asserts the invariants that hold between any two turns.
@@ -604,7 +628,7 @@ impl Agent {
         );
 
         // A draining worker offers no CPUs, but keeps them for the trials that it holds.
-        if self.identity.cpu_millis != 0 {
+        if !self.is_draining() {
             assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
         }
     }
@@ -633,30 +657,14 @@ fn enforce_size_limit(outcome: Outcome) -> Outcome {
         .map(|output| output.value.raw_json().len())
         .sum();
     let reason = format!("the outputs of this step are {bytes} bytes, but the limit is 64 KiB");
-    let ending = match outcome.status {
+    let status = match outcome.status {
         TrialStatus::Succeeded => TrialStatus::Failed(ExitReason::InvalidOutput),
         other => other,
     };
     Outcome {
-        status: ending,
+        status,
         outputs: Vec::new(),
         last_lines: reason.into(),
         ..outcome
-    }
-}
-
-impl Agent {
-    /// Returns all trials that have not started, and any that arrive from now on.
-    fn shut_down(&mut self, out: &mut Vec<AgentOutput>) {
-        self.is_shutting_down = true;
-        let held = self.fences.iter().map(|(fence, _)| fence).collect();
-        self.recall(held, out);
-    }
-
-    /// Offers no CPUs from the next hello on, so that the leader grants nothing more. Running
-    /// trials continue.
-    fn drain(&mut self, out: &mut Vec<AgentOutput>) {
-        self.identity.cpu_millis = 0;
-        self.disconnect(DisconnectReason::Draining, out);
     }
 }

@@ -49,7 +49,8 @@ pub fn default_min_free_bytes(total_bytes: u64) -> u64 {
 }
 
 impl FileSystemStats {
-    /// Checks the disk against `--min-free-space`, or against the default.
+    /// Checks the disk against `--min-free-space`, or against the default. A minimum of 0 turns
+    /// off the check of inodes as well.
     pub fn shortage(&self, min_free_bytes: Option<u64>) -> Option<DiskShortage> {
         let min_free_bytes = min_free_bytes.unwrap_or(default_min_free_bytes(self.total_bytes));
         if self.is_read_only {
@@ -64,24 +65,27 @@ impl FileSystemStats {
         }
     }
 
-    /// The index of the step that has to end, which is the largest writer. It must have written
-    /// more than is left, and the disk must have enough without it. Together, `steps` must account
-    /// for half of what the disk has lost since it started: else something else is filling it.
+    /// The index of the step to kill for a shortage: the one that has written most. None if it has
+    /// written too little to be the cause, or if something other than `steps` is filling the disk.
     pub fn culprit(&self, shortage: DiskShortage, steps: &[DiskUse]) -> Option<usize> {
-        let minimum = match shortage {
-            DiskShortage::LowSpace { min_free_bytes } => min_free_bytes
-                .saturating_sub(self.free_bytes)
-                .max(self.free_bytes),
+        let written_min = match shortage {
+            DiskShortage::LowSpace { min_free_bytes } => {
+                // Removing the step's files must end the shortage. And a step that has written less
+                // than is still free only happened to be the one that crossed the limit.
+                let deficit = min_free_bytes.saturating_sub(self.free_bytes);
+                deficit.max(self.free_bytes)
+            }
             DiskShortage::NoInodes => CULPRIT_FILES_MIN,
             DiskShortage::ReadOnly => return None,
         };
 
         let consumptions = steps.iter().map(|step| self.consumption(shortage, step));
-        let total: u64 = consumptions.clone().map(|step| step.written).sum();
+        let written_by_all: u64 = consumptions.clone().map(|step| step.written).sum();
         let (index, largest) = consumptions
             .enumerate()
             .max_by_key(|(_, step)| (step.written, step.lost))?;
-        (largest.written >= minimum && total >= largest.lost / 2).then_some(index)
+        let steps_explain_loss = written_by_all >= largest.lost / 2;
+        (largest.written >= written_min && steps_explain_loss).then_some(index)
     }
 
     fn consumption(&self, shortage: DiskShortage, step: &DiskUse) -> Consumption {
@@ -100,8 +104,8 @@ impl FileSystemStats {
         }
     }
 
-    /// The bytes of caches to evict: up to twice the minimum, so that the next step does not cross
-    /// it again.
+    /// The bytes of caches to evict: enough to have twice the minimum free, so that the next step
+    /// does not cause another shortage. If inodes are short, everything is evicted.
     pub fn bytes_to_evict(&self, shortage: DiskShortage) -> u64 {
         match shortage {
             DiskShortage::LowSpace { min_free_bytes } => min_free_bytes

@@ -85,7 +85,8 @@ impl LeasePhase {
 
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// None for fences that never have a process: no-ops, and cancels whose start never came.
+    /// None for fences that never have a process: no-ops, starts that this worker refused, and
+    /// cancels whose start never came.
     pub trial: Option<TrialKey>,
     pub tenant: TenantId,
     pub cpu_millis: u32,
@@ -194,6 +195,7 @@ impl FenceTable {
     pub fn remove(&mut self, fence: Fence) -> Option<Lease> {
         let mut lease = self.leases.remove(&fence)?;
         if let Some(trial) = lease.trial.take() {
+            // Lend the key to the lookup, to avoid cloning it.
             let entry = (trial, fence);
             self.trials.remove(&entry);
             lease.trial = Some(entry.0);

@@ -104,7 +104,8 @@ pub enum DisconnectReason {
     HealthChanged,
 }
 
-/// The reason for stopping a process; it decides what is reported when the process is gone.
+/// The reason for stopping a process; it decides what is reported when the process is gone. The
+/// order matters: a later variant overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopCause {
     /// The run was cancelled; the outcome says so.

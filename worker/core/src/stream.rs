@@ -24,17 +24,16 @@ pub(crate) struct Stream {
     next_heartbeat: BootTime,
     /// The XOR of the hashes of all fences that were reported as started and not as ended.
     started_checksum: u64,
-    /// Unacknowledged heartbeats: number and time of sending.
+    /// Unacknowledged heartbeats, oldest first: message number and time of sending.
     heartbeats: VecDeque<(u64, BootTime)>,
 }
 
 impl Stream {
     pub fn open(number: StreamNo, local_session: Option<Session>, now: BootTime) -> Self {
-        let session = local_session;
         let next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
         Stream {
             number,
-            session,
+            session: local_session,
             received: 0,
             sent: 0,
             last_contact: now,
@@ -59,12 +58,12 @@ impl Stream {
     /// Returns when the acknowledged heartbeat was sent; None for a number that was never sent.
     pub fn on_heartbeat_ack(&mut self, number: u64, now: BootTime) -> Option<BootTime> {
         self.last_contact = now;
-        while let Some((sent, at)) = self.heartbeats.front().copied()
-            && sent <= number
+        while let Some((oldest, sent_at)) = self.heartbeats.front().copied()
+            && oldest <= number
         {
             self.heartbeats.pop_front();
-            if sent == number {
-                return Some(at);
+            if oldest == number {
+                return Some(sent_at);
             }
         }
         None
@@ -77,7 +76,8 @@ impl Stream {
         let is_hello_response = matches!(message.message, ToWorker::HelloResponse(_));
         self.received = message.sequence;
         // The first message must be the hello response, and no later one may be.
-        is_next && is_hello_response != self.is_established()
+        let expects_hello_response = !self.is_established();
+        is_next && is_hello_response == expects_hello_response
     }
 
     pub fn send(&mut self, message: FromWorker, out: &mut Vec<AgentOutput>) {
@@ -95,7 +95,7 @@ impl Stream {
         });
     }
 
-    /// Adds a fence to the sum of started trials, or removes it.
+    /// Adds a fence to the checksum of started trials, or removes it.
     pub fn toggle_started(&mut self, fence: Fence) {
         self.started_checksum ^= fence.hash();
     }

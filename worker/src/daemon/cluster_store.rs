@@ -49,16 +49,46 @@ pub struct ClusterStore {
     runtime: Runtime,
     /// The open connection, and the address of the coordinator that was preferred at that time.
     connection: Mutex<Option<(Address, Service)>>,
-    cached: Mutex<CachedStore>,
+    known: Mutex<Option<KnownStore>>,
 }
 
 /// The store that the coordinator named last.
-#[derive(Default)]
-struct CachedStore {
-    description: Option<v1::GetStoreResponse>,
-    store: Option<SharedStore>,
-    /// Since when this host transfers through the coordinator.
-    bypassed_at: Option<Instant>,
+#[derive(Clone)]
+struct KnownStore {
+    description: v1::GetStoreResponse,
+    route: Route,
+}
+
+/// How the content of blobs travels between this host and the cluster's store.
+#[derive(Clone)]
+enum Route {
+    Direct(SharedStore),
+    /// The cluster has no shared store, or this host cannot use it.
+    ThroughCoordinator {
+        since: Instant,
+    },
+}
+
+impl Route {
+    fn through_coordinator() -> Route {
+        Route::ThroughCoordinator {
+            since: Instant::now(),
+        }
+    }
+
+    fn has_expired(&self) -> bool {
+        match self {
+            Route::Direct(_) => false,
+            Route::ThroughCoordinator { since } => since.elapsed() >= RETRY_AFTER,
+        }
+    }
+
+    fn into_shared_store(self) -> Option<SharedStore> {
+        match self {
+            Route::Direct(store) => Some(store),
+            Route::ThroughCoordinator { .. } => None,
+        }
+    }
 }
 
 impl ClusterStore {
@@ -75,7 +105,7 @@ impl ClusterStore {
             namespace,
             runtime,
             connection: Mutex::default(),
-            cached: Mutex::default(),
+            known: Mutex::default(),
         })
     }
 
@@ -87,13 +117,13 @@ impl ClusterStore {
             .filter(|(to, _)| *to == self.endpoints.first());
         self.runtime.block_on(async {
             if let Some((_, mut service)) = open {
-                match work(service.clone()).await {
-                    // The error may come from the store. Reconnect only if a trivial call shows
-                    // that the coordinator itself does not answer.
-                    Err(error)
-                        if is_transient(&error)
-                            && service.get_store(v1::GetStoreRequest {}).await.is_err() => {}
-                    result => return result,
+                let result = work(service.clone()).await;
+                // A transient error may come from the store. Reconnect only if a trivial call shows
+                // that the coordinator itself does not answer.
+                let is_disconnected = result.as_ref().is_err_and(is_transient)
+                    && service.get_store(v1::GetStoreRequest {}).await.is_err();
+                if !is_disconnected {
+                    return result;
                 }
             }
 
@@ -119,15 +149,10 @@ impl ClusterStore {
     }
 
     /// The result of the last [`current_store`](Self::current_store), while it is fresh.
-    fn known_store(&self) -> Option<(v1::GetStoreResponse, Option<SharedStore>)> {
-        let cached = lock(&self.cached);
-        let is_fresh = cached
-            .bypassed_at
-            .is_none_or(|at| at.elapsed() < RETRY_AFTER);
-        if !is_fresh {
-            return None;
-        }
-        Some((cached.description.clone()?, cached.store.clone()))
+    fn known_store(&self) -> Option<KnownStore> {
+        lock(&self.known)
+            .clone()
+            .filter(|known| !known.route.has_expired())
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked,
@@ -135,7 +160,10 @@ impl ClusterStore {
     async fn current_store(&self, service: &mut Service) -> Result<Option<SharedStore>, Error> {
         // The coordinator can transfer the files of any store, so a host that bypasses the store
         // need not ask whether it has changed.
-        if self.known_store().is_some_and(|(_, store)| store.is_none()) {
+        if self
+            .known_store()
+            .is_some_and(|known| matches!(known.route, Route::ThroughCoordinator { .. }))
+        {
             return Ok(None);
         }
         let description = service
@@ -143,32 +171,32 @@ impl ClusterStore {
             .await
             .map_err(|status| from_status(&status))?
             .into_inner();
-        if let Some((known, store)) = self.known_store()
-            && known == description
+        if let Some(known) = self.known_store()
+            && known.description == description
         {
-            return Ok(store);
+            return Ok(known.route.into_shared_store());
         }
 
         check_is_private(&description.url)?;
-        let store = if description.url.is_empty() {
-            None
-        } else {
-            match open(&description).await {
-                Ok(store) => Some(store.for_namespace(&self.namespace)),
-                Err(error) => {
-                    warn_fallback(&error);
-                    None
-                }
-            }
-        };
+        let route = self.choose_route(&description).await;
+        *lock(&self.known) = Some(KnownStore {
+            description,
+            route: route.clone(),
+        });
+        Ok(route.into_shared_store())
+    }
 
-        let bypassed_at = store.is_none().then(Instant::now);
-        *lock(&self.cached) = CachedStore {
-            description: Some(description),
-            store: store.clone(),
-            bypassed_at,
-        };
-        Ok(store)
+    async fn choose_route(&self, description: &v1::GetStoreResponse) -> Route {
+        if description.url.is_empty() {
+            return Route::through_coordinator();
+        }
+        match open(description).await {
+            Ok(store) => Route::Direct(store.for_namespace(&self.namespace)),
+            Err(error) => {
+                warn_fallback(&error);
+                Route::through_coordinator()
+            }
+        }
     }
 
     /// Whether the store denied access, for example because credentials expired. If so, it is
@@ -179,15 +207,16 @@ impl ClusterStore {
             _ => return false,
         };
         warn_fallback(error);
-        let mut cached = lock(&self.cached);
-        cached.store = None;
-        cached.bypassed_at = Some(Instant::now());
+        if let Some(known) = lock(&self.known).as_mut() {
+            known.route = Route::through_coordinator();
+        }
         true
     }
 }
 
 /// Fails if the store is a directory in which steps could read the files of all namespaces.
 fn check_is_private(url: &str) -> Result<(), Error> {
+    // Resolving `DIRECTORY/.` needs the permission to enter the directory.
     let can_enter = |directory| run_as::impersonate(|| Path::new(directory).join(".").exists());
     match url.strip_prefix("file://") {
         Some(directory) if StepRights::current().is_separated() && can_enter(directory) => {
@@ -210,7 +239,9 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
         .url
         .strip_prefix("file://")
         .and_then(|path| std::fs::metadata(path).ok());
-    if run_as::current().is_some() && directory.is_some_and(|directory| directory.uid() != 0) {
+    // Only root runs steps as another user.
+    let is_root = run_as::current().is_some();
+    if is_root && directory.is_some_and(|directory| directory.uid() != 0) {
         return Err(Error::new(
             Code::Forbidden,
             format!("{} belongs to another user", description.url),
@@ -231,14 +262,17 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
 }
 
 impl RemoteStore for ClusterStore {
-    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    fn fetch(&self, local: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let missing =
-            || Vec::from_iter(blobs.iter().copied().filter(|blob| !store.contains(*blob)));
-        // A blob is the same in every store, so the current one matters only after a failure.
-        let known = self.known_store().and_then(|(_, shared)| shared);
+            || Vec::from_iter(blobs.iter().copied().filter(|blob| !local.contains(*blob)));
+        // Try the known store without asking the coordinator whether it is still current. Blobs are
+        // named by their content, so even an outdated store cannot return a wrong one.
+        let known = self
+            .known_store()
+            .and_then(|known| known.route.into_shared_store());
         let mut failure = None;
         if let Some(shared) = &known {
-            let fetched = self.runtime.block_on(shared.fetch(store, blobs));
+            let fetched = self.runtime.block_on(shared.fetch(local, blobs));
             if fetched.is_ok() {
                 return fetched;
             }
@@ -251,28 +285,28 @@ impl RemoteStore for ClusterStore {
                 let fetched = match &failure {
                     // Still the store that has just failed, so do not download again.
                     Some((url, fetched)) if *url == shared.url() => fetched.clone(),
-                    _ => shared.fetch(store, &missing()).await,
+                    _ => shared.fetch(local, &missing()).await,
                 };
                 if !self.bypass_if_denied(&fetched) {
                     return fetched;
                 }
             }
-            fetch(service, store, &missing()).await
+            fetch_through_coordinator(service, local, &missing()).await
         })
     }
 
-    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    fn send(&self, local: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
         self.with_service(async |mut service| {
             if let Some(shared) = self.current_store(&mut service).await? {
-                let sent = shared.upload(store, blobs).await;
+                let sent = shared.upload(local, blobs).await;
                 if !self.bypass_if_denied(&sent) {
                     return sent;
                 }
             }
-            send(service, store, blobs).await
+            send_through_coordinator(service, local, blobs).await
         })
     }
 
@@ -373,7 +407,11 @@ async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Dig
     digests(&missing.digests).map_err(|error| protocol_error(&error.to_string()))
 }
 
-async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+async fn fetch_through_coordinator(
+    mut service: Service,
+    local: &BlobStore,
+    blobs: &[Digest],
+) -> Result<(), Error> {
     for batch in blobs.chunks(BATCH_BLOBS_MAX) {
         let request = v1::GetBlobsRequest {
             digests: digest_bytes(batch.iter().copied()),
@@ -383,7 +421,7 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
             .await
             .map_err(|status| from_status(&status))?
             .into_inner();
-        let mut writer = store.writer()?;
+        let mut writer = local.writer()?;
         while let Some(chunk) = chunks
             .message()
             .await
@@ -398,20 +436,24 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
     Ok(())
 }
 
-async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+async fn send_through_coordinator(
+    mut service: Service,
+    local: &BlobStore,
+    blobs: &[Digest],
+) -> Result<(), Error> {
     for blobs in blobs.chunks(BATCH_BLOBS_MAX) {
         let missing = find_missing(&mut service, blobs).await?;
         let mut batch = Vec::new();
         let mut bytes = 0;
         for (index, blob) in missing.iter().enumerate() {
-            let path = store.path(*blob);
+            let path = local.path(*blob);
             bytes += path
                 .metadata()
                 .map_err(|error| Error::storage("read", &path, &error))?
                 .len();
             batch.push((*blob, path));
             if bytes >= BATCH_BYTES || index + 1 == missing.len() {
-                put_blobs(&mut service, store, std::mem::take(&mut batch)).await?;
+                put_blobs(&mut service, local, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
         }
@@ -421,7 +463,7 @@ async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Resu
 
 async fn put_blobs(
     service: &mut Service,
-    store: &BlobStore,
+    local: &BlobStore,
     files: Vec<(Digest, PathBuf)>,
 ) -> Result<(), Error> {
     let read_error = Arc::new(Mutex::new(None));
@@ -430,7 +472,7 @@ async fn put_blobs(
         .await;
     // A local read error cuts the stream short, so it takes precedence over the server's answer.
     match lock(&read_error).take() {
-        Some(error) => Err(Error::storage("read", store.root(), &error)),
+        Some(error) => Err(Error::storage("read", local.root(), &error)),
         None => sent.map(|_| ()).map_err(|status| from_status(&status)),
     }
 }
@@ -442,6 +484,7 @@ fn chunks(
     read_error: Arc<Mutex<Option<io::Error>>>,
 ) -> impl Iterator<Item = v1::BlobChunk> {
     let chunks = files.into_iter().flat_map(|(blob, path)| {
+        // A file yields either its chunks, or the error from opening it.
         let (file, error) = match File::open(path) {
             Ok(file) => (Some(file), None),
             Err(error) => (None, Some(Err(error))),

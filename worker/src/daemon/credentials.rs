@@ -24,26 +24,20 @@ pub fn load_or_join(
 ) -> Result<Credentials, Error> {
     let path = data_dir.join(CERTIFICATE_FILE);
     let given = GivenToken::find(token_file);
-    let token = match &given {
+    let join_token = match &given {
         Ok(Some(given)) => given.join_token(),
         _ => Ok(None),
     };
     // A worker that has joined needs no token, so a missing or invalid one is not an error here.
     if path.exists() {
-        return Ok(match token {
-            Ok(Some(token)) if is_new(&token, &path)? => match join(endpoints, &token, &path) {
-                Err(error) if error.code == Code::Forbidden => {
-                    tracing::warn!("{}\nkeeping the existing certificate", error.report());
-                    Credentials::Certificate(path)
-                }
-                joined => joined?,
-            },
-            _ => Credentials::Certificate(path),
-        });
+        return match join_token {
+            Ok(Some(token)) if is_new(&token, &path)? => rejoin(endpoints, &token, &path),
+            _ => Ok(Credentials::Certificate(path)),
+        };
     }
 
     let address = endpoints.first();
-    match (token?, given?) {
+    match (join_token?, given?) {
         (Some(token), _) => join(endpoints, &token, &path),
         (None, Some(given)) => given.local_token(&address).map(Credentials::Token),
         (None, None) => retry_while_unreachable(endpoints, || LocalToken::discover(&address))
@@ -57,11 +51,23 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
     match std::fs::read_to_string(path.with_extension(TOKEN_HASH_EXTENSION)) {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
         // The certificate was issued elsewhere, or the worker died before it recorded the token.
+        // The token then counts as new only if the certificate has expired or does not match it.
         Err(_) => {
             let certificate = MemberCertificate::read(path)?;
             Ok(certificate.claims.check_expiry(clock::wall()).is_err()
                 || !token.is_for(&certificate))
         }
+    }
+}
+
+/// Replaces the existing certificate, or keeps it if the token is refused.
+fn rejoin(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
+    match join(endpoints, token, path) {
+        Err(error) if error.code == Code::Forbidden => {
+            tracing::warn!("{}\nkeeping the existing certificate", error.report());
+            Ok(Credentials::Certificate(path.to_owned()))
+        }
+        joined => joined,
     }
 }
 

@@ -60,7 +60,7 @@ impl HealthCheck {
         };
         health.evict_if_short(driver);
         driver.await_eviction();
-        health.conclude(driver);
+        health.finish_check(driver);
         health
     }
 
@@ -77,7 +77,7 @@ impl HealthCheck {
         }
         if self.is_checking && !driver.is_evicting() {
             self.is_checking = false;
-            self.conclude(driver);
+            self.finish_check(driver);
         }
         is_due
     }
@@ -88,25 +88,29 @@ impl HealthCheck {
         }
     }
 
-    fn conclude(&mut self, driver: &mut WorkerDriver) {
-        let found = self.find_fault();
-        if let Some(search) = self.search.take_if(|search| search.is_finished()) {
-            // The search takes a while. If the disk has recovered meanwhile, spare the step.
-            if found.is_some()
-                && let Ok(Some(culprit)) = search.join()
-            {
+    /// Measures the disks again after the eviction, and reports the result.
+    fn finish_check(&mut self, driver: &mut WorkerDriver) {
+        let fault = self.find_fault();
+        self.advance_culprit_search(fault.as_ref(), driver);
+        self.last_fault = fault.map(|fault| describe(&fault.directory, fault.shortage));
+        driver.report_health(self.last_fault.clone());
+    }
+
+    /// Starts a search for the step that fills the disk, or kills the step that a search has found.
+    fn advance_culprit_search(&mut self, fault: Option<&DiskFault>, driver: &mut WorkerDriver) {
+        let finished = self.search.take_if(|search| search.is_finished());
+        // A search takes a while. If the disk has recovered meanwhile, its result is discarded.
+        let Some(fault) = fault else { return };
+
+        if let Some(search) = finished {
+            if let Ok(Some(culprit)) = search.join() {
                 driver.kill_disk_culprit(culprit);
             }
-        } else if let Some(fault) = &found
-            && self.search.is_none()
-        {
+        } else if self.search.is_none() {
             let lists = driver.list_trial_files();
-            // Without a thread, the next check tries again.
+            // If no thread can be started, the next check tries again.
             self.search = start_search(fault.directory.clone(), self.min_free_bytes, lists).ok();
         }
-
-        self.last_fault = found.map(|fault| describe(&fault.directory, fault.shortage));
-        driver.report_health(self.last_fault.clone());
     }
 
     /// What the last check has found.
@@ -128,9 +132,9 @@ impl HealthCheck {
 }
 
 /// The reason omits the current free space, because every change of text costs a new hello.
-fn describe(directory: &Path, fault: DiskShortage) -> String {
+fn describe(directory: &Path, shortage: DiskShortage) -> String {
     let directory = directory.display();
-    let reason = match fault {
+    let reason = match shortage {
         DiskShortage::LowSpace { min_free_bytes } => format!(
             "less than {} free on the disk of {directory}; free up space or lower --min-free-space",
             format_bytes(min_free_bytes)

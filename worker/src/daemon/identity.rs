@@ -17,7 +17,8 @@ use dagmar_storage::files;
 use crate::trial_records;
 
 pub const FILE: &str = "worker";
-/// Holds the current records epoch and what it is valid for.
+/// Holds `WORKER BOOT_ID DEVICE:INODE EPOCH`: the current records epoch, after the worker, the boot
+/// and the lock file for which it is valid.
 const EPOCH_FILE: &str = "records.row";
 const VERSION: u16 = 1;
 const ID_BYTES: usize = 16;
@@ -55,7 +56,7 @@ pub fn next_incarnation(
 fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     let path = data_dir.join(EPOCH_FILE);
     let lock = lock.metadata()?;
-    let prefix = format!(
+    let scope = format!(
         "{worker:032x} {} {}:{} ",
         trial_records::boot_id()?,
         lock.dev(),
@@ -68,14 +69,15 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
     };
 
     let previous_epoch = recorded
-        .strip_prefix(&prefix)
+        .strip_prefix(&scope)
         .and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
     if let Some(epoch) = previous_epoch {
         return Ok(epoch);
     }
 
+    // Avoid 0, which tells the coordinator that the worker has no earlier records.
     let epoch = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
-    fs::write(path, format!("{prefix}{epoch}\n"))?;
+    fs::write(path, format!("{scope}{epoch}\n"))?;
     Ok(epoch)
 }
 
@@ -87,6 +89,7 @@ enum DecodeError {
     WrongLength,
 }
 
+/// Returns the worker id and the number of its last incarnation.
 fn decode(bytes: &[u8]) -> Result<(u128, u64), DecodeError> {
     let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
         .map_err(DecodeError::Envelope)?;

@@ -41,6 +41,7 @@ impl KnownCoordinators {
         let Ok(endpoints) = AddressList::parse(&self.join_argument) else {
             return;
         };
+        // This adds the members to `endpoints`, which so far has only the addresses of `--join`.
         if connection::discover_members(&endpoints, &credentials, connection)
             .await
             .is_none()

@@ -85,13 +85,13 @@ pub fn start(
                 format!("cannot start the network threads: {error}"),
             )
         })?;
-    runtime.spawn(stop_on_signal(preemption, events.clone()));
+    runtime.spawn(forward_signals(preemption, events.clone()));
     runtime.spawn(log_upload::upload_to_all(join.clone(), events.clone()));
     runtime.spawn(stay_connected(join, events));
     Ok(runtime)
 }
 
-async fn stop_on_signal(preemption: Arc<Preemption>, events: Sender<DaemonEvent>) {
+async fn forward_signals(preemption: Arc<Preemption>, events: Sender<DaemonEvent>) {
     let (Ok(mut terminate), Ok(mut interrupt)) = (
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
@@ -139,6 +139,8 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
             }
         }
 
+        // `run_stream` has reported the end of any stream that it opened. This event only tests
+        // whether the daemon's loop still exists, and is skipped while others wait in the channel.
         if events.is_empty() && send_event(&events, DaemonEvent::Closed(stream)).is_err() {
             return;
         }
@@ -171,6 +173,7 @@ async fn run_stream(
     };
     let _ = send_event(events, DaemonEvent::Opened(stream, sender));
     let mut background = JoinSet::new();
+    // A follower has forwarded the stream, so `upload_to_all` may be unable to reach the leader.
     if responses.metadata().contains_key(FORWARDED_HEADER) {
         background.spawn(log_upload::upload_through(
             connection.clone(),
@@ -184,7 +187,7 @@ async fn run_stream(
             .clone()
             .refresh(join.credentials.clone(), connection.clone()),
     );
-    background.spawn(renew(join.clone(), connection));
+    background.spawn(keep_certificate_renewed(join.clone(), connection));
     let result = tokio::select! {
         result = read_responses(join, responses.into_inner(), stream, events) => result,
         _ = closed => Ok(()),
@@ -195,7 +198,7 @@ async fn run_stream(
 }
 
 /// Renews the certificate when due, for as long as the connection lasts.
-async fn renew(join: JoinConfig, connection: Connection) {
+async fn keep_certificate_renewed(join: JoinConfig, connection: Connection) {
     let Credentials::Certificate(path) = &join.credentials else {
         return;
     };

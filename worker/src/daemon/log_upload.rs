@@ -31,8 +31,9 @@ use super::removals::Removals;
 /// How often to check for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The size of one upload message; larger than any chunk.
-const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
+/// The size of one upload message. A segment consists of chunks, which are sent only whole, so
+/// this must be larger than any chunk.
+const UPLOAD_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Uploads to every coordinator, since any of them may become the leader.
 pub async fn upload_to_all(join: JoinConfig, events: Sender<DaemonEvent>) {
@@ -144,43 +145,44 @@ impl Upload {
 
     async fn run(mut self, join: &JoinConfig, removals: &mut Removals) -> io::Result<()> {
         let directory = join.segments.directory();
-        let mut written = None;
-        let mut reported = None;
+        let mut written_at_last_upload = None;
+        let mut reported_fault: Option<String> = None;
         loop {
             // Apply removals first, so that no output of a removed run is sent.
             if std::mem::take(&mut self.has_removals) || removals.is_retry_due() {
                 removals.sync().await;
             }
-            let host_fault = Some(join.fault.borrow().clone());
-            if host_fault != reported {
-                reported.clone_from(&host_fault);
-                let request = v1::StoreLogsRequest {
-                    host_error: host_fault,
-                    ..v1::StoreLogsRequest::default()
-                };
-                self.requests
-                    .send(request)
-                    .await
-                    .map_err(io::Error::other)?;
+            let fault = join.fault.borrow().clone();
+            if reported_fault.as_ref() != Some(&fault) {
+                self.report_fault(fault.clone()).await?;
+                reported_fault = Some(fault);
             }
 
-            let total = join.segments.written();
-            if written != Some(total) {
-                written = Some(total);
+            let written = join.segments.written();
+            if written_at_last_upload != Some(written) {
+                written_at_last_upload = Some(written);
                 for segment in segments_in(&directory)? {
                     self.upload_segment(&directory, segment).await?;
                 }
             }
 
+            // Wait for the next poll, or for a notice of removals.
             match timeout(POLL_INTERVAL, self.responses.message()).await {
-                Ok(Ok(Some(response))) => {
-                    self.apply(&response);
-                }
-                // The caller opens a new stream.
-                Ok(_) => return Ok(()),
-                Err(_) => {}
+                Ok(Ok(Some(response))) => self.apply(&response),
+                // The stream has ended or broken. The caller opens a new one.
+                Ok(Ok(None) | Err(_)) => return Ok(()),
+                Err(_elapsed) => {}
             }
         }
+    }
+
+    /// An empty `fault` tells the coordinator that the host has none.
+    async fn report_fault(&mut self, fault: String) -> io::Result<()> {
+        let request = v1::StoreLogsRequest {
+            host_error: Some(fault),
+            ..v1::StoreLogsRequest::default()
+        };
+        self.requests.send(request).await.map_err(io::Error::other)
     }
 
     /// Sends the part of a segment that the coordinator does not have yet.
@@ -193,7 +195,7 @@ impl Upload {
 
         let file = File::open(path)?;
         loop {
-            let mut data = vec![0; UPLOAD_CHUNK_BYTES];
+            let mut data = vec![0; UPLOAD_MESSAGE_BYTES];
             let length = file.read_at(&mut data, offset)?;
             // The read may end in the middle of a chunk. Leave that chunk for the next message.
             let chunks = complete_chunks(&data[..length]).map_err(io::Error::other)?;
@@ -220,18 +222,19 @@ impl Upload {
     async fn await_ack(&mut self) -> io::Result<()> {
         loop {
             let response = self.responses.message().await.map_err(io::Error::other)?;
-            if self.apply(&response.ok_or(io::ErrorKind::UnexpectedEof)?) {
+            let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.apply(&response);
+            // A notice of removals can arrive at any time, and is never an acknowledgement.
+            if !response.has_removals {
                 return Ok(());
             }
         }
     }
 
-    /// Applies a response. Returns false if it was unsolicited.
-    fn apply(&mut self, response: &v1::StoreLogsResponse) -> bool {
+    fn apply(&mut self, response: &v1::StoreLogsResponse) {
         self.has_removals |= response.has_removals;
         for stored in &response.segments {
             self.stored.insert(stored.segment, stored.length);
         }
-        !response.has_removals
     }
 }

@@ -33,7 +33,7 @@ use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, Incarnation, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::time::Span;
+use dagmar_common::time::{BootTime, Span};
 use dagmar_daemon::{clock, host_name, systemd};
 use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
@@ -61,7 +61,8 @@ enum DaemonEvent {
     Opened(StreamNo, LeaseSender),
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
-    /// Runs with these blobs were removed. The reply has the answer of each tenant.
+    /// Runs with these blobs were removed. The reply has a receiver for each tenant of the
+    /// namespace, which tells whether that tenant has purged all of its copies.
     RunsRemoved(
         Namespace,
         Vec<Digest>,
@@ -198,13 +199,24 @@ fn worker_identity(
 }
 
 /// The time that a stopping worker takes to return the trials that have not started.
-const DRAIN_TIMEOUT: Span = Span::from_millis(500);
+const RETURN_PERIOD: Span = Span::from_millis(500);
+
+/// Why the daemon's loop ends.
+#[derive(Clone, Copy)]
+enum DaemonExit {
+    /// Running steps are left to the next daemon.
+    Detached,
+    /// Running steps are stopped too.
+    Stopped,
+    /// An ephemeral worker has no steps left.
+    Retired,
+}
 
 struct Daemon {
     driver: WorkerDriver,
     lease_stream: Option<(StreamNo, LeaseSender)>,
     /// Why this host cannot start steps.
-    fault: Option<String>,
+    host_fault: Option<String>,
     /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
     fault_sender: watch::Sender<String>,
     retirement: Retirement,
@@ -228,7 +240,7 @@ impl Daemon {
         Daemon {
             driver,
             lease_stream: None,
-            fault: None,
+            host_fault: None,
             fault_sender,
             retirement,
             health,
@@ -253,62 +265,87 @@ impl Daemon {
 
             // Take everything that has arrived, so that one tick handles it as a batch.
             for event in first.into_iter().chain(events.try_iter()) {
-                match event {
-                    DaemonEvent::Opened(stream, sender) => {
-                        self.driver.connected(stream, None);
-                        self.lease_stream = Some((stream, sender));
-                    }
-                    DaemonEvent::Received(stream, message) => self.driver.received(stream, message),
-                    DaemonEvent::Closed(stream) => {
-                        self.driver.disconnected(stream);
-                        self.lease_stream.take_if(|(current, _)| *current == stream);
-                    }
-                    DaemonEvent::RunsRemoved(namespace, blobs, reply) => {
-                        // This fails only if the connection has ended. The next one asks again.
-                        let _ = reply.send(self.driver.purge(&namespace, blobs.into()));
-                    }
-                    DaemonEvent::Wake => {}
-                    DaemonEvent::Detach => {
-                        // An ephemeral worker has no successor, so it waits for its steps.
-                        if self.retirement.expire_now(now.boot) {
-                            continue;
-                        }
-                        systemd::stopping();
-                        self.return_unstarted(events, &mut outputs)?;
-                        tracing::info!(
-                            "stopping; the next worker with this --data will adopt running steps"
-                        );
-                        self.driver.detach();
-                        return Ok(());
-                    }
-                    DaemonEvent::Stop => {
-                        systemd::stopping();
-                        self.driver.shut_down();
-                        return Ok(());
-                    }
+                if let Some(reason) = self.handle(event, now.boot) {
+                    return self.exit(reason, events, &mut outputs);
                 }
             }
 
             self.tick(&mut outputs)?;
-            let is_idle = self.driver.is_idle();
-            let has_session = self.driver.has_session();
-            match self.retirement.next_action(now.boot, is_idle, has_session) {
-                RetirementAction::Continue => {}
-                RetirementAction::Retire => {
-                    tracing::info!(
-                        "draining: accepting no new steps, and exiting when running steps finish"
-                    );
-                    self.driver.retire();
-                }
-                RetirementAction::Exit => {
-                    systemd::stopping();
-                    self.return_unstarted(events, &mut outputs)?;
-                    tracing::info!("exiting: no steps left to run");
-                    self.driver.shut_down();
-                    return Ok(());
-                }
+            if let Some(reason) = self.advance_retirement(now.boot) {
+                return self.exit(reason, events, &mut outputs);
             }
         }
+    }
+
+    fn handle(&mut self, event: DaemonEvent, now: BootTime) -> Option<DaemonExit> {
+        match event {
+            DaemonEvent::Opened(stream, sender) => {
+                self.driver.connected(stream, None);
+                self.lease_stream = Some((stream, sender));
+            }
+            DaemonEvent::Received(stream, message) => self.driver.received(stream, message),
+            DaemonEvent::Closed(stream) => {
+                self.driver.disconnected(stream);
+                self.lease_stream.take_if(|(current, _)| *current == stream);
+            }
+            DaemonEvent::RunsRemoved(namespace, blobs, reply) => {
+                // This fails only if the connection has ended. The next one asks again.
+                let _ = reply.send(self.driver.purge(&namespace, blobs.into()));
+            }
+            DaemonEvent::Wake => {}
+            DaemonEvent::Detach => {
+                // An ephemeral worker has no successor, so it retires and waits for its steps.
+                let is_ephemeral = self.retirement.expire_now(now);
+                if !is_ephemeral {
+                    return Some(DaemonExit::Detached);
+                }
+            }
+            DaemonEvent::Stop => return Some(DaemonExit::Stopped),
+        }
+        None
+    }
+
+    fn advance_retirement(&mut self, now: BootTime) -> Option<DaemonExit> {
+        let is_idle = self.driver.is_idle();
+        let has_session = self.driver.has_session();
+        match self.retirement.next_action(now, is_idle, has_session) {
+            RetirementAction::Continue => None,
+            RetirementAction::Retire => {
+                tracing::info!(
+                    "draining: accepting no new steps, and exiting when running steps finish"
+                );
+                self.driver.retire();
+                None
+            }
+            RetirementAction::Exit => Some(DaemonExit::Retired),
+        }
+    }
+
+    fn exit(
+        mut self,
+        reason: DaemonExit,
+        events: &Receiver<DaemonEvent>,
+        outputs: &mut Vec<DriverOutput>,
+    ) -> Result<(), Error> {
+        systemd::stopping();
+        match reason {
+            DaemonExit::Detached => {
+                self.return_unstarted(events, outputs)?;
+                tracing::info!(
+                    "stopping; the next worker with this --data will adopt running steps"
+                );
+                self.driver.detach();
+            }
+            DaemonExit::Stopped => {
+                self.driver.shut_down();
+            }
+            DaemonExit::Retired => {
+                self.return_unstarted(events, outputs)?;
+                tracing::info!("exiting: no steps left to run");
+                self.driver.shut_down();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the trials that have not started, so that they do not wait for the next daemon.
@@ -318,7 +355,7 @@ impl Daemon {
         outputs: &mut Vec<DriverOutput>,
     ) -> Result<(), Error> {
         self.driver.return_unstarted();
-        let until = clock::boot() + DRAIN_TIMEOUT;
+        let until = clock::boot() + RETURN_PERIOD;
         loop {
             self.tick(outputs)?;
             let remaining = until.0.saturating_sub(clock::boot().0);
@@ -345,7 +382,7 @@ impl Daemon {
                     self.lease_stream.take_if(|(current, _)| *current == stream);
                 }
                 DriverOutput::HostFault(reason) => {
-                    self.fault = reason.map(|reason| format!("cannot start steps: {reason}"));
+                    self.host_fault = reason.map(|reason| format!("cannot start steps: {reason}"));
                 }
                 DriverOutput::StagingFailed(reason) => {
                     counter!(monitoring::STAGING_FAILURES).increment(1);
@@ -374,7 +411,7 @@ impl Daemon {
         Observation {
             is_connected: self.lease_stream.is_some(),
             disk_fault: self.health.fault(),
-            host_fault: self.fault.clone(),
+            host_fault: self.host_fault.clone(),
             upload_fault: self.driver.publish_stall_reason(),
             leases: self.driver.held_fences(),
         }
@@ -382,7 +419,7 @@ impl Daemon {
 
     fn report_faults(&self) {
         let fault = self
-            .fault
+            .host_fault
             .clone()
             .or_else(|| self.driver.publish_stall_reason())
             .unwrap_or_default();

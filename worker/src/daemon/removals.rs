@@ -23,7 +23,8 @@ use crate::logs::segments::LogStore;
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long the logs of all namespaces wait for one tenant. A retry looks for its answer again.
+/// How long to wait for a tenant's answer. It is short, because no logs are uploaded meanwhile. A
+/// later answer is picked up by the next retry.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The removals of one coordinator, which tracks which of them this worker has applied.
@@ -36,12 +37,14 @@ pub struct Removals {
     last_applied: u64,
     /// The time of the last attempt, if it was incomplete.
     failed_at: Option<Instant>,
+    /// The purge that a tenant did not answer within [`PURGE_TIMEOUT`].
     unfinished: Option<Purge>,
 }
 
 /// A removal that the tenants were asked to apply.
 struct Purge {
     number: u64,
+    /// One for each tenant that has yet to answer whether all of its files are gone.
     answers: Vec<oneshot::Receiver<bool>>,
 }
 
@@ -64,7 +67,6 @@ impl Removals {
         }
     }
 
-    /// Whether a retry is due.
     pub fn is_retry_due(&self) -> bool {
         self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_DELAY)
     }
@@ -96,14 +98,15 @@ impl Removals {
             let namespace = Namespace::from_field(&removal.namespace)?;
             let segments = self.segments.clone();
             let number = removal.sequence;
-            tokio::task::spawn_blocking(move || purge_output(&segments, &removal))
+            tokio::task::spawn_blocking(move || purge_logs(&segments, &removal))
                 .await
                 .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
-            // No removal is left. The response may still have had a cutoff for old logs.
+            // The number 0 means that no removal is left. It is checked only now, because that
+            // response can still have a cutoff time for old logs.
             if number == 0 {
                 return Ok(true);
             }
-            if !self.purge(number, namespace, blobs).await {
+            if !self.purge_files(number, namespace, blobs).await {
                 return Ok(false);
             }
             self.last_applied = number;
@@ -111,7 +114,7 @@ impl Removals {
     }
 
     /// Removes everything except log output. Returns false if some data could not be removed yet.
-    async fn purge(&mut self, number: u64, namespace: Namespace, blobs: Vec<Digest>) -> bool {
+    async fn purge_files(&mut self, number: u64, namespace: Namespace, blobs: Vec<Digest>) -> bool {
         let (mut purge, timeout) = match self.unfinished.take() {
             // The tenants were asked already. Only check for their answers.
             Some(purge) if purge.number == number => (purge, Duration::ZERO),
@@ -143,7 +146,7 @@ impl Removals {
     }
 }
 
-fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
+fn purge_logs(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
     let to_error = |detail: String| {
         Error::new(Code::Storage, "cannot remove step logs")
             .at(segments.directory().display().to_string())

@@ -18,7 +18,8 @@ pub struct Retirement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetirementAction {
     Continue,
-    /// Stop accepting steps, and say so in a new session. Returned once, before any exit.
+    /// Stop accepting steps. The worker ends its session, and tells the leader in the hello of the
+    /// next one. Returned once, before any `Exit`.
     Retire,
     /// Nothing is left to do.
     Exit,
@@ -63,6 +64,7 @@ impl Retirement {
                 self.retired_at = Some(now);
                 RetirementAction::Retire
             }
+            // Retiring has ended the old session, so a session now means that the leader knows.
             Some(at) if is_idle && (has_session || now >= at + ANNOUNCEMENT_TIMEOUT) => {
                 RetirementAction::Exit
             }

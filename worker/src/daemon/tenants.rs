@@ -44,7 +44,7 @@ use crate::task::secret_grants::HostSecrets;
 use crate::task::thread_counts;
 use crate::trial_records::{self, Leftovers};
 
-/// The socket of the supervisor, for the next daemon.
+/// The socket through which the next daemon reconnects to a tenant's supervisor.
 const SOCKET: &str = "supervisor";
 /// How long tasks keep running without a daemon before they are killed.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
@@ -53,6 +53,9 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const WORK_DIR: &str = "work";
 /// The `XDG_CACHE_HOME` of a namespace.
 const CACHE_DIR: &str = "work/.cache";
+
+const ROOT_UID: u32 = 0;
+const ROOT_GID: u32 = 0;
 
 pub struct Tenants {
     pub arguments: WorkerArguments,
@@ -66,7 +69,7 @@ pub struct Tenants {
 
 impl TenantSource for Tenants {
     fn prepare(&self, tenant: &TenantId) -> Result<TenantParts, Error> {
-        self.parts(tenant)
+        self.set_up(tenant)
     }
 
     fn directory(&self, tenant: &TenantId) -> PathBuf {
@@ -102,7 +105,7 @@ impl Tenants {
         }
 
         let events = self.events.clone();
-        // Events sent after the end have no reader.
+        // Sending fails only when the daemon has left its event loop, and needs no more wakeups.
         let wake = move || events.send(DaemonEvent::Wake).unwrap_or_default();
         let tenants = DaemonTenants {
             unconfined,
@@ -114,14 +117,15 @@ impl Tenants {
         WorkerDriver::start_daemon(identity, tenants, wake)
     }
 
-    fn parts(&self, id: &TenantId) -> Result<TenantParts, Error> {
+    fn set_up(&self, id: &TenantId) -> Result<TenantParts, Error> {
         let arguments = &self.arguments;
         let namespace = id.namespace();
         let root = directory(&self.data_dir, id);
         create_private_dir(&root.join(WORK_DIR))?;
-        let user = self.users.of(id, &root)?;
+        let user = self.users.user_for(id, &root)?;
         let environment = environment(id, &root, user.as_ref());
         let rights = Arc::new(self.step_rights(id, &root, user, &environment)?);
+        // The rest of this function runs with the tenant's rights as those of the current thread.
         let _entered = rights.enter();
 
         let secrets = HostSecrets {
@@ -181,7 +185,7 @@ impl Tenants {
         let mut overlays = Vec::new();
         if let Some(user) = &mut user {
             grant_access(user, id, root).map_err(|error| Error::storage("open", root, &error))?;
-            let accounts = self.users.accounts(id, user, root);
+            let accounts = self.users.write_account_files(id, user, root);
             overlays = accounts.map_err(|error| Error::storage("write to", root, &error))?;
             user.environment = environment.to_vec();
         }
@@ -247,8 +251,10 @@ pub fn stop_tasks(root: &Path) -> Result<(), Error> {
         return Ok(());
     };
 
-    let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
-        .and_then(|adopted| adopted.adopt(|_| ()));
+    // The supervisor is adopted only to be shut down, so it gets no CPUs and no listener.
+    let cpu_millis = 0;
+    let adopted = SupervisorClient::connect(mark, cpu_millis, &on_disconnect)
+        .and_then(|adoptable| adoptable.adopt(|_| ()));
     match adopted {
         Ok(supervisor) => supervisor.shut_down(TERMINATION_GRACE_PERIOD.as_std()),
         // No supervisor answers, so find and kill its processes directly.
@@ -284,12 +290,12 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
             .chain(&[WORK_DIR, NAMESPACES_DIR])
             .any(|name| path.ends_with(name));
         if !is_for_steps {
-            lchown(&path, Some(0), None)?;
+            lchown(&path, Some(ROOT_UID), None)?;
             set_mode(&path, 0o700)?;
         }
     }
 
-    // Files made inside get the group of these directories.
+    // The setgid bit gives new files in these directories the user's group.
     for name in STEP_DIRS {
         create_root_owned_dir(&root.join(name), user.gid, 0o2710)?;
     }
@@ -299,15 +305,16 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
         return create_root_owned_dir(root, user.gid, 0o710);
     }
 
-    // The users of all namespaces pass through these.
-    create_root_owned_dir(&root.join(NAMESPACES_DIR), 0, 0o711)?;
+    // Here `root` is the data directory, which the users of all namespaces must be able to traverse
+    // to reach `namespaces/NAME`.
+    create_root_owned_dir(&root.join(NAMESPACES_DIR), ROOT_GID, 0o711)?;
     create_root_owned_dir(root, user.gid, 0o711)
 }
 
 fn create_root_owned_dir(directory: &Path, gid: u32, mode: u32) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     // The directory may have belonged to the task user, who could then change its mode back.
-    lchown(directory, Some(0), Some(gid))?;
+    lchown(directory, Some(ROOT_UID), Some(gid))?;
     set_mode(directory, mode)
 }
 
@@ -324,7 +331,8 @@ fn environment(id: &TenantId, root: &Path, user: Option<&RunAs>) -> Vec<(OsStrin
     }
 
     if id.is_confined() {
-        // Steps get the home of their run, and cannot leave anything in this one for helpers.
+        // Only the worker's helper processes keep this `HOME`, since each step gets the home of its
+        // run. A step thus cannot leave files in the home of a helper.
         set("HOME", root.join(HOMES_DIR).into());
         set("XDG_CACHE_HOME", root.join(CACHE_DIR).into());
         if user.is_some() {

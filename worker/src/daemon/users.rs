@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
@@ -26,13 +26,14 @@ use crate::task::homes::HOMES_DIR;
 
 /// Above the ranges of subordinate IDs and of systemd's containers, and below 2^31.
 pub const UIDS_DEFAULT: &str = "1900000000-1999999999";
-/// Has a link for each ID that a worker of this host has taken, to the directory of its tenant.
+/// The directory with the claims of all workers of this host.
 const HOST_CLAIMS_DIR: &str = "/var/lib/dagmar-uids";
-/// The same in the data directory, for a container with a read-only root.
+/// The claims are kept here, in the data directory, if [`HOST_CLAIMS_DIR`] is not writable.
 const OWN_CLAIMS_DIR: &str = "uids";
-/// In the directory of a tenant: its ID, which stays when the range changes or the claims are lost.
+/// The file in a tenant's directory that records its user ID, so that the tenant keeps the ID when
+/// the range changes or the claims are lost.
 const UID_FILE: &str = "uid";
-/// In the directory of a tenant: its versions of [`ACCOUNT_FILES`].
+/// The subdirectory of a tenant with its copies of [`ACCOUNT_FILES`].
 const ACCOUNTS_DIR: &str = "accounts";
 /// The groups that own the devices of GPUs.
 const DEVICE_GROUPS: [&str; 2] = ["video", "render"];
@@ -50,7 +51,8 @@ pub fn parse_uids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
 }
 
 pub struct TaskUsers {
-    /// The users from `--task-user`. Empty if steps run as the user of the worker.
+    /// The user of `default`, and those that `--task-user` names for other namespaces. Empty if
+    /// steps run as the user of the worker.
     named: BTreeMap<Namespace, RunAs>,
     uids: RangeInclusive<u32>,
     data_dir: Box<Path>,
@@ -99,11 +101,13 @@ impl TaskUsers {
         Ok(())
     }
 
+    /// Whether this worker runs steps as other users, and can thus give each namespace its own.
     pub fn can_separate(&self) -> bool {
         !self.named.is_empty()
     }
 
-    /// The namespaces of a worker with these `--namespace` flags.
+    /// The namespaces that this worker serves, given its `--namespace` flags. A worker that cannot
+    /// separate namespaces serves only one, unless `--mix-namespaces` sets `may_mix`.
     pub fn served_namespaces(
         &self,
         requested: &[Namespace],
@@ -119,7 +123,7 @@ impl TaskUsers {
     }
 
     /// The user of the tenant in `root`; None if its steps run as the worker's own user.
-    pub fn of(&self, id: &TenantId, root: &Path) -> Result<Option<RunAs>, Error> {
+    pub fn user_for(&self, id: &TenantId, root: &Path) -> Result<Option<RunAs>, Error> {
         let mut user = match self.named.get(&id.namespace()) {
             Some(user) => user.clone(),
             None if self.can_separate() => self.allocate(&id.namespace(), root)?,
@@ -145,14 +149,20 @@ impl TaskUsers {
         Ok(Some(user))
     }
 
-    /// Copies of the host's account files with an entry for an allocated user, which programs such
-    /// as `whoami` and `ssh` need.
-    pub fn accounts(&self, id: &TenantId, user: &RunAs, root: &Path) -> io::Result<Vec<Overlay>> {
+    /// Writes copies of the host's account files with an entry for an allocated user, which
+    /// programs such as `whoami` and `ssh` need. Returns the overlays that mount them for steps.
+    pub fn write_account_files(
+        &self,
+        id: &TenantId,
+        user: &RunAs,
+        root: &Path,
+    ) -> io::Result<Vec<Overlay>> {
         if self.named.contains_key(&id.namespace()) {
             return Ok(Vec::new());
         }
         let RunAs { name, uid, gid, .. } = user;
         let home = root.join(HOMES_DIR);
+        // In the order of `ACCOUNT_FILES`.
         let entries = [
             (
                 "passwd",
@@ -176,26 +186,33 @@ impl TaskUsers {
         Ok(overlays)
     }
 
-    fn allocate(&self, namespace: &Namespace, root: &Path) -> Result<RunAs, Error> {
+    /// Creates the directory in which this worker keeps its claims, and returns it.
+    fn create_claims_dir(&self) -> Result<PathBuf, Error> {
         let host_claims = Path::new(HOST_CLAIMS_DIR);
-        let own_claims = self.data_dir.join(OWN_CLAIMS_DIR);
         let is_host_writable = create_private_dir(host_claims).is_ok()
             && rustix::fs::access(host_claims, Access::WRITE_OK).is_ok();
         let claims = if is_host_writable {
-            host_claims
+            host_claims.to_owned()
         } else {
-            &own_claims
+            self.data_dir.join(OWN_CLAIMS_DIR)
         };
-        create_private_dir(claims)?;
+        create_private_dir(&claims)?;
+        Ok(claims)
+    }
+
+    /// Makes up a user for a namespace that has no named one. Its user and group IDs are equal.
+    fn allocate(&self, namespace: &Namespace, root: &Path) -> Result<RunAs, Error> {
+        let claims = self.create_claims_dir()?;
         let accounts = ACCOUNT_FILES.into_iter().flat_map(ids_in).map(|(_, id)| id);
         let taken = accounts
             .chain(self.named.values().flat_map(|user| [user.uid, user.gid]))
             .collect();
-        let uid = claim(claims, root, &self.uids, &taken)
-            .map_err(|error| Error::storage("write to", claims, &error))?;
+        let uid = claim(&claims, root, &self.uids, &taken)
+            .map_err(|error| Error::storage("write to", &claims, &error))?;
         let user = uid.map(|uid| RunAs::new(uid, uid, &format!("dagmar-{namespace}")));
         let Some(mut user) = user.filter(|user| user.check().is_ok()) else {
-            // In a user namespace, only a few IDs exist. The next start may have a better range.
+            // The ID may not exist, as in a Linux user namespace that maps only a few. Forget it,
+            // so that a restart with another range picks a new one.
             let _ = fs::remove_file(root.join(UID_FILE));
             let message = format!("no user ID is available for the namespace `{namespace}`");
             return Err(Error::new(Code::Usage, message)
@@ -231,7 +248,8 @@ fn claim(
         .ok()
         .and_then(|text| text.parse().ok());
 
-    // Starting at a hash also keeps workers apart that do not see each other's claims.
+    // The search starts at a hash of the directory and wraps around. This makes a collision
+    // unlikely even between workers that cannot see each other's claims.
     let [a, b, c, d, ..] = Digest::of(root.as_os_str().as_encoded_bytes()).0;
     let first = *range.start();
     let last = *range.end();

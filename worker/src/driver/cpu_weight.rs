@@ -12,6 +12,7 @@ const CPU_MILLIS_MIN: u64 = 1_000;
 
 pub(super) struct CpuWeight {
     cgroups: Cgroups,
+    /// The CPU request of each running trial, in thousandths of a CPU.
     running: HashMap<Fence, u32>,
     applied_millis: u64,
 }
@@ -37,9 +38,11 @@ impl CpuWeight {
     pub fn apply(&mut self) {
         let requested: u64 = self.running.values().copied().map(u64::from).sum();
         let cpu_millis = requested.max(CPU_MILLIS_MIN);
-        if std::mem::replace(&mut self.applied_millis, cpu_millis) != cpu_millis
-            && let Err(error) = self.cgroups.set_cpu_weight(cpu_millis)
-        {
+        if cpu_millis == self.applied_millis {
+            return;
+        }
+        self.applied_millis = cpu_millis;
+        if let Err(error) = self.cgroups.set_cpu_weight(cpu_millis) {
             tracing::warn!("cannot set the CPU weight of a namespace: {error}");
         }
     }

@@ -1,5 +1,5 @@
-//! The messages between the driver and the thread of a tenant, which share nothing else that a step
-//! can hold up. No lock here is held during I/O.
+//! The messages between the driver and the thread of a tenant. No lock here is held during I/O, so
+//! a tenant that is blocked on a step's files cannot block the driver.
 //!
 //! A tenant runs the trials of one namespace. Its mailbox is a list and not a channel, so that the
 //! driver can take requests back from a tenant that is stuck. The count of turns serves as the
@@ -40,7 +40,9 @@ pub(super) enum Request {
         fence: Fence,
         reason: StopCause,
     },
+    /// Gives back those of these trials that have not started.
     Recall(Vec<Fence>),
+    /// Deletes the records of trials whose ends the leader has acknowledged.
     Forget(Vec<Fence>),
     ExclusiveDeadline(BootTime),
     ReleaseResidents(ResidentFunction),
@@ -82,7 +84,9 @@ pub(super) enum Report {
     /// The first report, unless the tenant fails to start.
     Started(Recovery),
     Agent(AgentInput),
-    Owner(DriverOutput),
+    /// An output that the driver passes on to its caller.
+    Output(DriverOutput),
+    /// This trial waits for [`Request::Proceed`], until other tenants have freed its resources.
     AwaitsRoom(Fence),
     Holdings(Holdings),
     /// Why it cannot start trials; None: it can again.
@@ -175,9 +179,12 @@ impl Mailbox {
         lock(&self.contents).turns
     }
 
-    /// A tenant names a new supervisor here, and takes its requests, before that one starts a
-    /// trial. So a stop that was pushed before [`supervisor`](Self::supervisor) was read is either
-    /// seen in time, or its trial runs under the supervisor that was read.
+    /// Tells the driver which supervisor to kill if the tenant gets stuck.
+    ///
+    /// The order of calls ensures that no trial escapes the kill. The tenant calls this and then
+    /// [`take`](Self::take) before it starts a trial under a new supervisor. The driver pushes its
+    /// stop requests and then calls [`supervisor`](Self::supervisor). So either the driver sees the
+    /// new supervisor, or the tenant sees the stop requests before it starts those trials.
     pub fn set_supervisor(&self, supervisor: SupervisorMark) {
         lock(&self.contents).supervisor = Some(supervisor);
     }

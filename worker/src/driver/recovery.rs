@@ -28,7 +28,8 @@ pub(super) struct Recovery {
     pub tasks: BTreeMap<Fence, Arc<Task>>,
     /// If the earlier daemon has crashed: how far its trials without an outcome had come.
     pub crashed: BTreeMap<Fence, LeaseState>,
-    /// The supervisor under which the assumed trials run. None if the host has restarted.
+    /// The supervisor of the earlier daemon. Only [`Recovery::assume_running`] sets it, and only if
+    /// the host has not restarted.
     pub supervisor: Option<SupervisorMark>,
 }
 
@@ -91,8 +92,8 @@ impl Recovery {
     }
 }
 
-/// The state of a trial that an earlier daemon left. Its processes were swept unless it was
-/// adopted.
+/// `adopted` is None if the trial's processes were swept. Otherwise it is the cause that the
+/// supervisor will report for the exit, which is `Natural` unless the trial is being stopped.
 fn recovered_lease(
     fence: Fence,
     tenant: TenantId,
@@ -107,19 +108,10 @@ fn recovered_lease(
     let state = match (open.outcome, adopted) {
         (Some(outcome), _) => RecoveredState::Finished(outcome),
         (None, Some(cause)) => RecoveredState::Running {
-            stopping: match cause {
-                ExitCause::Stopped => Some(StopCause::Cancelled),
-                ExitCause::Killed => Some(StopCause::NotLeased),
-                ExitCause::Natural
-                | ExitCause::TimeLimit
-                | ExitCause::LoadTimeLimit
-                | ExitCause::MemoryLimit
-                | ExitCause::ProcessLimit
-                | ExitCause::Shutdown
-                | ExitCause::Deadline => None,
-            },
+            stopping: requested_stop(cause),
         },
-        // Even without a recorded process: the daemon may have died before it saw the start.
+        // The trial counts as started even without a recorded process, because the daemon may
+        // have died before it saw the start.
         (None, None) => RecoveredState::Gone { started: true },
     };
 
@@ -130,5 +122,20 @@ fn recovered_lease(
         path,
         cpu_millis,
         state,
+    }
+}
+
+/// The stop that the earlier daemon had requested for a trial with this exit cause, if any.
+fn requested_stop(cause: ExitCause) -> Option<StopCause> {
+    match cause {
+        ExitCause::Stopped => Some(StopCause::Cancelled),
+        ExitCause::Killed => Some(StopCause::NotLeased),
+        ExitCause::Natural
+        | ExitCause::TimeLimit
+        | ExitCause::LoadTimeLimit
+        | ExitCause::MemoryLimit
+        | ExitCause::ProcessLimit
+        | ExitCause::Shutdown
+        | ExitCause::Deadline => None,
     }
 }

@@ -17,7 +17,8 @@ use dagmar_common::lease::TenantId;
 pub(super) struct Holdings {
     /// The resources of idle processes.
     pub idle: BTreeMap<String, u64>,
-    /// Released process sets whose processes have not exited yet, in ascending order.
+    /// The IDs of the process sets (pools of resident processes) that were told to exit and have
+    /// not done so yet, in ascending order.
     pub exiting: Vec<u64>,
 }
 
@@ -45,9 +46,11 @@ pub(super) struct Room {
     waiting: BTreeMap<Fence, Waiter>,
 }
 
+/// A trial waits in two phases: until the tenants have released enough idle processes, and then
+/// until those processes have exited.
 struct Waiter {
     tenant: TenantId,
-    /// None until enough is released. Process sets that are released later are not waited for.
+    /// None in the first phase. In the second, the sets that were exiting when it began.
     awaited_process_sets: Option<Vec<u64>>,
 }
 
@@ -59,7 +62,7 @@ impl Room {
         }
     }
 
-    /// Returns whether the trial holds any resource.
+    /// Counts the resources of a dispatched trial as used. Returns whether it has any besides CPUs.
     pub fn lease(&mut self, fence: Fence, task: &Arc<Task>) -> bool {
         let holds_resources = !task.placement.amounts.is_empty();
         if holds_resources {
@@ -104,7 +107,8 @@ impl Room {
         let mut requests = Vec::new();
         for (fence, mut waiter) in std::mem::take(&mut self.waiting) {
             if waiter.awaited_process_sets.is_none() && self.make_room(fence, &mut requests) {
-                waiter.awaited_process_sets = Some(self.exiting_beside(&waiter.tenant).collect());
+                waiter.awaited_process_sets =
+                    Some(self.exiting_in_other_tenants(&waiter.tenant).collect());
             }
             if self.must_wait(&waiter) {
                 self.waiting.insert(fence, waiter);
@@ -122,12 +126,12 @@ impl Room {
         let Some(awaited) = &waiter.awaited_process_sets else {
             return true;
         };
-        self.exiting_beside(&waiter.tenant)
+        self.exiting_in_other_tenants(&waiter.tenant)
             .any(|set| awaited.contains(&set))
     }
 
-    /// Returns whether the idle processes fit beside the dispatched trials, in all resources of
-    /// this trial.
+    /// Returns whether there is enough of each resource of this trial for all dispatched trials and
+    /// idle processes together. For resources that are short, it adds to `requests`.
     fn make_room(&mut self, fence: Fence, requests: &mut Vec<RoomRequest>) -> bool {
         let Some(task) = self.leased.get(&fence).cloned() else {
             return true;
@@ -179,7 +183,7 @@ impl Room {
     }
 
     /// The exiting process sets of all other tenants. A tenant's supervisor waits for its own sets.
-    fn exiting_beside(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
+    fn exiting_in_other_tenants(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
         let others = self
             .holdings
             .iter()

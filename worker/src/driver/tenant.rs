@@ -85,7 +85,7 @@ struct Tenant {
     needs_supervisor: bool,
     /// Events for the agent, which the stages have yet to see.
     inputs: Vec<AgentInput>,
-    requests: ExecutorRequests,
+    batch: ExecutorRequests,
     /// Trials that wait until other tenants have freed their resources.
     deferred: BTreeMap<Fence, Admitted>,
     /// Trials that the supervisor was asked to stop, until they are forgotten.
@@ -234,7 +234,7 @@ impl Tenant {
             report_sender,
             needs_supervisor: false,
             inputs: Vec::new(),
-            requests: ExecutorRequests::default(),
+            batch: ExecutorRequests::default(),
             deferred: BTreeMap::new(),
             stopping: BTreeSet::new(),
             cpu_weight,
@@ -247,7 +247,7 @@ impl Tenant {
 
     /// Takes turns until the driver asks for the end.
     fn serve(mut self) -> io::Result<()> {
-        self.report();
+        self.report_changes();
         let mut next_chores = Instant::now();
         let exit = loop {
             if Instant::now() >= next_chores {
@@ -275,11 +275,11 @@ impl Tenant {
     }
 
     fn turn(&mut self) -> io::Result<Option<Exit>> {
-        // Outcomes leave first, so that the leader works on them meanwhile.
+        // Report outcomes first, so that the leader processes them while new trials start here.
         self.drain_trial_reports()?;
         self.drain_staged();
         self.settle_inputs()?;
-        self.report();
+        self.report_changes();
 
         // Read all requests before starting anything. If this thread was stuck for long, the driver
         // has given up its trials and queued a stop for each.
@@ -289,8 +289,8 @@ impl Tenant {
                 exit = Some(requested);
             }
         }
-        self.dispatch();
-        self.report();
+        self.dispatch_batch();
+        self.report_changes();
         Ok(exit)
     }
 
@@ -343,8 +343,9 @@ impl Tenant {
         Ok(None)
     }
 
-    /// Sends the driver what is new. Holdings travel with the ends and starts that changed them.
-    fn report(&mut self) {
+    /// Sends the driver the outbox and any changed state. They go in one letter, so that the driver
+    /// learns of a trial's end together with the resources that its process still holds.
+    fn report_changes(&mut self) {
         let holdings = Holdings {
             idle: self.runner.idle_amounts(),
             exiting: self.runner.exiting_process_sets(),
@@ -473,7 +474,7 @@ impl Tenant {
         if self.stages.needs_preparation(&start) {
             return self.stages.prepare(start);
         }
-        self.requests.starts.push(start);
+        self.batch.starts.push(start);
         Ok(())
     }
 
@@ -484,7 +485,7 @@ impl Tenant {
             return self.begin(start);
         };
         self.runner.assign_workspace(start.fence, workspace);
-        self.requests.starts.push(start);
+        self.batch.starts.push(start);
         Ok(())
     }
 
@@ -493,7 +494,8 @@ impl Tenant {
             if self.withdraw(fence) {
                 self.inputs.push(AgentInput::ProcessNotStarted { fence });
             } else if !self.stages.has_resident_directory(fence) {
-                // A trial in such a directory starts next. Giving it up would end the process.
+                // A trial that is being prepared in the directory of a resident process is kept: it
+                // is about to start, and abandoning the directory would end that process.
                 self.inputs.extend(self.stages.cancel_preparation(fence));
             }
         }
@@ -509,14 +511,15 @@ impl Tenant {
         }
         self.stopping.insert(fence);
         match reason {
-            StopCause::Cancelled => self.requests.cancels.push(fence),
-            StopCause::NotLeased => self.requests.kills.push(fence),
+            StopCause::Cancelled => self.batch.cancels.push(fence),
+            StopCause::NotLeased => self.batch.kills.push(fence),
         }
     }
 
-    /// Removes a trial that is in no stage and not at the supervisor; false if it is.
+    /// Removes a trial that waits in this turn's batch, for resources, or for a resident process.
+    /// Returns false if the trial is elsewhere, such as in a stage or at the supervisor.
     fn withdraw(&mut self, fence: Fence) -> bool {
-        let starts = &mut self.requests.starts;
+        let starts = &mut self.batch.starts;
         if let Some(index) = starts.iter().position(|start| start.fence == fence) {
             starts.remove(index);
             self.runner.discard_workspace(fence);
@@ -558,15 +561,16 @@ impl Tenant {
         if was_ready {
             error!("the supervisor died; returning its steps to the queue");
             self.outbox
-                .push(Report::Owner(DriverOutput::SupervisorLost));
+                .push(Report::Output(DriverOutput::SupervisorLost));
         } else {
             self.fault = Some(NO_SUPERVISOR.to_owned());
             thread::sleep(RESTART_DELAY);
         }
     }
 
-    /// Steps can use up the processes of their user or the disk, which must not end the worker.
-    /// Until a later turn succeeds, the old runner returns all trials.
+    /// Starts a new runner and supervisor. A shortage of processes, memory or space is not an
+    /// error, because a step can cause it: the next turn tries again, and meanwhile the old runner
+    /// returns every trial that it is given.
     fn replace_supervisor(&mut self) -> io::Result<()> {
         use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
 
@@ -617,8 +621,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// Starts the trials that are prepared, and returns those that this host cannot prepare at
-    /// the moment.
+    /// Takes the trials that the stages have finished preparing or publishing.
     fn drain_staged(&mut self) {
         while let Some(staged) = self.stages.poll() {
             match staged {
@@ -633,35 +636,38 @@ impl Tenant {
                     if let Some(workspace) = workspace {
                         self.runner.assign_workspace(start.fence, workspace);
                     }
-                    self.requests.starts.push(start);
+                    self.batch.starts.push(start);
                 }
                 StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
-                    // If the host or the store is at fault, the trial is returned. Any other error
-                    // fails the step.
-                    if is_staging_failure(&error) {
-                        let reason =
-                            error_text("cannot fetch input files", &error).replace('\n', "; ");
-                        let output = DriverOutput::StagingFailed(reason.clone());
-                        self.outbox.push(Report::Owner(output));
-                        self.inputs
-                            .push(AgentInput::StagingFailed { fence, reason });
-                        continue;
-                    }
-                    let text = error_text("cannot fetch the input files of this step", &error);
-                    let outcome = spawn_failure_outcome(fence, &text, Errno::NODATA.raw_os_error());
-                    self.inputs.push(AgentInput::ProcessEnded(outcome));
+                    self.on_preparation_failed(fence, &error);
                 }
             }
         }
     }
 
-    fn dispatch(&mut self) {
+    /// Gives the trial back if the host or the store is at fault. Any other error fails the step.
+    fn on_preparation_failed(&mut self, fence: Fence, error: &Error) {
+        if is_staging_failure(error) {
+            let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
+            let output = DriverOutput::StagingFailed(reason.clone());
+            self.outbox.push(Report::Output(output));
+            self.inputs
+                .push(AgentInput::StagingFailed { fence, reason });
+        } else {
+            let text = error_text("cannot fetch the input files of this step", error);
+            let outcome = spawn_failure_outcome(fence, &text, Errno::NODATA.raw_os_error());
+            self.inputs.push(AgentInput::ProcessEnded(outcome));
+        }
+    }
+
+    fn dispatch_batch(&mut self) {
         let ExecutorRequests {
             starts,
             cancels,
             kills,
-        } = &mut self.requests;
+        } = &mut self.batch;
         if !starts.is_empty() {
+            // These starts show whether an earlier fault persists: if so, it is set again below.
             if !self.needs_supervisor {
                 self.fault = None;
             }

@@ -42,10 +42,12 @@ pub(super) struct TenantHandle {
     pub cache_share: Option<u64>,
     pub is_evicting: bool,
     has_mail: bool,
+    /// How often the tenant had read its mailbox at the last check.
     last_turn: u64,
-    /// The checks in a row at which it had not taken another turn.
+    /// The number of consecutive checks between which the tenant has not read its mailbox.
     silent_checks: u64,
-    /// The checks in a row at which it owed an answer, and had made no progress.
+    /// The number of consecutive checks at which the driver was waiting for the tenant to read its
+    /// mailbox, free resources or stop a trial. [`note_progress`](Self::note_progress) resets it.
     overdue_checks: u64,
 }
 
@@ -67,21 +69,21 @@ impl TenantHandle {
         }
     }
 
-    /// The tenant is woken by the next [`deliver`](Self::deliver).
+    /// The tenant is woken by the next [`wake_if_needed`](Self::wake_if_needed).
     pub fn send(&mut self, request: Request) {
         self.mailbox.push(request);
         self.has_mail = true;
     }
 
     /// Sends a request that supersedes those of its kind, so that they cannot pile up.
-    pub fn replace(&mut self, request: Request) {
+    pub fn send_replacing(&mut self, request: Request) {
         let kind = std::mem::discriminant(&request);
         self.mailbox
             .withdraw(|earlier| std::mem::discriminant(earlier) == kind);
         self.send(request);
     }
 
-    pub fn deliver(&mut self) {
+    pub fn wake_if_needed(&mut self) {
         if std::mem::take(&mut self.has_mail) {
             self.mailbox.ring();
         }
@@ -97,10 +99,13 @@ impl TenantHandle {
         self.overdue_checks = 0;
     }
 
-    /// Call it once in each [`CHECK_INTERVAL`]. Returns whether the tenant is lost now.
+    /// Call it once in each [`CHECK_INTERVAL`]. Returns true when the tenant becomes lost, and
+    /// again after each further [`TENANT_LOST_AFTER`] without progress. `blocks_others` says
+    /// whether a trial waits for resources that this tenant has to free.
     pub fn check(&mut self, blocks_others: bool) -> bool {
         let turn = self.mailbox.turns();
-        let is_silent = std::mem::replace(&mut self.last_turn, turn) == turn;
+        let is_silent = turn == self.last_turn;
+        self.last_turn = turn;
         self.silent_checks = if is_silent { self.silent_checks + 1 } else { 0 };
 
         let is_overdue = is_silent || blocks_others || !self.stopping.is_empty();

@@ -24,7 +24,8 @@ pub(super) struct CommandLine {
     pub collects_exports: bool,
     /// The virtual environment in which the command runs.
     pub virtual_env: Option<VirtualEnvironment>,
-    /// Whether one of our launchers starts the command, and applies its deferred variables.
+    /// Whether the tracer, an executor or the builder starts the command. These launchers set the
+    /// *deferred* variables, which must reach the command without affecting a launcher.
     pub has_launcher: bool,
 }
 
@@ -43,13 +44,13 @@ env -0 >"$0/unfinished" && mv "$0/unfinished" "$0/environment" || exit
 until [ -e "$0/end" ]; do sleep 0.1; done"#;
 
 /// Builds the full command line of a task, including launchers.
-/// With a `report`, the command runs under the tracer.
+/// With a `tracer_report`, the command runs under the tracer.
 pub(super) fn command_line(
     command: &TaskCommand,
     launch: TaskLaunch<'_>,
     environment: Option<VirtualEnvironment>,
     terminal: Option<&Path>,
-    report: Option<&Path>,
+    tracer_report: Option<&Path>,
 ) -> Result<CommandLine, InvalidCommand> {
     let TaskLaunch {
         task,
@@ -57,10 +58,11 @@ pub(super) fn command_line(
         python,
         ..
     } = launch;
-    let mut line = base_command_line(command, task, python, environment.as_ref(), project);
-    if let Some(report) = report {
+    let mut line = base_command_line(command, task, python, environment.as_ref(), project)
+        .ok_or(InvalidCommand)?;
+    if let Some(report) = tracer_report {
         let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
-        line = line.and_then(|line| line.prefixed_with(&[program, argument, report.as_os_str()]));
+        line = line.with_launcher(&[program, argument, report.as_os_str()])?;
     }
 
     // A plugin may run the step on another host, which cannot reach the terminal.
@@ -72,31 +74,34 @@ pub(super) fn command_line(
 
     let launcher = executor.launcher(launch);
     if !launcher.is_empty() {
-        line = line.and_then(|line| line.prefixed_with(&launcher));
+        line = line.with_launcher(&launcher)?;
     }
     if let Some(terminal) = terminal {
-        line = line.and_then(|line| line.on_terminal(terminal));
+        line = line.on_terminal(terminal)?;
     }
 
-    // The builder comes first, so that a shell in the step finds the packages, too, and so that
-    // the build is not traced.
+    // The builder is the outermost launcher, so that a shell in the step finds the packages, too,
+    // and so that the build is not traced.
     if let Some(environment) = &environment
         && !environment.is_built
     {
-        line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
+        line = line.with_launcher(&environment.argv_prefix())?;
     }
-    let line = line.ok_or(InvalidCommand)?;
-    let has_builder = environment
-        .as_ref()
-        .is_some_and(|environment| !environment.is_built);
-    Ok(CommandLine {
-        has_launcher: has_builder || report.is_some() || !launcher.is_empty(),
-        virtual_env: environment,
-        ..line
-    })
+    line.virtual_env = environment;
+    Ok(line)
 }
 
 impl CommandLine {
+    fn new(argv: PackedStrings, program: String) -> CommandLine {
+        CommandLine {
+            argv,
+            program,
+            collects_exports: false,
+            virtual_env: None,
+            has_launcher: false,
+        }
+    }
+
     /// The variables that the worker has found for a task: its `secrets`, and those of its virtual
     /// environment.
     pub fn variables(
@@ -112,25 +117,31 @@ impl CommandLine {
         active.chain(secrets.iter().cloned()).collect()
     }
 
-    /// Prepends a launcher that runs before the command or wraps it.
-    fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Option<CommandLine> {
+    fn with_launcher(mut self, launcher: &[impl AsRef<OsStr>]) -> Result<Self, InvalidCommand> {
+        self.has_launcher = true;
+        self.prefixed_with(launcher)
+    }
+
+    fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Result<Self, InvalidCommand> {
         let mut argv = PackedStrings::new();
         for word in prefix {
             if !argv.push(word.as_ref().as_bytes()) {
-                return None;
+                return Err(InvalidCommand);
             }
         }
         for word in self.argv.view().iter() {
             if !argv.push(word.to_bytes()) {
-                return None;
+                return Err(InvalidCommand);
             }
         }
-        Some(CommandLine { argv, ..self })
+        Ok(CommandLine { argv, ..self })
     }
 
     /// Connects the process to a terminal. The process is outside the terminal's session, so job
     /// control does not stop it when it reads.
-    fn on_terminal(self, terminal: &Path) -> Option<CommandLine> {
+    ///
+    /// If `terminal` is a directory, the command is written there instead of being run.
+    fn on_terminal(self, terminal: &Path) -> Result<Self, InvalidCommand> {
         let script = if terminal.is_dir() {
             DUMP_ENVIRONMENT_SCRIPT
         } else {
@@ -151,76 +162,57 @@ fn base_command_line(
     directory: &Path,
 ) -> Option<CommandLine> {
     match command {
-        TaskCommand::Argv(argv) => {
-            let program = argv.first()?;
-            pack(argv, program, false)
-        }
+        TaskCommand::Argv(argv) => pack(argv),
         TaskCommand::Python(function) => {
             let (argv, program) = python.function_argv(function, task, directory, environment)?;
-            Some(CommandLine {
-                argv,
-                program,
-                collects_exports: false,
-                virtual_env: None,
-                has_launcher: false,
-            })
+            Some(CommandLine::new(argv, program))
         }
         TaskCommand::Notebook(notebook) => {
             let (argv, program) = python.notebook_argv(notebook, task, directory, environment)?;
-            Some(CommandLine {
-                argv,
-                program,
-                collects_exports: false,
-                virtual_env: None,
-                has_launcher: false,
-            })
+            Some(CommandLine::new(argv, program))
         }
-        TaskCommand::Script { text, shell } => {
-            let (text, collects_exports) = match shell {
-                Shell::Sh | Shell::Bash | Shell::ShNoErrexit => {
-                    exported_variables::with_preamble(text, &task.returns)
-                }
-                // A custom interpreter may not understand the preamble, which is shell code.
-                Shell::Custom(_) => (text.into(), false),
-            };
-
-            let text = &*text;
-            match shell {
-                Shell::Sh => pack(
-                    &["/bin/sh", "-e", "-c", text, "sh"],
-                    "/bin/sh",
-                    collects_exports,
-                ),
-                Shell::ShNoErrexit => {
-                    pack(&["/bin/sh", "-c", text, "sh"], "/bin/sh", collects_exports)
-                }
-                Shell::Bash => {
-                    // Reading exports needs aliases.
-                    let options = ["bash", "-O", "expand_aliases", "-eo", "pipefail", "-c"];
-                    let argv: Vec<&str> = options.into_iter().chain([text, "bash"]).collect();
-                    pack(&argv, "bash", collects_exports)
-                }
-                Shell::Custom(program) => {
-                    let argv = program.iter().map(String::as_str).chain([text]);
-                    pack(&argv.collect::<Vec<&str>>(), program.first()?, false)
-                }
-            }
-        }
+        TaskCommand::Script { text, shell } => script_command_line(text, shell, task),
     }
 }
 
-fn pack(argv: &[impl AsRef<str>], program: &str, collects_exports: bool) -> Option<CommandLine> {
+fn script_command_line(script: &str, shell: &Shell, task: &Task) -> Option<CommandLine> {
+    let (text, collects_exports) = match shell {
+        Shell::Sh | Shell::Bash | Shell::ShNoErrexit => {
+            exported_variables::with_preamble(script, &task.returns)
+        }
+        // A custom interpreter may not understand the preamble, which is shell code.
+        Shell::Custom(_) => (script.into(), false),
+    };
+
+    // The word after the script becomes its `$0`.
+    let text = &*text;
+    let mut line = match shell {
+        Shell::Sh => pack(&["/bin/sh", "-e", "-c", text, "sh"])?,
+        Shell::ShNoErrexit => pack(&["/bin/sh", "-c", text, "sh"])?,
+        Shell::Bash => {
+            // The preamble needs aliases to collect the exports.
+            let options = ["bash", "-O", "expand_aliases", "-eo", "pipefail", "-c"];
+            let argv: Vec<&str> = options.into_iter().chain([text, "bash"]).collect();
+            pack(&argv)?
+        }
+        Shell::Custom(program) if program.is_empty() => return None,
+        Shell::Custom(program) => {
+            let argv: Vec<&str> = program.iter().map(String::as_str).chain([text]).collect();
+            pack(&argv)?
+        }
+    };
+    line.collects_exports = collects_exports;
+    Some(line)
+}
+
+/// None if `argv` is empty or holds a NUL.
+fn pack(argv: &[impl AsRef<str>]) -> Option<CommandLine> {
+    let program: &str = argv.first()?.as_ref();
     let mut packed = PackedStrings::new();
     for word in argv {
         if !packed.push(word.as_ref().as_bytes()) {
             return None;
         }
     }
-    Some(CommandLine {
-        argv: packed,
-        program: program.to_owned(),
-        collects_exports,
-        virtual_env: None,
-        has_launcher: false,
-    })
+    Some(CommandLine::new(packed, program.to_owned()))
 }

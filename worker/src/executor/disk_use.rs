@@ -27,7 +27,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct TrialFiles {
     rights: Arc<StepRights>,
-    /// Each with the state of its disk at the start.
+    /// Each directory, with the state of its file system when the trial started.
     directories: Vec<(PathBuf, FileSystemStats)>,
     started_at: WallTime,
 }
@@ -67,8 +67,8 @@ pub(crate) fn start_search(
         })
 }
 
-/// The trial that is to blame if the disk of `directory` is short of space, and its error message.
-/// This visits all files of the trials, and can take long.
+/// If the disk of `directory` is short of space, returns the index in `trials` of the one to blame,
+/// and its error message. This visits all files of the trials, and can take long.
 fn find_culprit<'a>(
     directory: &Path,
     min_free_bytes: Option<u64>,
@@ -110,7 +110,8 @@ impl TrialFiles {
             .map(|(_, message)| message)
     }
 
-    /// What was written since the start. The project and the inputs are older.
+    /// What the trial has written to `device`. Only files that changed after its start count, which
+    /// leaves out the project and the inputs.
     fn written(&self, device: u64) -> DiskUse {
         let since_us = self.started_at.0.saturating_sub(FILE_CLOCK_LAG_US);
         let is_new = |file: &fs::Metadata| {
@@ -123,6 +124,7 @@ impl TrialFiles {
                 if !fs::metadata(root).is_ok_and(|metadata| metadata.dev() == device) {
                     continue;
                 }
+                // All directories on this device were measured together, so any of them will do.
                 total.before = *disk;
                 let files = WalkDir::new(root)
                     .follow_root_links(false)

@@ -1,6 +1,7 @@
 //! Recovers task exits that an earlier daemon did not read, from the file its supervisor left.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::ids::Fence;
@@ -9,13 +10,14 @@ use dagmar_supervisor::protocol::{Event, ExitCause, Exited, OutputHeader, Starte
 use super::journal::JournalEntry;
 use super::listener::Listener;
 use super::process::{ExecutorConfig, restore_running};
-use super::trials::{Shared, TrialReport};
+use super::trials::{RunningTrial, Shared, TrialReport};
 use crate::supervisor::{SupervisorMessage, UNREAD_FILE};
 use crate::task::exported_variables;
 use crate::trial_records::OpenTrial;
 
-/// Turns the exits in the file into outcomes, so that these trials do not run again. A trial is
-/// recovered only if its events are complete from start to exit and it publishes no files.
+/// Gives the `open` trials that exited according to the file their outcomes, so that they do not
+/// run again. The trials are registered as running and their events are replayed, so that the
+/// listener builds the outcomes as usual.
 pub fn recover(
     config: &ExecutorConfig,
     starts: &BTreeMap<Fence, JournalEntry>,
@@ -24,49 +26,75 @@ pub fn recover(
     listener: &mut Listener,
 ) {
     let path = config.root.join(UNREAD_FILE);
-    // First pass: find the trials that started and ended by themselves.
-    let mut started_fences = BTreeSet::new();
-    let mut exited_fences = BTreeSet::new();
-    unread_file::read(&path, |event| match event {
-        Event::Started(started) => {
-            started_fences.insert(Fence(started.fence));
-        }
-        Event::Exited(exited) if exited.cause == ExitCause::Natural => {
-            exited_fences.insert(Fence(exited.fence));
-        }
-        _ => {}
-    });
-    // Register those that can be recovered as running again.
-    exited_fences.retain(|fence| {
-        let Some(trial) = open.get(fence).filter(|trial| trial.outcome.is_none()) else {
-            return false;
+    let unread = UnreadTrials::read(&path);
+
+    let mut recoverable = BTreeSet::new();
+    for fence in unread.exited_naturally {
+        let Some(open_trial) = open.get(&fence).filter(|trial| trial.outcome.is_none()) else {
+            continue;
         };
         let mut trials = shared.trials();
-        let output = trials.environments.output_path(trial.trial.run, *fence);
-        let entry = starts.get(fence);
+        let output = trials.environments.output_path(open_trial.trial.run, fence);
+        let entry = starts.get(&fence);
 
-        // Parsing outputs requires the types and parameters of the start message.
-        let is_readable = entry.is_some()
-            || (!output.exists() && !exported_variables::exports_path(&output).exists());
-        let running = restore_running(config, *fence, entry, None, output, None);
-
-        // A trial with inputs is not recovered, because only publishing checks that they are
-        // intact.
-        let has_inputs = running
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| attempt.has_inputs());
-        let publishes = running.publishes || has_inputs || running.has_checkpoint();
-        if !started_fences.contains(fence) || !is_readable || publishes {
-            return false;
+        // If the start is not in the file, some of the trial's log may be missing there too.
+        let has_all_events = unread.started.contains(&fence);
+        // Parsing output files requires the types and parameters in the journal's entry.
+        let can_parse_outputs = entry.is_some() || !has_output_files(&output);
+        let running = restore_running(config, fence, entry, None, output, None);
+        if has_all_events && can_parse_outputs && !needs_publishing_stage(&running) {
+            trials.running.insert(fence, running);
+            shared.logs.start(fence);
+            recoverable.insert(fence);
         }
+    }
 
-        trials.running.insert(*fence, running);
-        shared.logs.start(*fence);
-        true
-    });
-    // Second pass: replay their events, so that the listener builds outcomes as usual.
-    unread_file::read(&path, |event| {
+    for report in replay(&path, &recoverable, listener) {
+        if let TrialReport::Finished(outcome) = report
+            && let Some(trial) = open.get_mut(&outcome.fence)
+        {
+            trial.outcome = Some(outcome);
+        }
+    }
+}
+
+/// The trials whose starts and exits are in the file.
+#[derive(Default)]
+struct UnreadTrials {
+    started: BTreeSet<Fence>,
+    /// Trials that ended by themselves, and were neither stopped nor killed.
+    exited_naturally: BTreeSet<Fence>,
+}
+
+impl UnreadTrials {
+    fn read(path: &Path) -> UnreadTrials {
+        let mut trials = UnreadTrials::default();
+        unread_file::read(path, |event| match event {
+            Event::Started(started) => {
+                trials.started.insert(Fence(started.fence));
+            }
+            Event::Exited(exited) if exited.cause == ExitCause::Natural => {
+                trials.exited_naturally.insert(Fence(exited.fence));
+            }
+            _ => {}
+        });
+        trials
+    }
+}
+
+fn has_output_files(output: &Path) -> bool {
+    output.exists() || exported_variables::exports_path(output).exists()
+}
+
+/// Recovery does not run the publishing stage, which stores a trial's files, checks that its inputs
+/// are intact, and saves its checkpoint. A trial that needs any of this is not recovered.
+fn needs_publishing_stage(running: &RunningTrial) -> bool {
+    running.may_store_files || running.has_inputs() || running.has_checkpoint()
+}
+
+/// Passes the events of these trials from the file to the listener, and returns its reports.
+fn replay(path: &Path, fences: &BTreeSet<Fence>, listener: &mut Listener) -> Vec<TrialReport> {
+    unread_file::read(path, |event| {
         let (Event::Started(Started { fence, .. })
         | Event::Output {
             header: OutputHeader { fence, .. },
@@ -76,15 +104,9 @@ pub fn recover(
         else {
             return;
         };
-        if exited_fences.contains(&Fence(fence)) {
+        if fences.contains(&Fence(fence)) {
             listener.handle(SupervisorMessage::Event(event));
         }
     });
-    for report in listener.handle(SupervisorMessage::EndOfBatch) {
-        if let TrialReport::Finished(outcome) = report
-            && let Some(trial) = open.get_mut(&outcome.fence)
-        {
-            trial.outcome = Some(outcome);
-        }
-    }
+    listener.handle(SupervisorMessage::EndOfBatch)
 }

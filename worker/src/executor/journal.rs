@@ -1,9 +1,11 @@
 //! The journal of running trials: their start messages, in a file for the next daemon.
 //!
-//! Each record is `segment u32 | length u32 | lines | dagmar.v1.StartTrials`, little-endian. There
-//! is a line `FENCE NAME...` for each trial that has GPUs, and `pool-FENCE ID` for each that runs
-//! in the directory of a resident process. Like a lease stream, the journal defines tasks and
-//! parameters once and then names them by their slots.
+//! Each record is `segment u32 | length u32 | lines | dagmar.v1.StartTrials`, little-endian, where
+//! `length` is the size of `lines`. There is a line `FENCE NAME...` for each trial that has GPUs,
+//! and `pool-FENCE ID` for each that runs in the directory of a resident process.
+//!
+//! As on a lease stream, tasks and parameters are written once, and later messages refer back to
+//! them. A record can thus be decoded only after all earlier ones.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -69,25 +71,13 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
             };
 
         rest = remainder;
-        let Some((segment, lines, message)) = split_record(body) else {
+        let Some(record) = Record::parse(body) else {
             break;
         };
-        match decoder.decode_bytes(message) {
+        match decoder.decode_bytes(record.message) {
             Ok(starts) => {
                 for start in starts {
-                    let fence = start.fence;
-                    let gpus = words_after(lines, &fence.to_string())
-                        .map(str::to_owned)
-                        .collect();
-                    let process_set = words_after(lines, &format!("pool-{fence}"))
-                        .find_map(|word| word.parse().ok());
-                    let entry = JournalEntry {
-                        start,
-                        segment,
-                        gpus,
-                        process_set,
-                    };
-                    entries.insert(fence, entry);
+                    entries.insert(start.fence, record.entry_for(start));
                 }
             }
             Err(error) => {
@@ -99,15 +89,38 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
     Ok(entries)
 }
 
-fn split_record(body: &[u8]) -> Option<(u32, &str, &[u8])> {
-    let (segment, rest) = body.split_first_chunk()?;
-    let (length, rest) = rest.split_first_chunk()?;
-    let (lines, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    Some((
-        u32::from_le_bytes(*segment),
-        std::str::from_utf8(lines).ok()?,
-        message,
-    ))
+struct Record<'a> {
+    segment: u32,
+    lines: &'a str,
+    message: &'a [u8],
+}
+
+impl<'a> Record<'a> {
+    fn parse(body: &'a [u8]) -> Option<Self> {
+        let (segment, rest) = body.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let (lines, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        Some(Record {
+            segment: u32::from_le_bytes(*segment),
+            lines: std::str::from_utf8(lines).ok()?,
+            message,
+        })
+    }
+
+    fn entry_for(&self, start: StartTrial) -> JournalEntry {
+        let fence = start.fence;
+        let gpus = words_after(self.lines, &fence.to_string())
+            .map(str::to_owned)
+            .collect();
+        let process_set =
+            words_after(self.lines, &format!("pool-{fence}")).find_map(|word| word.parse().ok());
+        JournalEntry {
+            start,
+            segment: self.segment,
+            gpus,
+            process_set,
+        }
+    }
 }
 
 /// The rest of the line that starts with the word `first`.
@@ -125,7 +138,7 @@ impl Journal {
         let mut encoder = StartEncoder::default();
         let mut bytes = Vec::new();
         for entry in running.values() {
-            seal(&mut encoder, std::slice::from_ref(entry), &mut bytes);
+            encode_record(&mut encoder, std::slice::from_ref(entry), &mut bytes);
         }
 
         let file = AtomicFile::write(path, &bytes, Durability::None)?;
@@ -145,13 +158,13 @@ impl Journal {
     /// Records trials before the supervisor is asked to start them.
     pub fn add(&mut self, starts: Vec<JournalEntry>) -> io::Result<()> {
         let mut bytes = Vec::new();
-        seal(&mut self.encoder, &starts, &mut bytes);
+        encode_record(&mut self.encoder, &starts, &mut bytes);
         self.running
             .extend(starts.into_iter().map(|entry| (entry.start.fence, entry)));
         let end = self.length + bytes.len() as u64;
         if end > self.compact_at || self.file.write_all_at(&bytes, self.length).is_err() {
-            // Later records would refer to what this unwritten one defines, so nothing may be
-            // appended until a compaction has succeeded.
+            // This record is not in the file, but the encoder would let later ones refer to it. If
+            // the compaction fails, a limit of 0 makes the next call compact instead of append.
             self.compact_at = 0;
             return self.compact();
         }
@@ -171,7 +184,7 @@ impl Journal {
 }
 
 /// Adds a record of trials whose output starts in the same segment.
-fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>) {
+fn encode_record(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>) {
     let Some(first) = entries.first() else { return };
     let with_gpus = entries.iter().filter(|entry| !entry.gpus.is_empty());
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
@@ -284,7 +297,7 @@ mod tests {
         written.start.name.namespace = "ml".parse().unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut bytes = Vec::new();
-        seal(
+        encode_record(
             &mut StartEncoder::default(),
             std::slice::from_ref(&written),
             &mut bytes,

@@ -38,9 +38,15 @@ use crate::trial_records::RecordedProcess;
 pub struct Listener {
     shared: Arc<Shared>,
     reports: Vec<TrialReport>,
-    /// Output files of reported tasks, and whether each has an exports file. They are deleted only
-    /// after the outcomes are recorded, because a daemon killed before that must read them again.
-    reported_outputs: Vec<(PathBuf, bool)>,
+    /// Output files of reported trials. They are deleted only after the outcomes are recorded,
+    /// because the next daemon must read them again if this one is killed before that.
+    reported_outputs: Vec<OutputFiles>,
+}
+
+struct OutputFiles {
+    /// The path of `$DAGMAR_OUTPUT`.
+    path: PathBuf,
+    has_exports: bool,
 }
 
 /// How a process has ended.
@@ -96,9 +102,13 @@ impl Listener {
                 was_ready,
             } => self.on_closed(expected, was_ready),
             // Another daemon reports the running trials from now on.
-            SupervisorMessage::Detached => self.shared.trials().supervisor_lost = true,
+            SupervisorMessage::Detached => self.shared.trials().is_disconnected = true,
         }
+        self.end_batch()
+    }
 
+    /// Writes the logs and outcomes of the collected reports to disk, and returns the reports.
+    fn end_batch(&mut self) -> Vec<TrialReport> {
         if self
             .reports
             .iter()
@@ -116,8 +126,8 @@ impl Listener {
 
         match records.write() {
             Ok(()) => {
-                for (output, collects_exports) in self.reported_outputs.drain(..) {
-                    outputs::remove(&output, collects_exports);
+                for files in self.reported_outputs.drain(..) {
+                    outputs::remove(&files.path, files.has_exports);
                 }
             }
             // Keep the output files: after a crash, they would be the only copy.
@@ -235,36 +245,51 @@ impl Listener {
             return;
         };
 
-        let has_output_files = exit_status == TrialStatus::Succeeded;
-        let mut verdict = if has_output_files {
+        let exited_with_zero = exit_status == TrialStatus::Succeeded;
+        let mut verdict = if exited_with_zero {
             collect_outputs(&running, &|bytes| self.append_stderr(fence, bytes))
         } else {
             self.diagnose(&running, exited, exit_status, disk_fault)
         };
-        let usage = usage_of(&running.task, exited.usage, &mut verdict.outputs);
+        let usage = take_usage(&running.task, exited.usage, &mut verdict.outputs);
         self.shared
             .trials()
             .cold_steps
             .record_status(running.fork_step.take(), &verdict.status);
-        let has_environment = running
+        let is_environment_recorded = running
             .attempt
             .as_ref()
             .is_none_or(|attempt| attempt.add_environment(&mut verdict.outputs));
         let outcome = self.conclude(&running, exited, verdict, usage);
 
-        // A trial that publishes files needs its output files until it is published.
-        let has_files = !has_environment || has_data_to_publish(&running, &outcome);
+        // The publishing stage also records the environment, if that is still missing. A cancelled
+        // trial goes through the stage only for its checkpoint.
+        let is_incomplete = !is_environment_recorded
+            || running.has_inputs()
+            || has_data_to_store(&running, &outcome);
         let is_cancelled = outcome.status == TrialStatus::Cancelled;
-        let publishes = running.has_checkpoint() || (has_files && !is_cancelled);
-        if has_output_files && !publishes {
-            self.reported_outputs
-                .push((running.output.clone(), running.parameters.is_some()));
-        }
-        if publishes {
+        if running.has_checkpoint() || (is_incomplete && !is_cancelled) {
             self.request_publishing(running, outcome);
-        } else {
-            self.reports.push(TrialReport::Finished(outcome));
+            return;
         }
+
+        // After any other exit, `diagnose` has already removed the output files.
+        if exited_with_zero {
+            self.reported_outputs.push(OutputFiles {
+                path: running.output.clone(),
+                has_exports: running.collects_exports(),
+            });
+        }
+        self.reports.push(TrialReport::Finished(outcome));
+    }
+
+    /// Closes the log of a trial for which the supervisor reports no exit.
+    fn close_log(&self, fence: Fence) {
+        let dropped_bytes = 0;
+        let with_last_lines = false;
+        self.shared
+            .logs
+            .finish(fence, dropped_bytes, with_last_lines);
     }
 
     fn append_stderr(&self, fence: Fence, bytes: &[u8]) {
@@ -288,15 +313,12 @@ impl Listener {
         let mut outputs = outputs::read_identities(&running.output);
         running.remove_outputs();
 
-        let is_reported_oom = take_report(&mut outputs, code_identity::OUT_OF_MEMORY).is_some();
+        let is_reported_oom =
+            take_container_report(&mut outputs, code_identity::OUT_OF_MEMORY).is_some();
         // A kill at the step's own memory limit may also raise the kernel's OOM counter. Claim it,
         // or the next step that dies of SIGKILL would be reported as out of memory.
-        let may_be_oom = was_killed(&exit_status) || exited.cause == ExitCause::MemoryLimit;
-        let is_oom = if may_be_oom && !is_reported_oom {
-            self.shared.oom.claim_kill()
-        } else {
-            is_reported_oom
-        };
+        let may_be_oom = died_of_sigkill(&exit_status) || exited.cause == ExitCause::MemoryLimit;
+        let is_oom = is_reported_oom || (may_be_oom && self.shared.oom.claim_kill());
         let status = if is_oom {
             TrialStatus::Failed(ExitReason::OutOfMemory)
         } else {
@@ -366,8 +388,8 @@ impl Listener {
         self.reports.push(TrialReport::NeedsPublishing(outcome));
     }
 
-    /// The error of a trial that was killed for filling the disk, or that has failed before the
-    /// worker noticed.
+    /// The error message of a trial that has filled the disk. Either the worker killed it for that,
+    /// or it failed by itself before the worker noticed.
     fn disk_fault(&self, running: &RunningTrial, exited: &Exited) -> Option<String> {
         let min_free_bytes = self.shared.limits.as_ref()?.min_free_bytes;
         let fault = match exited.cause {
@@ -403,7 +425,7 @@ impl Listener {
         let Some(running) = self.shared.trials().remove(fence) else {
             return;
         };
-        self.shared.logs.finish(fence, 0, false);
+        self.close_log(fence);
         let program = &running.program;
         let error = Errno::from_raw_os_error(errno);
         let text = match (stage, error) {
@@ -453,7 +475,7 @@ impl Listener {
     fn return_trial(&mut self, fence: Fence, started: bool) {
         debug!(%fence, started, "returning a step to the queue");
         let was_running = self.shared.trials().remove(fence).is_some();
-        self.shared.logs.finish(fence, 0, false);
+        self.close_log(fence);
         if was_running {
             self.reports.push(TrialReport::Returned { fence, started });
         }
@@ -462,7 +484,7 @@ impl Listener {
     /// Returns every trial without an outcome, since no process of this supervisor runs any more.
     fn on_closed(&mut self, expected: bool, was_ready: bool) {
         let mut trials = self.shared.trials();
-        trials.supervisor_lost = true;
+        trials.is_disconnected = true;
         if !expected {
             trials.records.kill_open();
         }
@@ -475,7 +497,7 @@ impl Listener {
             };
             running.close_metrics(&self.shared.logs);
             running.remove_outputs();
-            self.shared.logs.finish(fence, 0, false);
+            self.close_log(fence);
             // Its start event may be lost, so the trial counts as started, unless the supervisor
             // itself never came up, as on a host that has run out of processes.
             self.reports.push(TrialReport::Returned {
@@ -490,17 +512,13 @@ impl Listener {
     }
 }
 
-fn has_data_to_publish(running: &RunningTrial, outcome: &Outcome) -> bool {
-    running.publishes
+fn has_data_to_store(running: &RunningTrial, outcome: &Outcome) -> bool {
+    running.may_store_files
         || outputs::needs_catalog(&outcome.outputs)
         || outcome
             .outputs
             .iter()
             .any(|output| names_data(output, &running.kinds))
-        || running
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| attempt.has_inputs())
 }
 
 /// Whether the host is temporarily out of processes, memory, files or space.
@@ -511,7 +529,7 @@ fn is_host_fault(error: Errno) -> bool {
     )
 }
 
-/// The status for an exit; None if we stopped the process, which yields no outcome.
+/// The status for an exit; None if the trial is returned without an outcome.
 fn status_of(exited: &Exited) -> Option<TrialStatus> {
     Some(match (exited.cause, exited.exit) {
         (ExitCause::Killed | ExitCause::Shutdown | ExitCause::Deadline, _) => return None,
@@ -531,18 +549,24 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
     })
 }
 
-/// Removes what the client of a container has reported among the code identities.
-fn take_report(outputs: &mut Vec<OutputValue>, kind: &str) -> Option<String> {
+/// Removes a report of this kind from the outputs, and returns its text. The launcher of a
+/// container has no channel of its own, so it reports usage and OOM kills as code identity outputs.
+fn take_container_report(outputs: &mut Vec<OutputValue>, kind: &str) -> Option<String> {
     let is_report =
         |output: &OutputValue| OutputKind::CodeIdentity.name_in(&output.key) == Some(kind);
     let index = outputs.iter().position(is_report)?;
     Some(outputs.remove(index).value.unquoted())
 }
 
-/// The usage of a trial. The supervisor has `measured` only the launcher of a step that runs in a
-/// container of an engine, or wherever a plugin puts it.
-fn usage_of(task: &Task, measured: Usage, outputs: &mut Vec<OutputValue>) -> Option<ResourceUsage> {
-    let reported = take_report(outputs, code_identity::USAGE);
+/// The resources that a trial has used. For a step in a container or under a plugin, the supervisor
+/// may have `measured` only the launcher. A container's own report thus takes precedence, and is
+/// removed from `outputs`. The usage under a plugin is unknown.
+fn take_usage(
+    task: &Task,
+    measured: Usage,
+    outputs: &mut Vec<OutputValue>,
+) -> Option<ResourceUsage> {
+    let reported = take_container_report(outputs, code_identity::USAGE);
     if task.environment.executor.is_some() {
         return None;
     }
@@ -574,19 +598,18 @@ fn load_timeout(time_limit: Span) -> String {
     )
 }
 
-/// Whether the process, or the last one that a shell started, was killed.
-fn was_killed(status: &TrialStatus) -> bool {
-    const KILLED: u8 = 9;
+/// Whether SIGKILL ended the process, or the last command of its shell.
+fn died_of_sigkill(status: &TrialStatus) -> bool {
+    const SIGKILL: u8 = 9;
     match status {
-        TrialStatus::Failed(ExitReason::Signal(signal)) => *signal == KILLED,
-        TrialStatus::Failed(ExitReason::Code(code)) => *code == 128 + KILLED,
+        TrialStatus::Failed(ExitReason::Signal(signal)) => *signal == SIGKILL,
+        TrialStatus::Failed(ExitReason::Code(code)) => *code == 128 + SIGKILL,
         _ => false,
     }
 }
 
-/// The status of a process that exited with 0: a failure if its outputs cannot be read. `report`
-/// appends to the log of the process.
-fn collect_outputs(running: &RunningTrial, report: &dyn Fn(&[u8])) -> Verdict {
+/// The verdict on a process that exited with 0: a failure if its outputs cannot be read.
+fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Verdict {
     let parameters = running.parameters.as_ref();
     let collected = outputs::collect(
         &running.output,
@@ -597,7 +620,7 @@ fn collect_outputs(running: &RunningTrial, report: &dyn Fn(&[u8])) -> Verdict {
     match collected {
         Ok(mut outputs) => {
             if let Some(masks) = &running.masks {
-                report(secrets::mask_outputs(masks, &mut outputs).as_bytes());
+                append_to_log(secrets::mask_outputs(masks, &mut outputs).as_bytes());
             }
             Verdict {
                 status: TrialStatus::Succeeded,

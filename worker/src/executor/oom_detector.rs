@@ -12,7 +12,7 @@ use dagmar_supervisor::sync::lock;
 
 use crate::cgroups::Cgroups;
 
-/// An older kill is not attributed to an exit.
+/// The time between samples. A kill can be attributed to an exit until the second sample after it.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(10);
 
 pub struct OomDetector {
@@ -22,11 +22,12 @@ pub struct OomDetector {
     counts: Mutex<Counts>,
 }
 
-/// Two counts, of which the older one is at least [`ATTRIBUTION_WINDOW`] old, except at the
-/// beginning.
+/// Values of the kernel's counter of OOM kills.
 struct Counts {
-    older: u64,
-    recent: u64,
+    /// Kills up to this count were claimed by an exit or have expired.
+    settled: u64,
+    /// Kills up to this count expire at the next sample. Never less than `settled`.
+    expiring: u64,
     sampled_at: Instant,
 }
 
@@ -35,11 +36,11 @@ impl OomDetector {
         let events = cgroups.map(|cgroups| cgroups.parents().pids.join("memory.events"));
         match events.filter(|file| file.exists()) {
             Some(file) => OomDetector::reading(file),
-            None => OomDetector::new(Path::new("/sys/fs/cgroup"), Path::new("/proc")),
+            None => OomDetector::for_own_cgroup(Path::new("/sys/fs/cgroup"), Path::new("/proc")),
         }
     }
 
-    fn new(cgroups: &Path, proc: &Path) -> OomDetector {
+    fn for_own_cgroup(cgroups: &Path, proc: &Path) -> OomDetector {
         let memberships = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
         let cgroup = memberships
             .lines()
@@ -52,10 +53,10 @@ impl OomDetector {
     }
 
     fn reading(file: PathBuf) -> OomDetector {
-        let now = read_counter(&file);
+        let count = read_counter(&file);
         let counts = Mutex::new(Counts {
-            older: now,
-            recent: now,
+            settled: count,
+            expiring: count,
             sampled_at: Instant::now(),
         });
         OomDetector { file, counts }
@@ -65,8 +66,8 @@ impl OomDetector {
     pub fn sample(&self, now: Instant) {
         let mut counts = lock(&self.counts);
         if now.duration_since(counts.sampled_at) >= ATTRIBUTION_WINDOW {
-            counts.older = counts.recent;
-            counts.recent = read_counter(&self.file);
+            counts.settled = counts.expiring;
+            counts.expiring = read_counter(&self.file);
             counts.sampled_at = now;
         }
     }
@@ -74,11 +75,11 @@ impl OomDetector {
     /// Whether there was a recent OOM kill. Each kill is attributed to at most one exit.
     pub fn claim_kill(&self) -> bool {
         let mut counts = lock(&self.counts);
-        let has_unclaimed = read_counter(&self.file) > counts.older;
+        let has_unclaimed = read_counter(&self.file) > counts.settled;
         if has_unclaimed {
-            counts.older += 1;
+            counts.settled += 1;
         }
-        counts.recent = counts.recent.max(counts.older);
+        counts.expiring = counts.expiring.max(counts.settled);
         has_unclaimed
     }
 }
@@ -113,7 +114,7 @@ mod tests {
             fs::write(cgroup.join("memory.events"), events).unwrap();
         };
         killed(3);
-        let kills = OomDetector::new(&cgroups, &proc);
+        let kills = OomDetector::for_own_cgroup(&cgroups, &proc);
         assert!(!kills.claim_kill());
 
         killed(6);
@@ -128,7 +129,7 @@ mod tests {
         assert!(kills.claim_kill() && !kills.claim_kill());
 
         fs::remove_file(cgroup.join("memory.events")).unwrap();
-        let kills = OomDetector::new(&cgroups, &proc);
+        let kills = OomDetector::for_own_cgroup(&cgroups, &proc);
         fs::write(proc.join("vmstat"), "nr_free_pages 5\noom_kill 8\n").unwrap();
         assert!(
             kills.claim_kill(),

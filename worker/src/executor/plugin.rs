@@ -62,6 +62,8 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     };
     let plugin: Plugin = plugin.parse()?;
     let mut params: Json = serde_json::from_str(params)?;
+    // `launcher` could list only the variables that the task declares. This process has the step's
+    // environment, so it replaces that list with the complete one.
     let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
     params["variables"] = variables::of_step(&declared)
         .map(|(name, _)| name)
@@ -75,8 +77,8 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
         params,
     };
 
-    // In the process group of the step, so that a cancellation reaches the plugin too. The step's
-    // own PATH must neither hide the plugin nor replace it.
+    // The plugin stays in the step's process group, so that a cancellation reaches it too. It is
+    // looked up in the worker's PATH, so that the step's PATH can neither hide nor replace it.
     let result = call.send(|program| {
         let mut command = run_as::command(program);
         command.env("PATH", worker_path);
@@ -118,7 +120,7 @@ fn with_variables(command: &[String], changes: &Variables) -> Vec<String> {
     }
     argv.append(&mut assignments);
 
-    // `env` would take such a program for another assignment.
+    // `env` would mistake a program with `=` in its name for an assignment, so a shell starts it.
     if command.first().is_some_and(|program| program.contains('=')) {
         argv.extend(["/bin/sh", "-c", r#"exec "$@""#, "sh"].map(str::to_owned));
     }

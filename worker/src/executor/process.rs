@@ -66,18 +66,19 @@ use crate::{pool_locks, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct TrialRunner {
-    /// Declared first, so that it is dropped first: dropping the supervisor waits for the listener.
+    /// Declared first, so that the backlog is closed first. Dropping `supervisor` waits for the
+    /// listener, which may itself be waiting for room in the backlog.
     _backlog: BacklogGuard,
     pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
-    directory: PackedStrings,
-    /// `directory` as a path.
     project: PathBuf,
+    /// `project` in the form in which it is sent to the supervisor.
+    packed_project: PackedStrings,
     python: PythonSdk,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
     secret_caches: Arc<SecretCaches>,
-    /// Locked after `shared`.
+    /// Code that needs both locks must lock the trials in `shared` first.
     residents: Arc<Mutex<Residents>>,
     attempts: Option<Attempts>,
     homes: Option<Arc<RunHomes>>,
@@ -138,11 +139,11 @@ impl TrialRunner {
         cpu_millis: u32,
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
-        let journal = config.root.join(journal::FILE);
+        let journal_path = config.root.join(journal::FILE);
         let records_path = config.root.join(trial_records::FILE);
         // Read what the previous supervisor and daemon left, and kill their processes.
         wait_for_unread_file(&config.root);
-        let starts = journal::read(&journal).map_err(with_path(&journal))?;
+        let starts = journal::read(&journal_path).map_err(with_path(&journal_path))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
         let killed = leftovers.sweep();
         if killed > 0 {
@@ -165,21 +166,22 @@ impl TrialRunner {
             records: TrialRecords::create(&records_path, &mark, leftovers.open.clone())
                 .map_err(with_path(&records_path))?,
             gpus: GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone()),
-            journal: Journal::create(&journal, BTreeMap::new()).map_err(with_path(&journal))?,
+            journal: Journal::create(&journal_path, BTreeMap::new())
+                .map_err(with_path(&journal_path))?,
             unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
             cold_steps: ColdSteps::default(),
             released_process_sets: HashMap::new(),
             ended: HashMap::new(),
             pending_requests: RequestBatch::default(),
-            supervisor_lost: false,
+            is_disconnected: false,
         };
 
         // The processes that held GPUs are gone.
         trials.gpus.update_claims();
         let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
-        // Before the new supervisor starts, which replaces the file of unread events.
+        // This must precede the start of the supervisor, which replaces the file of unread events.
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
         let program = &config.supervisor_binary;
         let on_disconnect = &config.on_disconnect;
@@ -205,8 +207,8 @@ impl TrialRunner {
         leftovers: BTreeMap<Fence, OpenTrial>,
         adopted: BTreeMap<Fence, ExitCause>,
     ) -> io::Result<Self> {
-        let mut directory = PackedStrings::new();
-        if !directory.push(config.directory.as_os_str().as_bytes()) {
+        let mut packed_project = PackedStrings::new();
+        if !packed_project.push(config.directory.as_os_str().as_bytes()) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the directory name contains NUL",
@@ -223,8 +225,8 @@ impl TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
             shared,
-            directory,
             project,
+            packed_project,
             python,
             environment: config.secret_variables(),
             secret_caches: config.secret_caches.clone(),
@@ -307,7 +309,8 @@ impl TrialRunner {
         if let Err(error) = records.write() {
             warn!("cannot record a finished step, so it would run again after a crash: {error}");
         }
-        outputs::remove(&ended.output, true);
+        let may_have_exports = true;
+        outputs::remove(&ended.output, may_have_exports);
         if ended.task.is_traced() {
             outputs::remove_report(&ended.output);
         }
@@ -332,15 +335,7 @@ impl TrialRunner {
         }
 
         let requested_count = requested.len();
-        // Only steps with guarantees need their start to survive a power failure.
-        let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
-        let segment = self.shared.logs.current();
-        let journaled = trials.journal_starts(starts, segment);
-        let recorded = trials
-            .records
-            .write()
-            .and_then(|()| trials.records.sync(is_durable));
-        if let Err(error) = journaled.and(recorded) {
+        if let Err(error) = self.record_starts(&mut trials, starts) {
             // Lease rule L10: a trial must not start unless its start is recorded.
             let reason = format!("cannot record step starts: {error}");
             for fence in requested {
@@ -374,6 +369,20 @@ impl TrialRunner {
         reports
     }
 
+    /// Writes the starts to the journal and the trial records. Both are tried even if one fails.
+    fn record_starts(&self, trials: &mut Trials, starts: &[StartTrial]) -> io::Result<()> {
+        // Only steps with guarantees need their start to survive a power failure.
+        let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
+        let segment = self.shared.logs.current();
+        let journaled = trials.journal_starts(starts, segment);
+        let recorded = trials
+            .records
+            .write()
+            .and_then(|()| trials.records.sync(is_durable));
+        journaled.and(recorded)
+    }
+
+    /// Registers a trial as running, and adds the requests that start it to `spawns`.
     fn request_spawn(
         &self,
         trials: &mut Trials,
@@ -384,10 +393,10 @@ impl TrialRunner {
         let workspace = trials.workspaces.remove(&fence);
         let Function::Process(command) = &start.task.function else {
             warn!("lease {fence} is not for a process; returning the step to the queue");
-            return Err(StartRefusal::Returned(None));
+            return Err(StartRefusal::Returned);
         };
-        if trials.supervisor_lost || trials.running.contains_key(&fence) {
-            return Err(StartRefusal::Returned(None));
+        if trials.is_disconnected || trials.running.contains_key(&fence) {
+            return Err(StartRefusal::Returned);
         }
 
         let plan = self.plan_spawn(trials, start, command, workspace.as_ref())?;
@@ -396,7 +405,8 @@ impl TrialRunner {
         let mut environment = self.prepare_environment(trials, &plan, &reservation, &secrets)?;
 
         let fork_step = self.request_fork(trials, &plan, &reservation, &mut environment, spawns);
-        let publishes = publishes(start, plan.workspace, &environment.output)?;
+        mark_pending_artifacts(start, &environment.output)?;
+        let may_store_files = may_store_files(start, plan.workspace);
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
         resident_trials::push_requests(start, reservation.process_set, spawns);
@@ -405,7 +415,7 @@ impl TrialRunner {
         trials.records.requested(fence, recorded_trial(start));
         let running = RunningTrial {
             metrics: Arc::new(MetricFile::new(fence, &environment.output, masks.clone())),
-            key: environment.key,
+            scope_key: environment.key,
             output: environment.output,
             parameters: plan
                 .line
@@ -421,7 +431,7 @@ impl TrialRunner {
             disk_fault: None,
             task: start.task.clone(),
             directory: task_directory(&start.task, plan.project),
-            publishes,
+            may_store_files,
             workspace,
             attempt: reservation.attempt,
             home: reservation.home,
@@ -438,7 +448,7 @@ impl TrialRunner {
         command: &TaskCommand,
         workspace: Option<&'a Workspace>,
     ) -> Result<SpawnPlan<'a>, StartRefusal> {
-        let tracer_report = self.tracer_report(trials, start);
+        let tracer_report = self.prepare_tracer_report(trials, start);
         let line = self.command_line_for(start, command, workspace, tracer_report.as_deref())?;
         Ok(SpawnPlan {
             start,
@@ -461,7 +471,7 @@ impl TrialRunner {
 
         // The memory is freed when other trials end, so this is no failure of the step.
         if !self.secret_caches.has_room_for_masks(&secrets) {
-            return Err(StartRefusal::Returned(None));
+            return Err(StartRefusal::Returned);
         }
         let masks = self
             .secret_caches
@@ -477,7 +487,7 @@ impl TrialRunner {
     ) -> Result<Reservation, StartRefusal> {
         let start = plan.start;
         if !self.allocate(trials, start) {
-            return Err(StartRefusal::Returned(None));
+            return Err(StartRefusal::Returned);
         }
         let pool_lock = self.pool_lock(start)?;
 
@@ -516,8 +526,10 @@ impl TrialRunner {
     ) -> Result<TrialEnvironment, StartRefusal> {
         let start = plan.start;
         let is_resident = reservation.process_set.is_some();
-        let found = [&reservation.home_variables[..], &secrets.variables].concat();
-        let variables = plan.line.variables(&start.task, &self.environment, &found);
+        let home_and_secrets = [&reservation.home_variables[..], &secrets.variables].concat();
+        let variables = plan
+            .line
+            .variables(&start.task, &self.environment, &home_and_secrets);
 
         let environments = &mut trials.environments;
         let pending = &mut trials.pending_requests;
@@ -548,7 +560,8 @@ impl TrialRunner {
         Ok(environment)
     }
 
-    /// Asks for a warm start, if the trial can have one, and then returns its step.
+    /// Asks the supervisor to fork the trial from a warm Python interpreter. Returns the key of the
+    /// trial's step, or None if the trial has to start as a new process.
     fn request_fork(
         &self,
         trials: &Trials,
@@ -590,7 +603,7 @@ impl TrialRunner {
             fence: plan.start.fence.0,
             environment: environment.id,
             additions: environment.additions.pack().view(),
-            directory: directory.as_ref().unwrap_or(&self.directory).view(),
+            directory: directory.as_ref().unwrap_or(&self.packed_project).view(),
             argv: plan.line.argv.view(),
             time_limit_us: task.time_limit.map(|limit| limit.0),
             grace_us: self.grace_us,
@@ -629,8 +642,9 @@ impl TrialRunner {
         }
     }
 
-    /// The path of the tracer's report; None if the trial does not run under the tracer.
-    fn tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
+    /// Removes any stale report of the tracer, and returns the path for the new one. None if the
+    /// trial does not run under the tracer.
+    fn prepare_tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
         let task = &start.task;
         // A step on a terminal is not traced, because its debugger may need ptrace.
         if !task.is_traced() || !runs_directly(task) || self.terminal.is_some() {
@@ -745,7 +759,8 @@ impl TrialRunner {
             .collect()
     }
 
-    /// Kills a trial for filling the disk, unless it has ended. It fails.
+    /// Kills a trial for filling the disk, unless it has ended. Unlike other killed trials, it is
+    /// reported as failed.
     pub fn kill_disk_culprit(&self, DiskCulprit { fence, message }: &DiskCulprit) {
         match self.shared.trials().running.get_mut(fence) {
             Some(running) => running.disk_fault = Some(message.clone()),
@@ -802,21 +817,21 @@ impl TrialRunner {
     }
 }
 
-/// Whether a trial goes through the publishing stage, whatever it does.
-fn publishes(
-    start: &StartTrial,
-    workspace: Option<&Workspace>,
-    output: &Path,
-) -> Result<bool, StartRefusal> {
+/// Creates the output file of a trial that puts artifacts. If the journal loses the trial, this
+/// file keeps `exit_recovery` from reporting a success whose artifacts were never stored.
+fn mark_pending_artifacts(start: &StartTrial, output: &Path) -> Result<(), StartRefusal> {
     if !start.task.catalog.put.is_empty() {
-        // While this file exists, an unread exit is not an outcome: the artifacts are not stored.
         exported_variables::recreate(output)
             .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
-        return Ok(true);
     }
+    Ok(())
+}
+
+fn may_store_files(start: &StartTrial, workspace: Option<&Workspace>) -> bool {
+    let task = &start.task;
     // The directory of a resident process is neither searched nor removed after a trial.
-    let has_files = workspace.is_some_and(|workspace| workspace.process_set().is_none());
-    Ok(start.task.is_traced() || has_files || returns_data(&start.task))
+    let has_own_workspace = workspace.is_some_and(|workspace| workspace.process_set().is_none());
+    !task.catalog.put.is_empty() || task.is_traced() || has_own_workspace || returns_data(task)
 }
 
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {
@@ -832,7 +847,7 @@ fn recorded_trial(start: &StartTrial) -> RecordedTrial {
     }
 }
 
-/// Sends what the supervisor must know before it starts a trial.
+/// Adds the requests for a trial's lock and secrets, which must precede its spawn request.
 fn push_lock_and_secrets(
     fence: Fence,
     lock: Option<&PackedStrings>,

@@ -27,10 +27,10 @@ pub struct Residents {
     totals: Vec<(String, u64)>,
     groups: HashMap<GroupKey, Group>,
     /// The group and the set of each trial that has one.
-    assigned: HashMap<Fence, (GroupKey, u64)>,
+    assigned: HashMap<Fence, AssignedSet>,
     /// The hash of the `env` of the first trial of each step, by its wildcard path.
     step_variables: HashMap<(RunNo, String), u64>,
-    /// Counts the uses of sets.
+    /// A logical clock, which advances whenever a trial is assigned to a set.
     clock: u64,
     /// Released sets, until the supervisor is notified.
     released: Vec<Arc<ResidentFiles>>,
@@ -41,6 +41,11 @@ struct GroupKey {
     run: RunNo,
     /// See [`Residents::key_of`].
     process_hash: u64,
+}
+
+struct AssignedSet {
+    group: GroupKey,
+    id: u64,
 }
 
 /// A trial that can be prepared, and the files of its set.
@@ -65,11 +70,12 @@ struct Group {
 struct ProcessSet {
     files: Arc<ResidentFiles>,
     trials: usize,
+    /// The value of `Residents::clock` when the set last got a trial. No two sets have the same.
     last_used: u64,
 }
 
 impl Group {
-    fn has_one_set(&self) -> bool {
+    fn shares_one_set(&self) -> bool {
         self.amounts.is_empty() && !self.has_directories
     }
 
@@ -87,7 +93,7 @@ impl Residents {
         }
     }
 
-    /// Adds a trial, and returns it unless it has to wait for a process.
+    /// Queues a trial in its group, and returns the first trial of that queue if a set can take it.
     pub fn admit(
         &mut self,
         start: StartTrial,
@@ -114,7 +120,7 @@ impl Residents {
 
     /// Frees the set of a trial that has left this worker, and returns the trial that is next.
     pub fn end(&mut self, fence: Fence, stages: &Stages) -> Option<Assignment> {
-        let (key, id) = self.assigned.remove(&fence)?;
+        let AssignedSet { group: key, id } = self.assigned.remove(&fence)?;
         let sets = &mut self.groups.get_mut(&key)?.sets;
         let index = sets.iter().position(|set| set.files.process_set == id)?;
         sets[index].trials -= 1;
@@ -128,7 +134,7 @@ impl Residents {
         next
     }
 
-    /// Removes a trial that waits for a process; false if it does not.
+    /// Removes a trial that waits for a process. Returns whether it was waiting.
     pub fn withdraw(&mut self, fence: Fence) -> bool {
         for group in self.groups.values_mut() {
             if let Some(index) = group.waiting.iter().position(|start| start.fence == fence) {
@@ -140,7 +146,7 @@ impl Residents {
     }
 
     pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
-        self.assigned.get(&fence).map(|(_, set)| *set)
+        self.assigned.get(&fence).map(|set| set.id)
     }
 
     /// Releases the sets of a function once they have no trial. Returns the sets that are busy, but
@@ -150,7 +156,7 @@ impl Residents {
         for (key, group) in &mut self.groups {
             if key.run == run && group.function == function {
                 group.is_released = true;
-                if group.has_one_set() && !group.is_idle() {
+                if group.shares_one_set() && !group.is_idle() {
                     busy.extend(group.sets.iter().map(|set| set.files.process_set));
                 }
             }
@@ -170,6 +176,7 @@ impl Residents {
         if self.groups.values().all(|group| group.amounts.is_empty()) {
             return;
         }
+        // The resources of a trial in a resident process are counted with its set.
         let trials = running.chain([(fence, task)]);
         let fresh: Vec<_> = trials
             .filter(|(fence, _)| !self.assigned.contains_key(fence))
@@ -215,6 +222,7 @@ impl Residents {
     pub fn release_oldest_holder(&mut self, resource: &str) -> bool {
         let oldest = self.idle_holders(resource).map(|set| set.last_used).min();
         let Some(oldest) = oldest else { return false };
+        // This selects exactly one set, because `last_used` is unique.
         self.release_idle(|_, _, set| set.last_used == oldest);
         true
     }
@@ -240,7 +248,7 @@ impl Residents {
             .groups
             .get_mut(&key)
             .filter(|group| !group.waiting.is_empty())?;
-        let is_shared = group.has_one_set();
+        let is_shared = group.shares_one_set();
         let free = group
             .sets
             .iter()
@@ -267,8 +275,13 @@ impl Residents {
         self.clock += 1;
         set.trials += 1;
         set.last_used = self.clock;
-        self.assigned
-            .insert(start.fence, (key, set.files.process_set));
+        self.assigned.insert(
+            start.fence,
+            AssignedSet {
+                group: key,
+                id: set.files.process_set,
+            },
+        );
         Some(Assignment {
             start,
             files: set.files.clone(),
@@ -277,6 +290,7 @@ impl Residents {
 
     /// Releases what is not needed after a trial of this group has ended.
     fn release_surplus(&mut self, key: GroupKey) {
+        // A group has no sets if its last one was abandoned. `release_idle` then removes the group.
         if self
             .groups
             .get(&key)
@@ -284,7 +298,11 @@ impl Residents {
         {
             self.release_idle(|_, group, _| group.is_released);
         }
+        self.limit_idle_groups();
+    }
 
+    /// Releases the least recently used idle group if too many groups are idle.
+    fn limit_idle_groups(&mut self) {
         let idle = || self.groups.iter().filter(|(_, group)| group.is_idle());
         if self.groups.len() > IDLE_RESIDENT_GROUPS_MAX && idle().count() > IDLE_RESIDENT_GROUPS_MAX
         {
@@ -296,6 +314,8 @@ impl Residents {
         }
     }
 
+    /// Releases the selected sets that have no trial. Then forgets the groups without sets, and the
+    /// step variables of runs without groups.
     fn release_idle(&mut self, is_selected: impl Fn(GroupKey, &Group, &ProcessSet) -> bool) {
         for (key, group) in &mut self.groups {
             let is_released = |set: &ProcessSet| set.trials == 0 && is_selected(*key, group, set);
@@ -314,13 +334,14 @@ impl Residents {
             .retain(|(run, _), _| self.groups.keys().any(|key| key.run == *run));
     }
 
-    /// Everything that a process takes from its first trial, and cannot change for the next.
-    fn key_of(&mut self, start: &StartTrial, is_copy: bool) -> GroupKey {
+    /// The group of a trial. The key hashes everything that a process takes from its first trial
+    /// and cannot change for later ones. The first call for a step also records the step's `env`.
+    fn key_of(&mut self, start: &StartTrial, uses_workspace: bool) -> GroupKey {
         let task = &*start.task;
         let mut hasher = DefaultHasher::new();
         let environment = &task.environment;
         task.hash_resident_process(&mut hasher);
-        (start.code_snapshot, start.in_place_snapshot, is_copy).hash(&mut hasher);
+        (start.code_snapshot, start.in_place_snapshot, uses_workspace).hash(&mut hasher);
         for (name, value) in process_arguments(task, &start.scope) {
             (name, value.raw_json()).hash(&mut hasher);
         }

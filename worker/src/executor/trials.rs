@@ -62,6 +62,7 @@ pub enum TrialReport {
     },
 }
 
+/// The state that the tenant's thread, the listener and the metrics thread all use.
 pub(super) struct Shared {
     trials: Mutex<Trials>,
     pub(super) logs: Arc<LogStore>,
@@ -88,12 +89,13 @@ pub(super) struct Trials {
     pub(super) released_process_sets: HashMap<u64, Arc<ResidentFiles>>,
     /// Requests that are sent together with the next spawns.
     pub(super) pending_requests: RequestBatch,
-    /// The supervisor is gone.
-    pub(super) supervisor_lost: bool,
+    /// The supervisor has ended, or was left to the next daemon.
+    pub(super) is_disconnected: bool,
 }
 
 pub(super) struct RunningTrial {
-    pub(super) key: ScopeKey,
+    /// Identifies the environment that the trial shares with others that have the same parameters.
+    pub(super) scope_key: ScopeKey,
     /// The path of `$DAGMAR_OUTPUT`.
     pub(super) output: PathBuf,
     /// The parameters given to a script whose exports are collected; None for other commands.
@@ -106,7 +108,7 @@ pub(super) struct RunningTrial {
     pub(super) metrics: Arc<MetricFile>,
     /// The name of the program, for messages.
     pub(super) program: String,
-    /// The step that it belongs to, if its process can be a fork.
+    /// The trial's step, if its process can be forked from a warm Python interpreter.
     pub(super) fork_step: Option<StepKey>,
     pub(super) started_at: Option<WallTime>,
     /// Where it writes; None until it has started, and on a worker without limits.
@@ -116,12 +118,13 @@ pub(super) struct RunningTrial {
     pub(super) task: Arc<Task>,
     /// The working directory of the task.
     pub(super) directory: PathBuf,
-    /// Whether the trial publishes files, or has a workspace.
-    pub(super) publishes: bool,
-    /// Removed with this value, however the trial ends.
+    /// Whether the task or its workspace calls for the publishing stage. This is known at the
+    /// start. Other trials can turn out to need that stage at their exit.
+    pub(super) may_store_files: bool,
+    /// Dropping it removes the directory, however the trial ends.
     pub(super) workspace: Option<Workspace>,
     pub(super) attempt: Option<Arc<Attempt>>,
-    /// The home of its run, which stays as long as this value.
+    /// Keeps the home directory of the run from being removed.
     pub(super) home: Option<Arc<RunHome>>,
 }
 
@@ -135,6 +138,17 @@ impl RunningTrial {
         }
     }
 
+    pub(super) fn collects_exports(&self) -> bool {
+        self.parameters.is_some()
+    }
+
+    /// Whether the trial has inputs, which the publishing stage checks for modifications.
+    pub(super) fn has_inputs(&self) -> bool {
+        self.attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.has_inputs())
+    }
+
     /// Whether an ended trial has a checkpoint to save or to discard.
     pub(super) fn has_checkpoint(&self) -> bool {
         self.attempt
@@ -144,14 +158,15 @@ impl RunningTrial {
 
     /// Copies the last metrics to the log. Call it before the outputs are removed.
     pub(super) fn close_metrics(&self, logs: &LogStore) {
-        let exported = self
-            .parameters
-            .as_ref()
-            .map(|_| outputs::exported_metrics(&self.output));
-        self.metrics.close(logs, exported.unwrap_or_default());
+        let exported = if self.collects_exports() {
+            outputs::exported_metrics(&self.output)
+        } else {
+            Vec::new()
+        };
+        self.metrics.close(logs, exported);
     }
 
-    pub(super) fn set_started(&mut self, at: WallTime, is_limited: bool) {
+    pub(super) fn set_started(&mut self, at: WallTime, watches_disk_use: bool) {
         let workspace = self
             .workspace
             .iter()
@@ -163,12 +178,13 @@ impl RunningTrial {
             ]
         });
         let home = self.home.iter().map(|home| home.path().to_owned());
-        self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
+        self.files =
+            watches_disk_use.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
         self.started_at = Some(at);
     }
 
     pub(super) fn remove_outputs(&self) {
-        outputs::remove(&self.output, self.parameters.is_some());
+        outputs::remove(&self.output, self.collects_exports());
     }
 }
 
@@ -227,7 +243,7 @@ fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
 impl Trials {
     /// The metrics of the trials that have started; None once the supervisor is gone.
     fn metric_files(&self) -> Option<Vec<Arc<MetricFile>>> {
-        if self.supervisor_lost {
+        if self.is_disconnected {
             return None;
         }
         let started = self
@@ -241,11 +257,12 @@ impl Trials {
     pub(super) fn remove(&mut self, fence: Fence) -> Option<RunningTrial> {
         let running = self.running.remove(&fence)?;
         self.environments
-            .release(running.key, &mut self.pending_requests);
+            .release(running.scope_key, &mut self.pending_requests);
         self.records.process_gone(fence);
         self.gpus.release(fence);
-        // A trial with files is needed until its outcome is recorded.
-        if !running.publishes {
+        // If this daemon dies before the trial's files are stored, the next one needs the journal's
+        // entry to store them. `TrialRunner::acknowledge` removes that entry.
+        if !running.may_store_files {
             self.journal.remove(fence);
         }
         Some(running)

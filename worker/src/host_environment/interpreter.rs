@@ -66,7 +66,8 @@ pub struct Interpreter {
     program: Option<String>,
     variables: Vec<(String, String)>,
     working_dir: Option<String>,
-    /// Such a task inherits fewer variables.
+    /// Only compared and hashed: a task with `pass_env` inherits fewer variables, so it must not
+    /// share a description with a task without it.
     has_pass_env: bool,
 }
 
@@ -74,7 +75,8 @@ pub struct Interpreter {
 #[derive(Serialize, Deserialize)]
 struct Probe {
     version: String,
-    /// The interpreter behind a shim or a wrapper.
+    /// The real interpreter behind any shim or wrapper, and its stamp at the time of the probe. A
+    /// cached probe is valid only while the stamp is the same.
     executable: (PathBuf, Option<Stamp>),
     site_dirs: Vec<PathBuf>,
 }
@@ -112,14 +114,7 @@ impl Interpreter {
             return None;
         }
 
-        let cached = run_as::impersonate(|| self.cache_file(&program, &directory, location));
-        let probe = Probe::load(&cached).or_else(|| {
-            let probe = self.ask(&program, &directory, location)?;
-            if let Err(error) = run_as::impersonate(|| probe.save(&cached)) {
-                debug!("cannot write {}: {error}", cached.display());
-            }
-            Some(probe)
-        })?;
+        let probe = self.load_or_ask(&program, &directory, location)?;
 
         // Skip the project itself: it is recorded as code, and its directory changes with every
         // output.
@@ -141,6 +136,7 @@ impl Interpreter {
         })
     }
 
+    /// Finds the program as a shell would, and adds the paths that decide the result to `watched`.
     fn locate(
         &self,
         directory: &Path,
@@ -160,8 +156,9 @@ impl Interpreter {
                 .collect()
         });
 
-        // An earlier step may create a virtual environment that the pipeline names. The other
-        // directories of an inherited PATH are too many to check for every step.
+        // Missing candidates are watched too if the pipeline declares where to look, because an
+        // earlier step may create a virtual environment there. An inherited PATH has too many
+        // directories to check for every step.
         let is_declared = self.variables.iter().any(|(name, _)| name == PATH)
             || self.program.as_ref().is_some_and(|name| name.contains('/'));
         for candidate in candidates {
@@ -178,21 +175,40 @@ impl Interpreter {
         None
     }
 
+    fn load_or_ask(
+        &self,
+        program: &Path,
+        directory: &Path,
+        location: StepLocation<'_>,
+    ) -> Option<Probe> {
+        let file = run_as::impersonate(|| self.cache_file(program, directory, location));
+        if let Some(probe) = Probe::load(&file) {
+            return Some(probe);
+        }
+        let probe = self.ask(program, directory, location)?;
+        if let Err(error) = run_as::impersonate(|| probe.save(&file)) {
+            debug!("cannot write {}: {error}", file.display());
+        }
+        Some(probe)
+    }
+
     /// The file for the answer of a program. Its name covers all that the answer depends on.
     fn cache_file(&self, program: &Path, directory: &Path, location: StepLocation<'_>) -> PathBuf {
         let bin = program.parent().unwrap_or(program);
         let mut files = vec![program.to_owned(), bin.with_file_name("pyvenv.cfg")];
-        let mut parts = vec![program.as_os_str().as_bytes().to_vec(), PROBE_SCRIPT.into()];
+        let mut key_parts = vec![program.as_os_str().as_bytes().to_vec(), PROBE_SCRIPT.into()];
         let value = |name| self.variable(name, location).unwrap_or_default();
-        parts.extend(SELECTORS.map(|name| value(name).as_bytes().to_vec()));
+        key_parts.extend(SELECTORS.map(|name| value(name).as_bytes().to_vec()));
         // A shim of pyenv, asdf or mise stays the same while version files redirect it.
         if bin.ends_with("shims") {
+            // Version files are searched upwards, but not beyond a copy of the project. The empty
+            // path sets no bound.
             let top = if location.is_copy {
                 location.project
             } else {
                 Path::new("")
             };
-            parts.extend([
+            key_parts.extend([
                 version_files(directory, top),
                 value(PATH).as_bytes().to_vec(),
             ]);
@@ -201,10 +217,11 @@ impl Interpreter {
         }
 
         let stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
-        parts.push(serde_json::to_vec(&stamps).unwrap_or_default());
-        location
-            .probe_cache
-            .join(format!("{:.32}", Digest::of(&parts.join(&0)).to_string()))
+        key_parts.push(serde_json::to_vec(&stamps).unwrap_or_default());
+        location.probe_cache.join(format!(
+            "{:.32}",
+            Digest::of(&key_parts.join(&b'\0')).to_string()
+        ))
     }
 
     /// Runs the interpreter as the task user: it executes whatever steps have installed.
@@ -278,8 +295,8 @@ impl Probe {
     }
 }
 
-/// Whether passed values decide which Python a task finds. Only the step may act on them, so the
-/// worker cannot ask that interpreter.
+/// Whether the values of `pass_env` decide which Python a task finds. These values may affect only
+/// the step's own process, so the worker cannot probe that interpreter.
 pub(super) fn is_selected_by_pass_env(task: &Task) -> bool {
     let Some(passed) = &task.environment.pass_env else {
         return false;

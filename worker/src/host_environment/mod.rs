@@ -55,9 +55,11 @@ pub struct StepLocation<'a> {
 #[derive(Debug, Default)]
 pub struct Watched(Vec<(PathBuf, Option<Stamp>)>);
 
+/// The metadata that shows whether a file was changed or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp {
     inode: u64,
+    /// The `ctime`, in seconds and nanoseconds.
     changed: (i64, i64),
 }
 
@@ -95,7 +97,8 @@ impl EnvironmentSource {
         EnvironmentSource::Host(Interpreter::of(task, runs_sdk.then_some(program)))
     }
 
-    /// None if nothing is known. This may run an interpreter, so it can take long.
+    /// Describes the environment, and adds the paths on which the result depends to `watched`. None
+    /// if nothing is known. This may run an interpreter, so it can take long.
     pub fn describe(
         &self,
         location: StepLocation<'_>,
@@ -104,12 +107,13 @@ impl EnvironmentSource {
         let python = match self {
             EnvironmentSource::Host(interpreter) => interpreter.describe(location, watched),
             EnvironmentSource::Managed(dir) => run_as::impersonate(|| {
-                for dir in python_packages::site_dirs(dir).iter() {
-                    watched.add(dir);
+                for site_dir in python_packages::site_dirs(dir).iter() {
+                    watched.add(site_dir);
                 }
                 VirtualEnvironment::installation(dir)
             }),
             EnvironmentSource::Reported { is_container } => {
+                // A container without a report is at least known to run on this host's kernel.
                 let bare_container = || is_container.then(|| on_this_host(DEFAULT_OS.into(), None));
                 return read_report(location.report).or_else(bare_container);
             }

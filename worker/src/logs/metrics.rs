@@ -38,7 +38,8 @@ const STEP: &str = "step";
 const READ_BYTES: u64 = 32 << 10;
 /// Beyond [`METRICS_BYTES_MAX`], only this much of the end of the file is read at a time.
 const TAIL_BYTES: u64 = 1 << 20;
-/// Beyond [`METRICS_BYTES_MAX`], larger values are ignored.
+/// A larger value is not kept in memory: the summary has only its hash, and beyond
+/// [`METRICS_BYTES_MAX`] it is ignored.
 const LAST_VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// The metrics of one attempt. A thread calls [`poll`](Self::poll) while the attempt runs. After its
@@ -57,11 +58,13 @@ struct Follower {
     line: Vec<u8>,
     /// Whether the rest of the current line is discarded.
     is_skipping: bool,
-    /// Records that are not in the log yet, and the number of bytes before them.
+    /// Records that are not in the log yet.
     pending: String,
+    /// Bytes of records that were passed to the log, which is the position of `pending`.
     stored: u64,
     summary: MetricSummary,
-    /// The last record of each metric that came too late for the log.
+    /// By metric name, the last record that arrived after [`METRICS_BYTES_MAX`] was reached. These
+    /// are added to the log when the attempt ends.
     overflow: BTreeMap<String, String>,
     /// The number of lines that were ignored, and the reason for the first.
     ignored: Option<(u64, Rejection)>,
@@ -123,7 +126,8 @@ impl MetricFile {
         let mut follower = lock(&self.0);
         follower.is_closed = true;
         follower.read(logs);
-        // A script may leave out the last newline. A record without one was cut off.
+        // A script may leave out the last newline. The SDK never does, so an unfinished line with
+        // its `MARK` was cut off, and is dropped.
         if !follower.line.is_empty() && !follower.line.starts_with(&[MARK as u8]) {
             follower.push(b"\n", clock::wall());
         }
@@ -141,10 +145,11 @@ impl MetricFile {
                 continue;
             }
             let key = OutputKind::Parameter.key(name);
-            // The Python runtime records its own, with a name in lower case.
+            // The Python SDK records returned metrics itself, under their names in lower case. Do
+            // not record the same value a second time.
             let recorded = follower.summary.metrics.get(&name.to_lowercase());
             if let Some(OutputValue { value, .. }) = outputs.iter().find(|output| output.key == key)
-                && recorded.is_none_or(|last| last.json != retained(value.raw_json()))
+                && recorded.is_none_or(|last| last.json != summary_form(value.raw_json()))
             {
                 follower.add(MetricRecord::tracked(
                     name.clone(),
@@ -239,6 +244,7 @@ impl Follower {
                 line.extend_from_slice(part);
             }
             if part.ends_with(b"\n") {
+                // A skipped line is empty here, and an empty line records nothing.
                 self.add_line(String::from_utf8_lossy(&line).trim_ascii(), now);
                 self.is_skipping = false;
                 line.clear();
@@ -298,7 +304,7 @@ impl Follower {
         }
 
         for (_, json) in &mut record.values {
-            if let Cow::Owned(digest) = retained(json) {
+            if let Cow::Owned(digest) = summary_form(json) {
                 *json = digest.into();
             }
         }
@@ -321,7 +327,7 @@ impl Follower {
 
 /// What a summary keeps of a value. A value that is too large for an outcome is only compared, so
 /// its hash is enough. The hash is not valid JSON, which marks the summary as partial.
-fn retained(json: &str) -> Cow<'_, str> {
+fn summary_form(json: &str) -> Cow<'_, str> {
     if json.len() <= LAST_VALUE_BYTES_MAX {
         return Cow::Borrowed(json);
     }
@@ -339,14 +345,17 @@ fn parse_words(line: &str) -> Option<Map<String, Json>> {
 
 /// Programs such as `bc` and `awk` print numbers that are not JSON: `.5`, `nan`, `inf`.
 fn parse_word(text: &str) -> Json {
-    let is_overflow = |number: &f64| number.is_infinite() && text.contains(char::is_numeric);
-    match (
-        Value::infer(text).to_json(),
-        text.parse().ok().filter(|number| !is_overflow(number)),
-    ) {
-        (Json::String(_), Some(number)) => step_metrics::number_to_json(number),
-        (json, _) => json,
+    let json = Value::infer(text).to_json();
+    if json.is_string()
+        && let Ok(number) = text.parse::<f64>()
+    {
+        // A commit hash such as `12e4567` parses as infinity, but must stay a string.
+        let is_overflow = number.is_infinite() && text.contains(char::is_numeric);
+        if !is_overflow {
+            return step_metrics::number_to_json(number);
+        }
     }
+    json
 }
 
 fn record_of(fields: Map<String, Json>, time: WallTime) -> Option<MetricRecord<'static>> {
@@ -368,6 +377,7 @@ fn record_of(fields: Map<String, Json>, time: WallTime) -> Option<MetricRecord<'
     Some(record)
 }
 
+/// Masks secrets in the names and values of a record, by treating each metric as an output.
 fn mask(masks: &Masks, record: &mut MetricRecord<'_>) {
     for (name, json) in &mut record.values {
         let value = Value::parse(json).unwrap_or_else(|_| Value::text(json));

@@ -4,6 +4,10 @@
 //! one chunk in a write that it shares with others. All chunks of one attempt are in one segment.
 //! The [`LogRange`], from the first chunk to the end of the last, is the only index: chunks of
 //! other attempts in between are skipped by their fence. Segments are not fsynced.
+//!
+//! Bytes pass through three places. They are appended to the `body` of their attempt. *Sealing*
+//! turns that body into a chunk in the `pending` buffer of a segment, which is later written to the
+//! file. In byte counts and positions, *output* means stdout and stderr together, without metrics.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -61,7 +65,7 @@ struct Inner {
     loss_reason: Option<String>,
     /// Bytes written to all segments.
     written: u64,
-    /// Bytes appended since everything was last written.
+    /// Bytes appended since the pending chunks were last written.
     unwritten: usize,
     next_flush: Instant,
 }
@@ -71,19 +75,19 @@ struct Segment {
     /// The length of the file; `pending` follows it.
     written: u64,
     pending: Vec<u8>,
-    attempts: usize,
+    running_attempts: usize,
 }
 
 struct Attempt {
     body: ChunkBuilder,
-    /// None until the first chunk.
+    /// The segment with all of `chunks`. None exactly if there are no chunks yet.
     segment: Option<u32>,
     chunks: Vec<StoredChunk>,
     /// Bytes of output in all chunks.
     stored: u64,
+    /// Bytes of output that were discarded because they could not be written.
     dropped: u64,
-    /// Bytes of metrics that were appended.
-    metrics: u64,
+    metric_bytes: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -184,7 +188,7 @@ impl LogStore {
         let Some(known) = lock(&self.inner)
             .attempts
             .get(&fence)
-            .map(|attempt| attempt.metrics)
+            .map(|attempt| attempt.metric_bytes)
         else {
             return;
         };
@@ -214,6 +218,7 @@ impl LogStore {
             let Some(attempt) = inner.attempts.get_mut(&fence) else {
                 return;
             };
+            // The gap precedes the text, so only the first piece reports it.
             let omitted = std::mem::take(&mut omitted);
             attempt.body.push(LogText {
                 omitted_bytes: omitted,
@@ -221,7 +226,7 @@ impl LogStore {
                 ..text
             });
             if text.stream == LogStream::Metrics {
-                attempt.metrics += bytes.len() as u64;
+                attempt.metric_bytes += bytes.len() as u64;
             }
             if attempt.body.len() >= CHUNK_BYTES {
                 inner.seal(fence);
@@ -246,12 +251,12 @@ impl LogStore {
             .segment
             .and_then(|number| inner.open.get_mut(&number))
         {
-            segment.attempts -= 1;
+            segment.running_attempts -= 1;
         }
 
         let location = attempt.location(dropped);
         if let Some(location) = location
-            && attempt.metrics > 0
+            && attempt.metric_bytes > 0
         {
             inner.recent.insert(fence, location);
         }
@@ -269,7 +274,11 @@ impl LogStore {
     /// it has no metrics.
     pub fn locate_metrics(&self, fence: Fence) -> Option<LogRange> {
         let mut inner = lock(&self.inner);
-        let location = match inner.attempts.get(&fence).map(|attempt| attempt.metrics) {
+        let location = match inner
+            .attempts
+            .get(&fence)
+            .map(|attempt| attempt.metric_bytes)
+        {
             Some(0) => return None,
             Some(_) => {
                 inner.seal(fence);
@@ -277,7 +286,7 @@ impl LogStore {
             }
             None => *inner.recent.get(&fence)?,
         };
-        inner.write_all();
+        inner.write_pending();
         Some(location)
     }
 
@@ -288,7 +297,7 @@ impl LogStore {
 
     /// Writes all chunks. Call it before an outcome is sent, so that its output can be read.
     pub fn flush_sealed(&self) {
-        lock(&self.inner).write_all();
+        lock(&self.inner).write_pending();
     }
 
     /// Flushes periodically, so that the output survives the death of the worker. Any number of
@@ -332,7 +341,7 @@ impl Segment {
     }
 
     fn is_in_use(&self) -> bool {
-        self.attempts > 0 || !self.pending.is_empty()
+        self.running_attempts > 0 || !self.pending.is_empty()
     }
 }
 
@@ -346,7 +355,7 @@ impl Attempt {
             chunks,
             stored: 0,
             dropped: 0,
-            metrics: 0,
+            metric_bytes: 0,
         }
     }
 
@@ -390,58 +399,66 @@ impl Inner {
         for fence in waiting {
             self.seal(fence);
         }
-        self.write_all();
+        self.write_pending();
     }
 
     fn resume(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
         self.attempts
             .extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
         for number in segments_in(&self.directory)? {
-            if number < first {
-                continue;
+            if number >= first {
+                let valid_length = self.restore_chunks(number, fences)?;
+                self.reopen_if_used(number, valid_length)?;
             }
-            let mut end = 0;
-            let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
-                end = range.end;
-                if !fences.contains(&fence) {
-                    return;
-                }
-                let Some(attempt) = self.attempts.get_mut(&fence) else {
-                    return;
-                };
+        }
+        Ok(())
+    }
+
+    /// Gives these attempts their chunks in a segment. Returns the offset at which the last
+    /// complete chunk of any attempt ends.
+    fn restore_chunks(&mut self, number: u32, fences: &BTreeSet<Fence>) -> io::Result<u64> {
+        let mut end = 0;
+        let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
+            end = range.end;
+            if fences.contains(&fence)
+                && let Some(attempt) = self.attempts.get_mut(&fence)
+            {
                 attempt.segment = Some(number);
-                let offset = range.start;
-                let length = (range.end - range.start) as u32;
                 attempt.chunks.push(StoredChunk {
-                    offset,
-                    length,
+                    offset: range.start,
+                    length: (range.end - range.start) as u32,
                     output: payload.output,
                 });
                 attempt.stored += payload.output;
-                attempt.metrics += payload.metrics;
-            });
-            visited.map_err(io::Error::other)?;
-            let attempts = self
-                .attempts
-                .values()
-                .filter(|attempt| attempt.segment == Some(number))
-                .count();
-            if let Some(segment) = self.open.get_mut(&number) {
-                // The attempts of another tenant have been resumed there.
-                segment.attempts = attempts;
-            } else if attempts > 0 {
-                let path = segment_path(&self.directory, number);
-                let file = File::options().read(true).write(true).open(path)?;
-                // The earlier daemon may have died within a write.
-                file.set_len(end)?;
-                let segment = Segment {
-                    file,
-                    written: end,
-                    pending: Vec::new(),
-                    attempts,
-                };
-                self.open.insert(number, segment);
+                attempt.metric_bytes += payload.metrics;
             }
+        });
+        visited.map_err(io::Error::other)?;
+        Ok(end)
+    }
+
+    /// Opens a segment of an earlier daemon for appending, if running attempts have chunks in it.
+    fn reopen_if_used(&mut self, number: u32, valid_length: u64) -> io::Result<()> {
+        let running_attempts = self
+            .attempts
+            .values()
+            .filter(|attempt| attempt.segment == Some(number))
+            .count();
+        if let Some(segment) = self.open.get_mut(&number) {
+            // The segment is already open for the attempts of another tenant.
+            segment.running_attempts = running_attempts;
+        } else if running_attempts > 0 {
+            let path = segment_path(&self.directory, number);
+            let file = File::options().read(true).write(true).open(path)?;
+            // The earlier daemon may have died within a write.
+            file.set_len(valid_length)?;
+            let segment = Segment {
+                file,
+                written: valid_length,
+                pending: Vec::new(),
+                running_attempts,
+            };
+            self.open.insert(number, segment);
         }
         Ok(())
     }
@@ -474,8 +491,9 @@ impl Inner {
             self.drop_body(fence);
             return;
         }
-        if attempt.segment.replace(number).is_none() {
-            segment.attempts += 1;
+        if attempt.segment.is_none() {
+            attempt.segment = Some(number);
+            segment.running_attempts += 1;
         }
 
         let offset = segment.written + segment.pending.len() as u64;
@@ -488,7 +506,7 @@ impl Inner {
             output,
         });
         if segment.pending.len() >= PENDING_BYTES {
-            self.write_all();
+            self.write_pending();
         }
     }
 
@@ -502,7 +520,7 @@ impl Inner {
         }
     }
 
-    fn write_all(&mut self) {
+    fn write_pending(&mut self) {
         let mut failed = None;
         self.unwritten = 0;
         for segment in self.open.values_mut() {
@@ -543,6 +561,7 @@ impl Inner {
         let Some(attempt) = self.attempts.get(&fence) else {
             return tail;
         };
+        // Go back from the newest chunk until there is enough output for the tail.
         let mut needed = Vec::new();
         let mut output = attempt.body.payload.output;
         for chunk in attempt.chunks.iter().rev().filter(|chunk| chunk.output > 0) {
@@ -554,7 +573,8 @@ impl Inner {
         }
 
         for chunk in needed.into_iter().rev() {
-            if let Ok(bytes) = self.read_chunk(attempt.segment.unwrap_or(0), chunk)
+            if let Some(segment) = attempt.segment
+                && let Ok(bytes) = self.read_chunk(segment, chunk)
                 && let Ok((_, texts, _)) = chunk::open_first(&bytes)
             {
                 for text in texts {
@@ -583,8 +603,9 @@ impl Inner {
             next: from,
         };
         let mut position = 0;
-        if from < attempt.stored {
-            let segment = attempt.segment.unwrap_or(0);
+        if from < attempt.stored
+            && let Some(segment) = attempt.segment
+        {
             for chunk in &attempt.chunks {
                 if position + chunk.output <= live.next {
                     position += chunk.output;
@@ -594,7 +615,7 @@ impl Inner {
                 let (_, texts, _) = chunk::open_first(&bytes)
                     .map_err(|error| LogSegmentError::Damaged(segment, error))?;
                 for text in texts {
-                    live.push_unread(text, &mut position);
+                    position = live.push_unread(text, position);
                 }
 
                 if live.next - from >= max_bytes as u64 {
@@ -605,7 +626,7 @@ impl Inner {
 
         position = attempt.stored;
         for text in attempt.body.records() {
-            live.push_unread(text, &mut position);
+            position = live.push_unread(text, position);
         }
         Ok(Some(live))
     }
@@ -634,17 +655,19 @@ impl Inner {
 }
 
 impl LiveLogPage {
-    /// Appends the part of a text that was not read before; `position` is where the text starts.
-    fn push_unread(&mut self, text: LogText<&[u8]>, position: &mut u64) {
+    /// Appends the unread part of a text that is at position `start` of the attempt's output.
+    /// Returns the position after the text.
+    fn push_unread(&mut self, text: LogText<&[u8]>, start: u64) -> u64 {
         if text.stream == LogStream::Metrics {
-            return;
+            return start;
         }
-        let skipped = usize::try_from(self.next.saturating_sub(*position)).unwrap_or(usize::MAX);
-        *position += text.bytes.len() as u64;
-        if let Some(new) = text.skip(skipped) {
+        let end = start + text.bytes.len() as u64;
+        let already_read = usize::try_from(self.next.saturating_sub(start)).unwrap_or(usize::MAX);
+        if let Some(new) = text.skip(already_read) {
             self.texts.push(new.to_vec());
-            self.next = *position;
+            self.next = end;
         }
+        end
     }
 }
 
@@ -660,7 +683,7 @@ fn last_removed(directory: &Path) -> io::Result<u32> {
 }
 
 fn note_removed(directory: &Path, number: u32) -> io::Result<()> {
-    // A long attempt keeps its segment until after later ones are gone.
+    // Segments can be removed out of order, because a long attempt keeps an old one in use.
     if number > last_removed(directory)? {
         let path = directory.join(LAST_REMOVED_FILE);
         AtomicFile::write(&path, number.to_string().as_bytes(), Durability::Full)?;
@@ -689,7 +712,7 @@ fn open_for_attempt(
             file,
             written: 0,
             pending: Vec::new(),
-            attempts: 0,
+            running_attempts: 0,
         };
         open.insert(*current, segment);
     }

@@ -54,24 +54,24 @@ impl Tail {
             .collect();
         let stripped = lines.join("\n");
         let text = stripped.trim_end_matches(['\n', '\r']);
-        let mut start = text.len();
-        for (count, line) in text.split('\n').rev().enumerate() {
-            let from = start.saturating_sub(line.len() + usize::from(count > 0));
-            if count == LAST_LINES_MAX || text.len() - from > LAST_LINES_BYTES_MAX {
-                break;
-            }
-            start = from;
-        }
-
-        if start == text.len() {
-            // The last line alone is too long, so its end is shown.
-            start = text.len().saturating_sub(LAST_LINES_BYTES_MAX);
-            while !text.is_char_boundary(start) {
-                start += 1;
-            }
-        }
-        text[start..].trim_start_matches('\n').to_owned()
+        last_lines(text).trim_start_matches('\n').to_owned()
     }
+}
+
+/// As many whole lines from the end of `text` as the limits allow. If the last line alone is too
+/// long, returns its end.
+fn last_lines(text: &str) -> &str {
+    let earliest_start = text.len().saturating_sub(LAST_LINES_BYTES_MAX);
+    let line_starts_from_end = text
+        .rmatch_indices('\n')
+        .map(|(newline, _)| newline + 1)
+        .chain([0]);
+    let start = line_starts_from_end
+        .take(LAST_LINES_MAX)
+        .filter(|start| *start >= earliest_start)
+        .min()
+        .unwrap_or_else(|| text.ceil_char_boundary(earliest_start));
+    &text[start..]
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ impl ClaimTable<'_> {
             |outer: &Claim| outer.run == held.run && claim.lineage.steps.contains(&outer.step);
         claim.run == held.run
             || claim.lineage.ancestors.contains(&held.lineage.process)
-            // From inside a container the processes around it are invisible.
+            // A run in a container cannot see its ancestors, but knows the step that started it.
             || self.claims.iter().any(is_enclosing)
     }
 
@@ -102,9 +102,23 @@ impl ClaimTable<'_> {
         steps
     }
 
-    /// A step takes all of its paths at once, so only a step that waits for a nested run can hold
-    /// some and wait for more. Returns the holder through which the claim would wait for itself.
+    /// The steps that have to end before `step` can end: those for which it waits itself, and those
+    /// for which the runs nested in it wait.
+    fn awaited_before_end_of(&self, step: &str) -> Vec<String> {
+        let mut steps = Vec::new();
+        for claim in self.claims {
+            let is_nested = claim.lineage.steps.iter().any(|outer| outer == step);
+            if claim.step == step || is_nested {
+                steps.extend(self.awaited_steps(claim));
+            }
+        }
+        steps
+    }
+
+    /// Finds a step for which the claim waits, and which in turn waits, directly or not, for a step
+    /// that encloses the claim. That closes a cycle, since a step waits for its nested runs.
     fn find_deadlock(&self, claim: &Claim) -> Option<String> {
+        // A step takes all of its paths at once, so every cycle passes through a nested run.
         if claim.lineage.steps.is_empty() {
             return None;
         }
@@ -116,11 +130,7 @@ impl ClaimTable<'_> {
                     return Some(holder);
                 }
                 if seen.insert(step.clone()) {
-                    for other in self.claims {
-                        if other.step == step || other.lineage.steps.contains(&step) {
-                            stack.extend(self.awaited_steps(other));
-                        }
-                    }
+                    stack.extend(self.awaited_before_end_of(&step));
                 }
             }
         }

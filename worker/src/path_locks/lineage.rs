@@ -11,7 +11,8 @@ use crate::parent_processes::{self, TRIAL_VARIABLE};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The id of this process with its namespace, since containers can share a directory.
+    /// The PID namespace and ID of this process, such as `pid:[4026531836]42`. The ID alone is
+    /// ambiguous, since containers can share a directory.
     pub process: String,
     /// The same for each process above it. A step cannot hide these by clearing its environment.
     pub ancestors: Vec<String>,
@@ -29,6 +30,7 @@ impl Lineage {
         let trials = std::env::var(TRIAL_VARIABLE)
             .into_iter()
             .chain(ancestors.iter().filter_map(trial_of));
+        // A trial is named `RUN/STEP:ATTEMPT`.
         let mut steps: Vec<String> = trials
             .filter_map(|trial| Some(trial.rsplit_once(':')?.0.to_owned()))
             .collect();

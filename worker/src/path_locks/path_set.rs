@@ -24,7 +24,7 @@ impl PathSet {
     /// The path sets of a pattern in a directory. A symbolic link has two: `get` replaces the link,
     /// and a step writes through it.
     pub fn from_pattern(directory: &Path, pattern: &str) -> Vec<PathSet> {
-        // A name that a step has put can look like a malformed pattern.
+        // A malformed pattern is taken literally: it can be the name of a file that a step has put.
         let parsed = PathPattern::new(pattern);
         let base = Path::new(parsed.as_ref().map_or(pattern, PathPattern::base));
         let names = Path::new(pattern)
@@ -51,6 +51,7 @@ impl PathSet {
 
     /// False only if no path can be in both sets.
     pub fn overlaps(&self, other: &PathSet) -> bool {
+        // The sets can overlap only if one base contains the other. The outer base is the shorter.
         let is_outer = self.base.len() <= other.base.len();
         let (outer, inner) = if is_outer {
             (self, other)
@@ -62,28 +63,37 @@ impl PathSet {
             return false;
         };
         let Some(glob) = &outer.glob else { return true };
-        let dir_prefix: String = between
-            .iter()
-            .map(|name| name.to_string_lossy() + "/")
-            .collect();
-        let inner_glob = inner.glob.as_deref().unwrap_or("**");
-
-        // A character class can match a slash.
-        let is_deep_enough = glob.contains("**")
-            || glob.contains('[')
-            || glob.matches('/').count() >= between.iter().count();
-        let start = literal_prefix(glob);
-        let inner_start = dir_prefix + literal_prefix(inner_glob);
-        let end = literal_suffix(glob);
-        let inner_end = literal_suffix(inner_glob);
-        let matches_inside = is_deep_enough
-            && (start.starts_with(&inner_start) || inner_start.starts_with(start))
-            && (end.ends_with(inner_end) || inner_end.ends_with(end));
-        if matches_inside {
-            return true;
+        match &inner.glob {
+            Some(inner_glob) => may_match_below(glob, between, inner_glob),
+            // The inner base can be a directory with any contents, or a file.
+            None => {
+                may_match_below(glob, between, "**")
+                    || PathPattern::new(glob).is_ok_and(|pattern| pattern.matches(between))
+            }
         }
-        inner.glob.is_none() && PathPattern::new(glob).is_ok_and(|pattern| pattern.matches(between))
     }
+}
+
+/// Whether some path may match both `glob` and `directory/inner_glob`.
+fn may_match_below(glob: &str, directory: &Path, inner_glob: &str) -> bool {
+    // Like `**`, a character class can match a slash.
+    let reaches_directory = glob.contains("**")
+        || glob.contains('[')
+        || glob.matches('/').count() >= directory.iter().count();
+
+    let dir_prefix: String = directory
+        .iter()
+        .map(|name| name.to_string_lossy() + "/")
+        .collect();
+    let start = literal_prefix(glob);
+    let inner_start = dir_prefix + literal_prefix(inner_glob);
+    let starts_agree = start.starts_with(&inner_start) || inner_start.starts_with(start);
+
+    let end = literal_suffix(glob);
+    let inner_end = literal_suffix(inner_glob);
+    let ends_agree = end.ends_with(inner_end) || inner_end.ends_with(end);
+
+    reaches_directory && starts_agree && ends_agree
 }
 
 /// The text after the last wildcard, with which every match ends.

@@ -24,7 +24,7 @@ pub struct Registry<'a> {
     _guard: File,
 }
 
-/// The first line of a claim's file. A second line means that the step's process has started.
+/// The JSON in a claim's file. A newline after it means that the step's process has started.
 #[derive(Serialize, Deserialize)]
 struct Entry {
     claim: Claim,
@@ -62,7 +62,7 @@ impl<'a> Registry<'a> {
                 .extension()
                 .is_some_and(|extension| extension == EXTENSION)
             {
-                match read(&path) {
+                match read_or_remove_stale(&path) {
                     Ok(claim) => claims.extend(claim),
                     // Claims are released without the guard.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -95,7 +95,7 @@ impl<'a> Registry<'a> {
 impl PathLock {
     /// Records that the step no longer waits for its mutex.
     pub fn mark_started(&self) {
-        // Only the search for deadlocks reads this.
+        // An error is ignored, because only the search for deadlocks reads the mark.
         let _ = (&self.file).write_all(b"\n");
     }
 }
@@ -107,7 +107,8 @@ impl Drop for PathLock {
     }
 }
 
-fn read(path: &Path) -> io::Result<Option<Claim>> {
+/// Reads a claim whose owner still has the file locked. An unlocked file is removed instead.
+fn read_or_remove_stale(path: &Path) -> io::Result<Option<Claim>> {
     let mut file = open(path, OFlags::RDONLY)?;
     let mut text = Vec::new();
     file.read_to_end(&mut text)?;
@@ -123,14 +124,15 @@ fn read(path: &Path) -> io::Result<Option<Claim>> {
         }
         Err(TryLockError::Error(error)) => Err(error),
         Ok(()) => {
-            // This fails if the claim was released since it was opened.
+            // If the owner has just released the claim, this returns `NotFound` and skips the wait.
             fs::remove_file(path)?;
             if let Ok(Entry {
                 worker: Some(worker),
                 ..
             }) = entry
             {
-                // The step of a killed run may write until its supervisor has killed it, too.
+                // The run was killed, but its step may still be writing to the paths. The
+                // supervisor finishes its file of unread events only after it has killed the step.
                 wait_for_unread_file(&worker);
             }
             Ok(None)

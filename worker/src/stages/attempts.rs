@@ -59,11 +59,14 @@ pub const PUT_LINKS_SUBDIR: &str = ".dagmar/put";
 /// the worker's socket is out of reach. A JSON list of replies like those of the socket.
 const PROVIDED_FILE: &str = ".dagmar/provided.json";
 
-/// In a scratch directory: the parameters of which the step is given views, as they are. Notebooks
-/// and Python scripts read the objects from here.
+/// In a scratch directory: the original values of the parameters that hold Python objects. A step
+/// that is not a function gets only *views*, plain JSON forms of these objects, in its parameters.
+/// Notebooks and Python scripts read the objects themselves from this file.
 const OBJECTS_FILE: &str = ".dagmar/objects.json";
 
 pub(super) const SCRATCH_MODE: u32 = 0o700;
+/// Starts the name of a directory that belongs to no attempt: an empty one that is kept for reuse,
+/// one that awaits its removal, or a temporary one. The next daemon removes all of them.
 const FREE_PREFIX: &str = "free-";
 const FREE_DIRS_MAX: usize = 256;
 
@@ -74,8 +77,8 @@ pub struct Attempt {
     pub(crate) checkpoint: CheckpointDir,
     pub(super) environment: OnceLock<Arc<Recording>>,
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
-    /// The parameters in which paths have replaced references.
-    substituted: OnceLock<Parameters>,
+    /// The parameters that refer to data, in the form that `remember_given_values` describes.
+    given_values: OnceLock<Parameters>,
     pub(super) requests: Mutex<DataRequests>,
     /// Why the step was not a cache hit.
     pub(super) cache_miss: Mutex<Option<Miss>>,
@@ -118,7 +121,8 @@ pub struct AttemptTable {
     by_fence: Mutex<HashMap<Fence, Arc<Attempt>>>,
     /// Scratch directories that were left empty. Renaming one is cheaper than making one.
     free: Mutex<Vec<PathBuf>>,
-    /// Starts at the time, so that no name of an earlier daemon is used again.
+    /// The number for the next name with [`FREE_PREFIX`]. It starts at the current time in
+    /// microseconds, so that no name of an earlier daemon is used again.
     next_free_number: AtomicU64,
     /// None if it cannot be opened.
     socket: OnceLock<Option<DataSocket>>,
@@ -137,7 +141,7 @@ impl Attempt {
             checkpoint: CheckpointDir::new(&table.root, start),
             environment: OnceLock::new(),
             inputs: Mutex::default(),
-            substituted: OnceLock::new(),
+            given_values: OnceLock::new(),
             requests: Mutex::default(),
             cache_miss: Mutex::default(),
             staging_failure: OnceLock::new(),
@@ -155,20 +159,30 @@ impl Attempt {
         !lock(&self.inputs).is_empty()
     }
 
-    /// The parameters as the step sees them.
+    /// The parameters with which the variables that the step exports are compared.
     pub fn given_parameters(&self) -> Scope {
         let scope = self.start.scope.clone();
-        let Some(substituted) = self.substituted.get() else {
+        let Some(given_values) = self.given_values.get() else {
             return scope;
         };
         let mut overlay = ValueView::default();
-        for (name, value) in substituted {
+        for (name, value) in given_values {
             overlay = overlay.with(name, 0, value.clone());
         }
         Scope {
             overlay,
             base: Some(Arc::new(scope)),
         }
+    }
+
+    /// Lists the inputs that the attempt's container must mount. Each path ends with a NUL byte.
+    fn write_mounts_file(&self) -> io::Result<()> {
+        let mut paths = Vec::new();
+        for input in self.inputs() {
+            paths.extend_from_slice(input.path.as_os_str().as_bytes());
+            paths.push(b'\0');
+        }
+        untrusted_files::create(&self.scratch, MOUNTS_FILE)?.write_all(&paths)
     }
 
     pub(super) fn resident(&self) -> Option<Arc<ResidentFiles>> {
@@ -179,7 +193,8 @@ impl Attempt {
         lock(&self.inputs).values().cloned().collect()
     }
 
-    /// The first guard of an input stays, so that no later request hides a modification.
+    /// Keeps an input until the attempt ends. If the step asks for an input twice, the first guard
+    /// is kept, because a newer guard would not report a modification between the two requests.
     fn hold(&self, guard: InputGuard) {
         lock(&self.inputs)
             .entry(guard.path.clone())
@@ -236,10 +251,13 @@ impl AttemptTable {
         }
 
         let scratch = self.scratch_dir(fence);
-        match is_pristine(&scratch) {
-            Ok(true) if self.recycle(&scratch) => {}
-            Ok(_) => leftovers.push(scratch),
-            Err(_) => {}
+        let Ok(is_reusable) = is_pristine(&scratch) else {
+            // An attempt that never started may have no scratch directory.
+            return leftovers;
+        };
+        let was_recycled = is_reusable && self.recycle(&scratch);
+        if !was_recycled {
+            leftovers.push(scratch);
         }
         leftovers
     }
@@ -346,7 +364,7 @@ impl Attempts {
         table.open_checkpoint(&attempt.checkpoint)?;
         variables.set(CHECKPOINT, attempt.checkpoint.path().as_os_str().as_bytes());
 
-        if let Some(socket) = self.socket() {
+        if let Some(socket) = self.get_or_open_socket() {
             variables.set(DATA_SOCKET, socket.path().as_os_str().as_bytes());
             variables.set(DATA_TOKEN, socket.token(start.fence).as_bytes());
         }
@@ -355,12 +373,7 @@ impl Attempts {
         }
 
         if start.task.environment.container.is_some() && attempt.has_inputs() {
-            let inputs = attempt.inputs();
-            let paths = inputs
-                .iter()
-                .flat_map(|input| [input.path.as_os_str().as_bytes(), b"\0"]);
-            let text = paths.collect::<Vec<_>>().concat();
-            untrusted_files::create(&scratch, MOUNTS_FILE)?.write_all(&text)?;
+            attempt.write_mounts_file()?;
         }
         Ok(attempt)
     }
@@ -371,8 +384,9 @@ impl Attempts {
         let attempt = self.0.attempts.register(start);
         attempt.checkpoint.adopt();
         let values = if gets_paths(&start.task) {
-            given(start)
+            parameters_with_data(start)
         } else {
+            // A function can have asked the socket for any value in its scope.
             start.scope.flatten()
         };
 
@@ -388,7 +402,7 @@ impl Attempts {
                 attempt.hold(guard);
             }
         }
-        workspaces.substitute(&attempt, values);
+        workspaces.remember_given_values(&attempt, values);
         attempt
     }
 
@@ -399,7 +413,7 @@ impl Attempts {
 
     /// Answers the requests of adopted trials. Call it when all are adopted.
     pub fn resume_serving(&self) {
-        self.socket();
+        self.get_or_open_socket();
         if let Err(error) = checkpoints::start_saving(&self.0) {
             warn!("cannot save the checkpoints of running steps: {error}");
         }
@@ -416,7 +430,7 @@ impl Attempts {
     }
 
     /// The socket, which is opened for the first attempt.
-    fn socket(&self) -> Option<&DataSocket> {
+    fn get_or_open_socket(&self) -> Option<&DataSocket> {
         let table = &self.0.attempts;
         table
             .socket
@@ -436,7 +450,7 @@ impl Workspaces {
             return Ok(());
         }
         let attempt = self.attempts.register(start);
-        let values = given(start);
+        let values = parameters_with_data(start);
         let reader = self.value_reader(start);
         for (name, value) in &values {
             self.prefetch(&large_value::references_in(value))?;
@@ -452,13 +466,14 @@ impl Workspaces {
             self.provide_without_socket(&attempt, &values)?;
         }
         if gets_paths(&start.task) {
-            self.provide_objects(&attempt, &values)?;
+            self.write_objects_file(&attempt, &values)?;
         }
-        self.substitute(&attempt, values);
+        self.remember_given_values(&attempt, values);
         Ok(())
     }
 
-    fn provide_objects(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
+    /// Writes the [`OBJECTS_FILE`], unless no parameter belongs in it.
+    fn write_objects_file(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
         let reader = self.value_reader(&attempt.start);
         let mut objects = Parameters::new();
         for (name, value) in values {
@@ -484,7 +499,8 @@ impl Workspaces {
         })
     }
 
-    /// Refuses a script that would take a list of files for an empty variable.
+    /// Fails if a script uses `$name`, and that parameter has too many paths for a variable. The
+    /// variable would be unset, so the script would silently process no files.
     fn check_fits_variable(
         &self,
         start: &StartTrial,
@@ -496,7 +512,7 @@ impl Workspaces {
         };
         if !expands_variable(text, name)
             || self
-                .short_with_paths(&self.value_reader(start), value)?
+                .variable_value(&self.value_reader(start), value)?
                 .is_some()
         {
             return Ok(());
@@ -515,7 +531,7 @@ impl Workspaces {
             .with_help("reading them from the JSON file $DAGMAR_PARAMETERS, or a smaller `batch`"))
     }
 
-    /// Copies a trial's objects to its scratch directory, and lists them with its other inputs.
+    /// Copies a trial's objects to its scratch directory, and writes the [`PROVIDED_FILE`].
     fn provide_without_socket(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
         let scratch = self.attempts.scratch_dir(attempt.start.fence);
         let to_error = |error| Error::storage("write to", &scratch, &error);
@@ -574,8 +590,9 @@ impl Workspaces {
         ValueReader::new(start, |digest| self.read_large_value(digest))
     }
 
-    /// A value with paths, if it is short enough for a variable.
-    fn short_with_paths(
+    /// A parameter as its environment variable holds it, with paths in place of references. None if
+    /// it is too long for a variable.
+    fn variable_value(
         &self,
         reader: &ValueReader<'_>,
         value: &Value,
@@ -585,21 +602,25 @@ impl Workspaces {
         })
     }
 
-    /// Records the texts of the step's variables, by which its exports are known to be unchanged. A
-    /// reference to each is enough for that.
-    fn substitute(&self, attempt: &Attempt, mut values: Parameters) {
+    /// Remembers what the step's variables hold once paths have replaced the references in
+    /// `values`. A variable that is the same at the end of the step is then not taken for an
+    /// output.
+    ///
+    /// The hash of each text is enough for that comparison. It is kept in the form of a reference
+    /// to a large value, although no such blob is stored.
+    fn remember_given_values(&self, attempt: &Attempt, mut values: Parameters) {
         if !gets_paths(&attempt.start.task) {
             return;
         }
         let reader = self.value_reader(&attempt.start);
         for value in values.values_mut() {
             // A longer value has no variable, so it needs no record.
-            if let Ok(Some(short)) = self.short_with_paths(&reader, value) {
+            if let Ok(Some(short)) = self.variable_value(&reader, value) {
                 let text = short.raw_json();
                 *value = large_value::reference(Digest::of(text.as_bytes()), text.len());
             }
         }
-        attempt.substituted.get_or_init(|| values);
+        attempt.given_values.get_or_init(|| values);
     }
 }
 
@@ -616,8 +637,9 @@ fn expands_variable(text: &str, name: &str) -> bool {
     })
 }
 
-/// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
-/// container, so there a function gets all of them, too.
+/// Whether a trial may have inputs to unpack before it starts. A function normally asks for its
+/// inputs while it runs. It needs them in advance only for placeholders in its `env`, on the host
+/// of a plugin, or in a container, where nothing can be mounted after the start.
 pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     let mut has_data = false;
     let task = &start.task;
@@ -636,13 +658,14 @@ fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     if !value.raw_json().starts_with(['{', '[']) {
         return false;
     }
-    data::references_in(value).any(|reference| reference.name().is_some() || has_plugin)
+    data::references_in(value)
+        .any(|reference| has_plugin || !matches!(reference, DataRef::Object { .. }))
         || (gets_paths(&start.task) && has_views(value))
         || large_value::has_references(value)
 }
 
 /// The parameters of a trial that may refer to files and directories.
-fn given(start: &StartTrial) -> Parameters {
+fn parameters_with_data(start: &StartTrial) -> Parameters {
     let mut values = Parameters::new();
     parameters::for_each_given(start, &mut |name, value| {
         values.insert(name.clone(), value.clone());

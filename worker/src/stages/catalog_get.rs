@@ -11,8 +11,10 @@ use dagmar_storage::tree::{self, Tree};
 /// How many names to list in the error for a missing artifact.
 const LISTED_MAX: usize = 10;
 
-/// The files that each pattern of `get` selects. `available` is in order of precedence, and
-/// `exists_locally` checks for matching local files.
+/// The files that each pattern of `get` selects from `available`, which is in order of precedence.
+///
+/// A pattern that selects nothing is an error, unless the catalog is optional or `exists_locally`
+/// says that the step's directory has matching files already.
 pub fn select_artifacts(
     source: &dyn BlobSource,
     catalog: &Catalog,

@@ -32,8 +32,16 @@ use crate::{run_as, untrusted_files};
 
 /// A larger notebook is not searched for secrets, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
-/// A smaller tree is not worth remembering for the next one.
+/// A smaller tree is not worth remembering as a [`PreviousTree`].
 const REMEMBERED_BYTES_MIN: u64 = 64 << 10;
+
+/// What the catalog keeps of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Keep {
+    Content,
+    /// For `store_copy: false`.
+    HashOnly,
+}
 
 /// The step whose files are stored.
 #[derive(Clone, Copy)]
@@ -78,6 +86,13 @@ impl<'a> PutSource<'a> {
     }
 }
 
+/// The result of one pattern in one directory.
+struct PatternResult {
+    /// Also true if all matches were skipped, so that there is no output.
+    has_match: bool,
+    output: Option<OutputValue>,
+}
+
 /// Stages the outputs of one step in the store.
 pub struct OutputWriter<'a> {
     store: &'a BlobStore,
@@ -108,7 +123,7 @@ impl<'a> OutputWriter<'a> {
             .store
             .pin(self.writer.iter().flat_map(BlobWriter::blobs).collect());
         if let Some(writer) = self.writer {
-            // The upload is what makes the blobs of a cache durable.
+            // A store that only caches the cluster's blobs needs no sync: they are uploaded next.
             if self.store.is_cache() {
                 writer.commit()?;
             } else {
@@ -124,37 +139,20 @@ impl<'a> OutputWriter<'a> {
         catalog: &Catalog,
         step: &PutSource<'_>,
     ) -> Result<Vec<OutputValue>, Error> {
+        let keep = if catalog.is_hash_only {
+            Keep::HashOnly
+        } else {
+            Keep::Content
+        };
         let mut outputs = BTreeMap::new();
         for text in &catalog.put {
             let pattern = parse_pattern(text)?;
             let mut has_match = false;
+            // The step's own directory comes last, so that its output wins if the keys are equal.
             for directory in step.preserved.into_iter().chain([step.directory]) {
-                let is_preserved = directory != step.directory;
-                // A preserved link is only needed if the step has deleted the original.
-                let is_skipped = |Match { path, found }: &Match| {
-                    if is_preserved {
-                        *found != Found::File || step.directory.join(path).exists()
-                    } else {
-                        *found == Found::File
-                            && path != Path::new(pattern.base())
-                            && step.is_project_file(&directory.join(path))
-                    }
-                };
-
-                let matches =
-                    Matches::following(&pattern, directory, step.has_succeeded, step.inputs)?;
-                has_match |= matches.is_directory();
-                let mut matches = matches
-                    .inspect(|_| has_match = true)
-                    .filter(|found| !found.as_ref().is_ok_and(is_skipped))
-                    .peekable();
-                if is_preserved && matches.peek().is_none() {
-                    continue;
-                }
-
-                let source = PutSource { directory, ..*step };
-                let output = self.put_matches(&pattern, matches, &source, catalog.is_hash_only)?;
-                if let Some(output) = output {
+                let put = self.put_pattern(&pattern, directory, step, keep)?;
+                has_match |= put.has_match;
+                if let Some(output) = put.output {
                     outputs.insert(output.key.clone(), output);
                 }
             }
@@ -166,12 +164,49 @@ impl<'a> OutputWriter<'a> {
         Ok(outputs.into_values().collect())
     }
 
+    /// Stores the matches in `directory`, which is either `step.directory` or `step.preserved`.
+    fn put_pattern(
+        &mut self,
+        pattern: &PathPattern,
+        directory: &Path,
+        step: &PutSource<'_>,
+        keep: Keep,
+    ) -> Result<PatternResult, Error> {
+        let is_preserved = directory != step.directory;
+        let is_skipped = |Match { path, found }: &Match| {
+            if is_preserved {
+                // A preserved link is only needed if the step has deleted the original.
+                *found != Found::File || step.directory.join(path).exists()
+            } else {
+                let is_named_literally = path == Path::new(pattern.base());
+                *found == Found::File
+                    && !is_named_literally
+                    && step.is_project_file(&directory.join(path))
+            }
+        };
+
+        let matches = Matches::following(pattern, directory, step.has_succeeded, step.inputs)?;
+        let names_directory = matches.is_directory();
+        let mut matches = matches.peekable();
+        let has_match = names_directory || matches.peek().is_some();
+
+        let mut wanted = matches
+            .filter(|found| !found.as_ref().is_ok_and(is_skipped))
+            .peekable();
+        let output = if is_preserved && wanted.peek().is_none() {
+            None
+        } else {
+            self.put_matches(pattern, wanted, &PutSource { directory, ..*step }, keep)?
+        };
+        Ok(PatternResult { has_match, output })
+    }
+
     fn put_matches(
         &mut self,
         pattern: &PathPattern,
         mut matches: impl Iterator<Item = Result<Match, Error>>,
         step: &PutSource<'_>,
-        is_hash_only: bool,
+        keep: Keep,
     ) -> Result<Option<OutputValue>, Error> {
         // Two matches are enough to tell a single file from a tree.
         let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
@@ -181,13 +216,13 @@ impl<'a> OutputWriter<'a> {
                 .to_str()
                 .filter(|name| is_artifact_path(name))
         {
-            let content = self.put_file(&step.directory.join(path), step, is_hash_only)?;
+            let content = self.put_file(&step.directory.join(path), step, keep)?;
             let artifact = ArtifactFile {
                 path: name.into(),
                 blob: content.hash,
                 size: content.size,
                 is_executable: content.is_executable,
-                is_stored: !is_hash_only,
+                is_stored: keep == Keep::Content,
             };
             return Ok(Some(artifact.to_output()));
         }
@@ -205,12 +240,12 @@ impl<'a> OutputWriter<'a> {
         let matches = head.into_iter().map(Ok).chain(matches);
         let StoredTree {
             reference, tree, ..
-        } = self.put_tree(base, matches, step, is_hash_only)?;
+        } = self.put_tree(base, matches, step, keep)?;
         let base = mask_path(step.masks, base).to_string_lossy().into();
         let artifact = ArtifactTree {
             base,
             tree: reference,
-            is_stored: !is_hash_only,
+            is_stored: keep == Keep::Content,
         };
         Ok(Some(artifact.to_output(tree.paths_hash())))
     }
@@ -220,10 +255,10 @@ impl<'a> OutputWriter<'a> {
         &mut self,
         location: &Path,
         step: &PutSource<'_>,
-        is_hash_only: bool,
+        keep: Keep,
     ) -> Result<FileContent, Error> {
         let to_error = |error| Error::storage("read", location, &error);
-        if is_hash_only {
+        if keep == Keep::HashOnly {
             return hash_only(location).map_err(to_error);
         }
 
@@ -258,7 +293,8 @@ impl<'a> OutputWriter<'a> {
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for content in known {
             let mut content = content.clone();
-            // A small blob is a pack of one file.
+            // A tree keeps small files in packs. To reuse a small file that was stored as a blob of
+            // its own, describe that blob as a pack of one file.
             if content.location == FileLocation::Blob && content.size <= PACKED_FILE_BYTES_MAX {
                 let pack = Pack {
                     blob: content.hash,
@@ -289,7 +325,7 @@ impl<'a> OutputWriter<'a> {
         base: &Path,
         matches: impl Iterator<Item = Result<Match, Error>>,
         step: &PutSource<'_>,
-        is_hash_only: bool,
+        keep: Keep,
     ) -> Result<StoredTree, Error> {
         let store = self.store;
         let root = step.directory.join(base);
@@ -299,21 +335,21 @@ impl<'a> OutputWriter<'a> {
         };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         let previous = PreviousTree::of(store, base);
-        previous.offer(&mut writer);
+        previous.offer_for_reuse(&mut writer);
         // Secrets in file names are masked in the tree. Keep the real names to reopen the files.
-        let mut masked = HashMap::new();
+        let mut real_names = HashMap::new();
         for found in matches {
             let Match { path, found } = found?;
             let path = path.strip_prefix(base).unwrap_or(&path);
             let location = root.join(path);
             let name = mask_path(step.masks, path);
             if name != path {
-                masked.insert(name.clone(), path.to_owned());
+                real_names.insert(name.clone(), path.to_owned());
             }
 
             let to_error = |error| Error::storage("read", &location, &error);
             let kind = match found {
-                Found::File if !is_hash_only => {
+                Found::File if keep == Keep::Content => {
                     writer.add_file(name, untrusted_files::open(&location).map_err(to_error)?)?;
                     continue;
                 }
@@ -330,9 +366,9 @@ impl<'a> OutputWriter<'a> {
         }
 
         let stored = writer.finish(&mut |name| {
-            untrusted_files::open(&root.join(masked.get(name).map_or(name, PathBuf::as_path)))
+            untrusted_files::open(&root.join(real_names.get(name).map_or(name, PathBuf::as_path)))
         })?;
-        if !is_hash_only && stored.reference.size >= REMEMBERED_BYTES_MIN {
+        if keep == Keep::Content && stored.reference.size >= REMEMBERED_BYTES_MIN {
             previous.replace(stored.reference.root);
         }
         Ok(stored)
@@ -385,6 +421,7 @@ impl BlobSink for StepSink<'_, '_> {
 /// its files. This is only a hint, so errors are ignored.
 struct PreviousTree<'a> {
     store: &'a BlobStore,
+    /// The file that holds the hash of the root of that tree.
     pointer: PathBuf,
 }
 
@@ -399,7 +436,7 @@ impl<'a> PreviousTree<'a> {
         }
     }
 
-    fn offer(&self, writer: &mut TreeWriter<'_>) {
+    fn offer_for_reuse(&self, writer: &mut TreeWriter<'_>) {
         let root = untrusted_files::read_own(&self.pointer)
             .ok()
             .and_then(|text| Digest::from_hex(&text));
@@ -450,17 +487,21 @@ fn mask_file(masks: &Masks, file: &File, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Needs little memory. A mask is shorter than any secret, so no write overtakes the reads.
+/// Masks a file chunk by chunk, to need little memory. A mask is shorter than any secret, so a
+/// write never reaches bytes that are still unread.
 fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
+    // `Masks` keeps a state for each stream of a log. A file needs only one of them.
+    const STREAM: usize = 0;
+
     let mut unread = file.take(NOTEBOOK_BYTES_MAX);
     let mut chunk = vec![0; 64 << 10];
     let mut written = 0;
     loop {
         let length = unread.read(&mut chunk)?;
         let masked = if length == 0 {
-            masks.finish(0)
+            masks.finish(STREAM)
         } else {
-            masks.mask_chunk(0, &chunk[..length])
+            masks.mask_chunk(STREAM, &chunk[..length])
         };
         file.write_all_at(&masked, written)?;
         written += masked.len() as u64;

@@ -243,8 +243,9 @@ impl Session<'_> {
             self.send_references(&list.map_err(Failure::Data)?.references)?;
         }
 
-        // A resident process loads its own arguments before the others, so the inputs so far are
-        // the ones that it must keep.
+        // The arguments of a resident process must outlive this attempt. The process asks for them
+        // before those of the call, so all inputs that the attempt holds so far belong to the
+        // process.
         if let Some(resident) = attempt.resident()
             && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
         {
@@ -261,7 +262,7 @@ impl Session<'_> {
         } = self;
         let objects: Vec<Digest> = references
             .iter()
-            .filter(|reference| reference.name().is_none())
+            .filter(|reference| matches!(reference, DataRef::Object { .. }))
             .map(DataRef::hash)
             .collect();
         self.retry(|| workspaces.prefetch(&objects))?;
@@ -305,7 +306,8 @@ impl Session<'_> {
         self.retry(|| reader.prefetch(tree.files().map(|(_, content)| content)))?;
         for entry in tree.entries() {
             let content = entry.content().or_else(|| tree.resolve_file(&entry.path));
-            // The step may still find a file that was not stored in its directory.
+            // A file of which only the hash was stored is not an error: the step's own directory
+            // may still have it.
             let Some(content) = content.filter(|content| content.is_available()) else {
                 continue;
             };

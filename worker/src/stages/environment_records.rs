@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::host_environment::HostEnvironment;
-use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::ids::{Digest, Fence, RunNo};
 use dagmar_common::lease::{Outcome, OutputValue};
 use dagmar_daemon::spawn_thread;
 use dagmar_supervisor::sync::lock;
@@ -47,12 +47,13 @@ pub(super) struct Recording {
     project: PathBuf,
     is_copy: bool,
     report: PathBuf,
-    /// The inner None: the environment is unknown, or could not be stored.
+    /// Set when the recording is complete: to None if the environment is unknown or was not stored.
     result: OnceLock<Option<StoredEnvironment>>,
 }
 
 struct StoredEnvironment {
     blob: Digest,
+    /// Tells whether packages have been installed since.
     watched: Watched,
 }
 
@@ -68,7 +69,8 @@ impl Recording {
 }
 
 impl Attempt {
-    /// Adds the environment to the sorted outputs. Returns false if it is not recorded yet.
+    /// Adds the environment, if there is one, to the sorted outputs. Returns false only if the
+    /// caller has to wait for an incomplete recording.
     pub fn add_environment(&self, outputs: &mut Vec<OutputValue>) -> bool {
         let Some(recording) = self.environment.get() else {
             return true;
@@ -101,7 +103,7 @@ impl Attempts {
         let workspaces = &self.0;
         let start = &attempt.start;
         let source = EnvironmentSource::of(&start.task, program, managed);
-        let new = |source: &EnvironmentSource| {
+        let new_recording = |source: &EnvironmentSource| {
             Arc::new(Recording {
                 source: source.clone(),
                 task: start.task.clone(),
@@ -115,10 +117,11 @@ impl Attempts {
             })
         };
 
-        // A reported or unbuilt environment can be described only after the step has ended.
+        // Two kinds of environment can be described only after the step has ended: one that the
+        // step itself writes to the `REPORT_FILE`, and a virtual environment that is not built yet.
         let is_reported = matches!(source, EnvironmentSource::Reported { .. });
         if is_reported || managed.is_some_and(|managed| !managed.is_built) {
-            let recording = attempt.environment.get_or_init(|| new(&source));
+            let recording = attempt.environment.get_or_init(|| new_recording(&source));
             if is_reported {
                 variables.set(ENVIRONMENT_REPORT, recording.report.as_os_str().as_bytes());
             }
@@ -138,17 +141,24 @@ impl Attempts {
             recordings.clear();
         }
         let (_, source) = &key;
-        let recording = attempt.environment.get_or_init(|| new(source)).clone();
+        let recording = attempt
+            .environment
+            .get_or_init(|| new_recording(source))
+            .clone();
         recordings.insert(key, recording.clone());
+        self.record_in_background(start.fence, recording);
+    }
 
-        // Without a free thread, `publish_environment` does the work when the step has ended.
+    /// If no thread is available, `publish_environment` does the work when the step has ended.
+    fn record_in_background(&self, fence: Fence, recording: Arc<Recording>) {
+        let workspaces = &self.0;
         let has_room = |holders: &[_]| holders.len() < RECORDING_THREADS_MAX;
-        let Ok(slot) = workspaces.recordings.threads.take(start.fence, has_room) else {
+        let Ok(slot) = workspaces.recordings.threads.take(fence, has_room) else {
             return;
         };
         let workspaces = workspaces.clone();
         let work = run_as::inherit(move || {
-            workspaces.complete(&recording);
+            workspaces.complete_recording(&recording);
             drop(slot);
         });
         if let Err(error) = spawn_thread("environment", work) {
@@ -164,23 +174,24 @@ impl Workspaces {
             return;
         };
         if let Some(recording) = attempt.environment.get() {
-            self.complete(recording);
+            self.complete_recording(recording);
         }
         attempt.add_environment(&mut outcome.outputs);
     }
 
-    fn complete(&self, recording: &Recording) {
+    /// Describes and stores the environment, or waits for the thread that is doing so.
+    fn complete_recording(&self, recording: &Recording) {
         recording.result.get_or_init(|| {
-            let inherited = self.worker_variables();
+            let worker_variables = self.worker_variables();
             let fallback = self.directory.parent().unwrap_or(&self.directory);
-            let mut given = inherited.to_vec();
-            given.retain(|(name, _)| self.is_inherited(&recording.task, name));
+            let mut inherited = worker_variables.to_vec();
+            inherited.retain(|(name, _)| self.is_inherited(&recording.task, name));
             let location = StepLocation {
                 project: &recording.project,
                 is_copy: recording.is_copy,
                 report: &recording.report,
-                inherited: &given,
-                probe_cache: &virtual_environment::cache_dir(inherited, fallback)
+                inherited: &inherited,
+                probe_cache: &virtual_environment::cache_dir(worker_variables, fallback)
                     .with_file_name("interpreters"),
             };
             let mut watched = Watched::default();

@@ -21,20 +21,26 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// With this many extra threads, further jobs wait.
 const THREADS_MAX: usize = 64;
 
-pub struct OverflowThreads {
+pub struct ExtraThreads {
     jobs: Receiver<Job>,
     results: Sender<JobResult>,
-    /// Since when jobs wait, and how many had started by then.
-    waiting: Option<(Instant, u64)>,
+    stall: Option<Stall>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl OverflowThreads {
-    pub(super) fn new(jobs: Receiver<Job>, results: Sender<JobResult>) -> OverflowThreads {
-        OverflowThreads {
+/// A period in which jobs are queued and none starts.
+struct Stall {
+    since: Instant,
+    /// The total of started jobs at `since`. The stall is over when that total changes.
+    jobs_started: u64,
+}
+
+impl ExtraThreads {
+    pub(super) fn new(jobs: Receiver<Job>, results: Sender<JobResult>) -> ExtraThreads {
+        ExtraThreads {
             jobs,
             results,
-            waiting: None,
+            stall: None,
             threads: Vec::new(),
         }
     }
@@ -45,16 +51,25 @@ impl OverflowThreads {
         workspaces: &Arc<Workspaces>,
         wake: &Arc<dyn Fn() + Send + Sync>,
     ) {
-        let started = workspaces.jobs_started.load(Ordering::Relaxed);
-        match self.waiting {
-            _ if self.jobs.is_empty() => self.waiting = None,
-            Some((since, previous)) if previous == started => {
-                if since.elapsed() >= STALLED_AFTER {
-                    self.waiting = None;
+        let jobs_started = workspaces.jobs_started.load(Ordering::Relaxed);
+        if self.jobs.is_empty() {
+            self.stall = None;
+            return;
+        }
+
+        match &self.stall {
+            Some(stall) if stall.jobs_started == jobs_started => {
+                if stall.since.elapsed() >= STALLED_AFTER {
+                    self.stall = None;
                     self.add_thread(workspaces.clone(), wake.clone());
                 }
             }
-            _ => self.waiting = Some((Instant::now(), started)),
+            _ => {
+                self.stall = Some(Stall {
+                    since: Instant::now(),
+                    jobs_started,
+                });
+            }
         }
     }
 

@@ -4,10 +4,12 @@ use std::path::Path;
 
 use dagmar_common::artifact::Artifact;
 use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
 use dagmar_common::lease::Outcome;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree;
 
+use super::RemoteStore;
 use super::catalog_put::OutputWriter;
 use super::workspaces::Workspaces;
 
@@ -31,24 +33,36 @@ impl Workspaces {
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
         if !artifacts.is_empty() {
-            // The coordinator registers only trees, so list all artifacts in one. Their content was
-            // uploaded when they were published, and only the listing is new.
-            let mut writer = OutputWriter::new(self.store()?);
-            let all =
-                tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
-            let _pinned = writer.commit()?;
-            let listing = Vec::from_iter(all.blobs.difference(&all.tree.content_blobs()).copied());
-            remote.send(self.store()?, &listing)?;
+            // The coordinator registers only trees, so single files need a tree that lists them.
+            let combined = self.upload_combined_listing(&**remote, &artifacts)?;
             trees.extend(artifacts.iter().filter_map(|artifact| match artifact {
                 Artifact::Tree(artifact) => Some(artifact.tree.root),
                 Artifact::File(_) => None,
             }));
-            trees.push(all.reference.root);
+            trees.push(combined);
         }
 
         if trees.is_empty() {
             return Ok(());
         }
         remote.register_files(outcome.fence, &trees)
+    }
+
+    /// Uploads one tree that lists all `artifacts`, and returns its root. Their contents were
+    /// uploaded when they were published.
+    fn upload_combined_listing(
+        &self,
+        remote: &dyn RemoteStore,
+        artifacts: &[Artifact],
+    ) -> Result<Digest, Error> {
+        let mut writer = OutputWriter::new(self.store()?);
+        let stored =
+            tree::overlay(self, artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;
+        let _pinned = writer.commit()?;
+
+        let content_blobs = stored.tree.content_blobs();
+        let listing_blobs = Vec::from_iter(stored.blobs.difference(&content_blobs).copied());
+        remote.send(self.store()?, &listing_blobs)?;
+        Ok(stored.reference.root)
     }
 }

@@ -78,9 +78,11 @@ impl Fetches {
             .ended
             .wait_while(lock(&self.active), |active| wanted.is_subset(active))
             .unwrap_or_else(PoisonError::into_inner);
+        let blobs: Vec<Digest> = wanted.extract_if(|blob| !active.contains(blob)).collect();
+        active.extend(&blobs);
         Claim {
             fetches: self,
-            blobs: wanted.extract_if(|blob| active.insert(*blob)).collect(),
+            blobs,
         }
     }
 }
@@ -101,44 +103,50 @@ impl Workspaces {
     pub(super) fn make_room_for(
         &self,
         dir: &Path,
-        mut files: Footprint,
+        files: Footprint,
         blobs: &HashMap<Digest, u64>,
     ) -> Result<(), Error> {
-        let target = self.usable_disk(dir)?;
+        let target_disk = self.usable_disk(dir)?;
         if self.remote.is_none() {
-            return target.check(files);
+            return target_disk.check(files);
         }
         let store = self.store()?;
-        let mut cached = Footprint::default();
+        let mut needed_on_cache_disk = Footprint::default();
         let missing = blobs.iter().filter(|(blob, _)| !store.contains(**blob));
         for (_, size) in missing {
-            cached.add_entry(*size);
+            needed_on_cache_disk.add_entry(*size);
         }
 
         let cache_disk = self.usable_disk(store.root())?;
+        let mut needed_on_target_disk = files;
         // On one disk, the blobs and their unpacked copies have to fit together.
-        if cache_disk.is_same(&target) {
-            cached.add(std::mem::take(&mut files));
+        if cache_disk.is_same(&target_disk) {
+            needed_on_cache_disk.add(std::mem::take(&mut needed_on_target_disk));
         }
-        target.check(files)?;
-        if cache_disk.check(cached).is_ok() {
+        target_disk.check(needed_on_target_disk)?;
+        if cache_disk.check(needed_on_cache_disk).is_ok() {
             return Ok(());
         }
 
         // Evict unpacked copies before blobs, which would have to be downloaded again.
         self.clear_spare_copies();
-        self.inputs
-            .evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
+        self.inputs.evict(
+            needed_on_cache_disk
+                .bytes
+                .saturating_sub(cache_disk.free.bytes),
+        );
         let cache_disk = self.usable_disk(store.root())?;
-        let shortfall = cached.bytes.saturating_sub(cache_disk.free.bytes);
+        let shortfall = needed_on_cache_disk
+            .bytes
+            .saturating_sub(cache_disk.free.bytes);
         if let Err(error) = store.make_room(shortfall, blobs) {
             warn!("{error}");
         }
-        self.usable_disk(store.root())?.check(cached)
+        self.usable_disk(store.root())?.check(needed_on_cache_disk)
     }
 
-    /// Measures a disk, without the minimum of free space. Below that minimum, the worker would
-    /// return the trial and become unhealthy.
+    /// Measures a disk, and subtracts the space that must stay free. If inputs took that space, the
+    /// worker would return the trial and become unhealthy.
     fn usable_disk(&self, dir: &Path) -> Result<Disk, Error> {
         let mut disk = Disk::measure(dir)?;
         let reserved = self

@@ -27,6 +27,7 @@ use crate::task::location::runs_directly;
 
 /// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
 pub(super) enum Job {
+    /// Has the result of acquiring the path lock; `Ok(None)` if the trial needs no lock.
     Prepare(StartTrial, Result<Option<PathLock>, Error>),
     /// Prepares a trial that needs nothing else, and so gets no workspace.
     RestoreCheckpoint(StartTrial),
@@ -36,8 +37,10 @@ pub(super) enum Job {
         is_awaited: Arc<AtomicBool>,
         lock: Option<PathLock>,
     },
-    /// Removes a scratch directory, or a workspace unless it is a copy that can serve another trial.
-    Remove(PathBuf, Option<Box<ProjectCopy>>),
+    /// Removes a scratch directory or a workspace.
+    Remove(PathBuf),
+    /// Keeps a copy of a project for another trial if possible, and otherwise removes it.
+    Recycle(Box<ProjectCopy>),
     /// Applies a new limit of the caches.
     ResizeCaches,
 }
@@ -49,13 +52,13 @@ pub(super) enum JobResult {
         Option<PathLock>,
     ),
     Published(Outcome, EndedTrial),
-    /// With the workspace that the trial did not need.
+    /// A cached or replayed result, with the workspace that the trial did not need after all.
     CacheHit(Outcome, Option<PreparedWorkspace>),
 }
 
 impl JobResult {
-    /// The project of a trial that is prepared; the next trial often has the same.
-    fn code(&self) -> Option<Digest> {
+    /// The code snapshot of a trial that was prepared successfully.
+    fn prepared_snapshot(&self) -> Option<Digest> {
         match self {
             JobResult::Prepared(start, Ok(_), _) => start.code_snapshot,
             JobResult::Prepared(_, Err(_), _)
@@ -65,7 +68,8 @@ impl JobResult {
     }
 }
 
-/// Starts a thread that can search a workspace recursively, down to the longest possible path.
+/// Starts a thread for the current tenant. Its stack is large enough to search a workspace
+/// recursively, down to the longest possible path.
 pub(super) fn spawn_stage_thread(
     name: &str,
     work: impl FnOnce() + Send + 'static,
@@ -96,14 +100,15 @@ pub(super) fn serve(
         };
 
         let Some(result) = result else { continue };
-        let code = result.code();
+        let snapshot = result.prepared_snapshot();
         // Sending fails only after the end of the worker.
         let _ = results.send(result);
         wake();
-        if let Some(code) = code
+        // The next trial often has the same project, so use idle time to make a copy for it.
+        if let Some(snapshot) = snapshot
             && job_queue.is_empty()
         {
-            workspaces.prepare_ahead(code);
+            workspaces.prepare_ahead(snapshot);
         }
     }
 }
@@ -111,11 +116,12 @@ pub(super) fn serve(
 pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
     workspaces.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
-        Job::Remove(path, copy) => {
-            match copy {
-                Some(copy) => workspaces.recycle(*copy),
-                None => workspaces.remove(&path),
-            }
+        Job::Remove(path) => {
+            workspaces.remove(&path);
+            None
+        }
+        Job::Recycle(copy) => {
+            workspaces.recycle(*copy);
             None
         }
         Job::ResizeCaches => {
@@ -186,7 +192,7 @@ fn publish(
     is_awaited: &AtomicBool,
     lock: Option<PathLock>,
 ) -> JobResult {
-    let has_succeeded = outcome.status == TrialStatus::Succeeded;
+    let process_succeeded = outcome.status == TrialStatus::Succeeded;
     if outcome.status != TrialStatus::Cancelled {
         // Observe first, because publishing may move or rewrite the step's files.
         let recording = workspaces.observe(&outcome, &ended);
@@ -196,9 +202,10 @@ fn publish(
         }
     }
 
-    // After the files: a step that cannot store them has failed, and still needs its checkpoint.
+    // This must follow `publish`, which fails the outcome if it cannot store the files. The
+    // checkpoint is then saved instead of discarded.
     workspaces.finish_checkpoint(&mut outcome, ended.masks.as_deref(), is_awaited);
-    if !has_succeeded
+    if !process_succeeded
         && let Some(workspace) = &ended.workspace
         && let Some(run) = &workspace.run
         && let Err(error) = workspaces.register_failed_files(&outcome)
@@ -210,7 +217,7 @@ fn publish(
     }
 
     drop(lock);
-    let is_reusable = has_succeeded && runs_directly(&ended.task);
+    let is_reusable = process_succeeded && runs_directly(&ended.task);
     if let Some(workspace) = &mut ended.workspace {
         workspace.is_reusable &= is_reusable;
     }

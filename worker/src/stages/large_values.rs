@@ -10,6 +10,9 @@ use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX, VALUES_BYTES_M
 
 use super::catalog_put::OutputWriter;
 
+/// The values that stay in an outcome may fill half of it, which leaves room for everything else.
+const INLINE_BYTES_MAX: usize = OUTCOME_BYTES_MAX / 2;
+
 /// Adds large values to `writer`. If the remaining values are
 /// together too large for an outcome, the largest of them are moved too.
 pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Result<(), Error> {
@@ -18,11 +21,12 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
     by_size.sort_by_key(|output| std::cmp::Reverse(size(output)));
     for output in by_size {
         let bytes = size(output);
-        if bytes <= LARGE_VALUE_BYTES && total <= OUTCOME_BYTES_MAX / 2 {
+        if bytes <= LARGE_VALUE_BYTES && total <= INLINE_BYTES_MAX {
             break;
         }
 
-        // A value grows when references replace its paths, and readers refuse a larger one.
+        // A value that was within the limit when the step returned it may have grown, as references
+        // replaced its paths. No later step could read it.
         if bytes > VALUES_BYTES_MAX {
             return Err(too_large(&output.key));
         }
@@ -33,9 +37,10 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
             break;
         }
 
+        let is_last_chunk = true;
         writer
             .blobs()?
-            .append(digest, output.value.raw_json().as_bytes(), true)?;
+            .append(digest, output.value.raw_json().as_bytes(), is_last_chunk)?;
         total = total - bytes + reference.raw_json().len();
         output.value = reference;
     }

@@ -25,7 +25,7 @@ pub struct Match {
 /// the target of a link need not match.
 pub struct Matches<'a> {
     pattern: &'a PathPattern,
-    /// Canonical.
+    /// The canonical directory of the step.
     root: PathBuf,
     /// Whether a link that cannot be stored is an error instead of being skipped.
     is_strict: bool,
@@ -34,16 +34,20 @@ pub struct Matches<'a> {
 
 enum State {
     Done,
+    /// The pattern names a single file, which has not been returned yet.
     File,
     Directory(Box<Walk>),
 }
 
 impl<'a> Matches<'a> {
-    pub fn new(pattern: &'a PathPattern, directory: &Path, is_strict: bool) -> Result<Self, Error> {
+    /// Searches `directory`, and skips the links that cannot be stored.
+    pub fn new(pattern: &'a PathPattern, directory: &Path) -> Result<Self, Error> {
+        let is_strict = false;
         Matches::following(pattern, directory, is_strict, &[])
     }
 
-    /// Also follows links to the canonical paths in `inputs`, and to anything below them.
+    /// Also follows links to the canonical paths in `inputs`, and to anything below them. If
+    /// `is_strict`, a link that cannot be stored is an error.
     pub fn following(
         pattern: &'a PathPattern,
         directory: &Path,
@@ -54,7 +58,7 @@ impl<'a> Matches<'a> {
             let root = directory
                 .canonicalize()
                 .map_err(|error| Error::storage("read", directory, &error))?;
-            let state = Self::start(pattern, &root, inputs)?;
+            let state = Self::initial_state(pattern, &root, inputs)?;
             Ok(Matches {
                 pattern,
                 root,
@@ -64,7 +68,12 @@ impl<'a> Matches<'a> {
         })
     }
 
-    fn start(pattern: &PathPattern, root: &Path, inputs: &[PathBuf]) -> Result<State, Error> {
+    /// Examines the pattern's base, the path before any wildcard: `out` for `out/*.csv`.
+    fn initial_state(
+        pattern: &PathPattern,
+        root: &Path,
+        inputs: &[PathBuf],
+    ) -> Result<State, Error> {
         let base = Path::new(pattern.base());
         let start = match root.join(base).canonicalize() {
             Err(error)
@@ -125,6 +134,7 @@ impl<'a> Matches<'a> {
             State::Directory(walk) => walk,
         };
 
+        let is_whole_directory = self.pattern.is_whole_directory();
         for found in walk.as_mut() {
             let (path, found) = found?;
             let path = base.join(path);
@@ -137,19 +147,16 @@ impl<'a> Matches<'a> {
                     return Err(escapes_directory(&path));
                 }
                 Found::Unsupported(reason @ (Unsupported::Dangling | Unsupported::Cyclic))
-                    if self.is_strict && self.pattern.is_whole_directory() =>
+                    if self.is_strict && is_whole_directory =>
                 {
                     return Err(reason.error(&path));
                 }
                 Found::Unsupported(_) => continue,
-                Found::Link(_)
-                    if !self.pattern.is_whole_directory()
-                        && leads_to_inner_file(&self.root, &path) =>
-                {
-                    Found::File
-                }
-                Found::Link(_) | Found::EmptyDir if !self.pattern.is_whole_directory() => continue,
-                found => found,
+                found if is_whole_directory => found,
+                // A wildcard matches only files, and takes a link to a file for that file.
+                Found::File => Found::File,
+                Found::Link(_) if leads_to_inner_file(&self.root, &path) => Found::File,
+                Found::Link(_) | Found::EmptyDir => continue,
             };
             return Ok(Some(Match { path, found }));
         }

@@ -49,7 +49,7 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Tree;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
-use extra_threads::OverflowThreads;
+use extra_threads::ExtraThreads;
 pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, spawn_stage_thread};
 use project_copy::ProjectCopy;
@@ -61,7 +61,7 @@ use workspaces::{PreparedWorkspace, Workspaces, trial_of};
 pub use workspaces::{is_staging_failure, is_transient};
 
 use crate::error_text::error_text;
-use crate::path_locks::PathLocks;
+use crate::path_locks::{PathLock, PathLocks};
 use crate::task::homes::HOMES_DIR;
 use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
@@ -88,8 +88,9 @@ pub struct Stages {
     results: Receiver<JobResult>,
     /// The ends of both channels for threads that have not started yet.
     unstarted_channels: Option<(Receiver<Job>, Sender<JobResult>)>,
-    overflow: Option<OverflowThreads>,
+    extra_threads: Option<ExtraThreads>,
     wake: Arc<dyn Fn() + Send + Sync>,
+    /// Abandoning a trial removes it from here or from `publishing`, but does not stop its job.
     preparing: HashSet<Fence>,
     publishing: HashMap<Fence, PendingPublish>,
     /// Set if other runs use the same directory.
@@ -107,7 +108,8 @@ struct PendingPublish {
 /// The directory of one trial. On drop it is removed or kept for the next trial, by another thread.
 #[derive(Debug)]
 pub struct Workspace {
-    /// Empty if the trial needed no preparation.
+    /// The directory to clean up on drop. Empty if there is none, because the trial could start in
+    /// the directory of its resident process without preparation.
     path: PathBuf,
     /// If set, the trial runs in the directory of its resident process instead.
     resident: Option<Arc<ResidentFiles>>,
@@ -142,8 +144,9 @@ pub enum StagedTrial {
 }
 
 impl Stages {
-    /// Trials run in `directory`, those with a project in directories of their own in `workspaces`.
-    /// The store in `blobs` has all files. Nothing is touched before the first trial that needs it.
+    /// Stages for local runs, whose files are all in the store at `blobs`. A trial runs in
+    /// `directory`, unless it has a code snapshot, which is unpacked below `workspaces`. Nothing is
+    /// created before the first trial that needs it.
     pub fn in_place(directory: &Path, workspaces: &Path, blobs: &Path) -> Stages {
         Stages::new(Workspaces::in_place(directory, workspaces, blobs))
     }
@@ -204,11 +207,11 @@ impl Stages {
         for path in self.workspaces.list() {
             if !trial_of(&path).is_some_and(&is_running) && !in_use.contains(&path) {
                 // Done by the threads, which start with the first trial that needs them.
-                let _ = self.jobs.send(Job::Remove(path, None));
+                let _ = self.jobs.send(Job::Remove(path));
             }
         }
         for scratch in self.workspaces.attempts.forget_stale(is_running) {
-            let _ = self.jobs.send(Job::Remove(scratch, None));
+            let _ = self.jobs.send(Job::Remove(scratch));
         }
     }
 
@@ -244,7 +247,7 @@ impl Stages {
 
     /// Removes a directory on another thread.
     pub fn remove_later(&mut self, path: PathBuf) -> io::Result<()> {
-        let _ = self.jobs.send(Job::Remove(path, None));
+        let _ = self.jobs.send(Job::Remove(path));
         self.start_threads()
     }
 
@@ -271,7 +274,7 @@ impl Stages {
             jobs,
             results,
             unstarted_channels: Some((job_queue, sender)),
-            overflow: None,
+            extra_threads: None,
             wake: Arc::new(|| ()),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
@@ -281,11 +284,11 @@ impl Stages {
 
     /// Whether something has to happen before the process starts.
     pub fn needs_preparation(&self, start: &StartTrial) -> bool {
-        self.needs_files(start) || self.workspaces.may_have_checkpoint(start)
+        self.always_needs_preparation(start) || self.workspaces.may_have_checkpoint(start)
     }
 
-    /// Whether every attempt of a step needs preparation.
-    fn needs_files(&self, start: &StartTrial) -> bool {
+    /// Whether a trial needs preparation even if it has no checkpoint to restore.
+    fn always_needs_preparation(&self, start: &StartTrial) -> bool {
         let has_files = if self.workspaces.is_in_place(start) {
             !start.task.catalog.get.is_empty()
         } else {
@@ -308,15 +311,16 @@ impl Stages {
             || self.workspaces.needs_large_values(start)
     }
 
-    /// Removes copies of files that removed runs have left. Without `is_idle` those that a trial
-    /// may need right now stay. Returns whether all are gone.
+    /// Removes this worker's copies of the blobs of removed runs. Unless the worker `is_idle`,
+    /// blobs that a trial may be using stay. Returns whether all are gone.
     pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         self.workspaces.purge(blobs, is_idle)
     }
 
-    /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
+    /// Frees up to `bytes`. Unless the worker `is_idle`, files that a trial may be using stay.
     pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
-        // The threads remove the workspaces of an earlier daemon, and no trial will start them.
+        // The removals that `remove_stale` has queued need the threads. These normally start with
+        // the first trial, but a worker with a full disk gets none.
         self.start_threads()
             .map_err(|error| Error::storage("clean up", &self.workspaces.directory, &error))?;
         self.workspaces.evict_caches(bytes, is_idle)
@@ -340,7 +344,7 @@ impl Stages {
     /// A reader of large values.
     pub fn large_value_reader(&self) -> large_value::LargeValueReader {
         let workspaces = self.workspaces.clone();
-        Arc::new(move |text| workspaces.read_large_value(text))
+        Arc::new(move |blob| workspaces.read_large_value(blob))
     }
 
     /// The catalog, for a coordinator in the same process.
@@ -371,7 +375,7 @@ impl Stages {
     pub fn prepare(&mut self, start: StartTrial) -> io::Result<()> {
         self.preparing.insert(start.fence);
         self.start_threads()?;
-        if self.workspaces.may_have_checkpoint(&start) && !self.needs_files(&start) {
+        if self.workspaces.may_have_checkpoint(&start) && !self.always_needs_preparation(&start) {
             let _ = self.jobs.send(Job::RestoreCheckpoint(start));
             return Ok(());
         }
@@ -424,7 +428,7 @@ impl Stages {
                 let work = move || serve(&workspaces, &job_queue, &results, &*wake);
                 spawn_stage_thread("stages", work)?;
             }
-            self.overflow = Some(OverflowThreads::new(job_queue, results));
+            self.extra_threads = Some(ExtraThreads::new(job_queue, results));
         }
         Ok(())
     }
@@ -465,51 +469,74 @@ impl Stages {
         Some(AgentInput::ProcessEnded(outcome))
     }
 
-    /// The next trial that has passed a stage.
+    /// The next trial that has passed a stage. The results of abandoned trials are skipped.
     pub fn poll(&mut self) -> Option<StagedTrial> {
-        if let Some(overflow) = &mut self.overflow {
-            overflow.grow_if_stalled(&self.workspaces, &self.wake);
+        if let Some(extra_threads) = &mut self.extra_threads {
+            extra_threads.grow_if_stalled(&self.workspaces, &self.wake);
         }
         loop {
-            match self.results.try_recv().ok()? {
+            let staged = match self.results.try_recv().ok()? {
                 JobResult::Prepared(start, prepared, lock) => {
-                    // The workspace of a trial that was abandoned is removed here.
-                    let run = Some(start.name.run_id.clone());
-                    let mut prepared = prepared
-                        .map(|prepared| prepared.map(|prepared| self.workspace(prepared, run)));
-                    if let Ok(Some(workspace)) = &mut prepared {
-                        workspace.resident = self.workspaces.resident_with_directory(start.fence);
-                    }
-
-                    if self.preparing.remove(&start.fence) {
-                        if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
-                            locks.hold(start.fence, lock);
-                        }
-                        return Some(StagedTrial::Prepared(start, prepared));
-                    }
-                    // The trial was abandoned meanwhile, but the job may have registered it again.
-                    for scratch in self.workspaces.attempts.release(start.fence) {
-                        // The threads run already: one of them has sent this result.
-                        let _ = self.jobs.send(Job::Remove(scratch, None));
-                    }
+                    self.finish_preparation(start, prepared, lock)
                 }
-                JobResult::CacheHit(outcome, unused) => {
-                    if let Some(prepared) = unused {
-                        // Dropping the workspace returns its copy for the next trial.
-                        let mut workspace = self.workspace(prepared, None);
-                        workspace.is_reusable = true;
-                    }
-                    if self.preparing.remove(&outcome.fence) {
-                        return Some(StagedTrial::CacheHit(outcome));
-                    }
-                }
+                JobResult::CacheHit(outcome, unused) => self.finish_cache_hit(outcome, unused),
                 JobResult::Published(outcome, ended) => {
-                    if self.publishing.remove(&outcome.fence).is_some() {
-                        return Some(StagedTrial::Published(outcome, ended));
-                    }
+                    let is_awaited = self.publishing.remove(&outcome.fence).is_some();
+                    is_awaited.then_some(StagedTrial::Published(outcome, ended))
                 }
+            };
+            if staged.is_some() {
+                return staged;
             }
         }
+    }
+
+    /// None if the trial was abandoned meanwhile.
+    fn finish_preparation(
+        &mut self,
+        start: StartTrial,
+        prepared: Result<Option<PreparedWorkspace>, Error>,
+        lock: Option<PathLock>,
+    ) -> Option<StagedTrial> {
+        // An abandoned trial gets a `Workspace` too, because dropping that removes the directory.
+        let workspace = match prepared {
+            Ok(Some(prepared)) => {
+                let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
+                workspace.resident = self.workspaces.resident_with_directory(start.fence);
+                Ok(Some(workspace))
+            }
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+
+        if self.preparing.remove(&start.fence) {
+            if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
+                locks.hold(start.fence, lock);
+            }
+            return Some(StagedTrial::Prepared(start, workspace));
+        }
+
+        // The abandoned attempt was released, but the job may have registered it again since.
+        for scratch in self.workspaces.attempts.release(start.fence) {
+            // The threads run already: one of them has sent this result.
+            let _ = self.jobs.send(Job::Remove(scratch));
+        }
+        None
+    }
+
+    /// None if the trial was abandoned meanwhile.
+    fn finish_cache_hit(
+        &mut self,
+        outcome: Outcome,
+        unused: Option<PreparedWorkspace>,
+    ) -> Option<StagedTrial> {
+        if let Some(prepared) = unused {
+            // Dropping the workspace returns its copy for the next trial.
+            let mut workspace = self.workspace(prepared, None);
+            workspace.is_reusable = true;
+        }
+        let is_awaited = self.preparing.remove(&outcome.fence);
+        is_awaited.then_some(StagedTrial::CacheHit(outcome))
     }
 }
 
@@ -546,14 +573,12 @@ impl Drop for Workspace {
         if self.path.as_os_str().is_empty() {
             return;
         }
-        if !self.is_reusable {
-            self.copy = None;
-        }
-        let copy = self.copy.take();
-        // After the end of the worker, the next one removes it.
-        let _ = self
-            .jobs
-            .send(Job::Remove(std::mem::take(&mut self.path), copy));
+        let job = match self.copy.take() {
+            Some(copy) if self.is_reusable => Job::Recycle(copy),
+            _ => Job::Remove(std::mem::take(&mut self.path)),
+        };
+        // Sending fails only if the worker has ended. The next worker then removes the directory.
+        let _ = self.jobs.send(job);
     }
 }
 

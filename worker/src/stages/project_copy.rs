@@ -33,8 +33,10 @@ pub struct ProjectCopy {
     pub path: PathBuf,
     pub snapshot: Arc<Tree>,
     root: Node,
-    /// A time before the last trial started. Later changes of a file give it at least this time.
-    moved_at: FileTime,
+    /// When the copy was moved into place for its latest trial, which cannot have changed a file
+    /// with an older ctime. None before the first move, or if the file system's ctime is
+    /// unreliable.
+    moved_at: Option<FileTime>,
 }
 
 #[derive(Debug)]
@@ -62,7 +64,7 @@ impl ProjectCopy {
             path,
             snapshot,
             root,
-            moved_at: (0, 0),
+            moved_at: None,
         })
     }
 
@@ -70,7 +72,7 @@ impl ProjectCopy {
         fs::rename(&self.path, &path)?;
         self.path = path;
         if RELIABLE_CTIME_FILESYSTEMS.contains(&(rustix::fs::statfs(&self.path)?.f_type as u32)) {
-            self.moved_at = ctime_of(&fs::symlink_metadata(&self.path)?);
+            self.moved_at = Some(ctime_of(&fs::symlink_metadata(&self.path)?));
         }
         Ok(())
     }
@@ -98,7 +100,10 @@ impl ProjectCopy {
                 self.restore_dir(&entry.path(), node)?
             } else {
                 // The clock is coarse, so a recent file may have changed and kept its ctime.
-                ctime_of(&metadata) < self.moved_at || self.has_content(&entry.path())
+                let predates_trial = self
+                    .moved_at
+                    .is_some_and(|moved_at| ctime_of(&metadata) < moved_at);
+                predates_trial || self.has_original_content(&entry.path())
             };
 
             if !is_intact {
@@ -109,7 +114,7 @@ impl ProjectCopy {
         Ok(missing == 0)
     }
 
-    fn has_content(&self, file: &Path) -> bool {
+    fn has_original_content(&self, file: &Path) -> bool {
         file.strip_prefix(&self.path)
             .is_ok_and(|name| code_snapshot::is_unmodified_copy(&self.snapshot, name, file))
     }
@@ -231,7 +236,7 @@ mod tests {
     fn a_change_within_one_clock_tick_is_detected() {
         let directory = TempDir::new().unwrap();
         let mut copy = copy_after("cp -p b/f a/f", directory.path());
-        // As if the file had had its time before the change.
+        // Take the stamps again, as if the change had left the ctime as it was.
         copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();
         assert!(!copy.restore());
     }
@@ -243,7 +248,7 @@ mod tests {
             let copy = copy_after("true", &directory);
             let actual = (copy.moved_at, copy.restore());
             fs::remove_dir_all(&directory).unwrap();
-            assert_eq!(actual, ((0, 0), true));
+            assert_eq!(actual, (None, true));
         }
     }
 }

@@ -9,9 +9,10 @@ use dagmar_storage::{BlobStore, CacheEntry};
 
 /// The cluster's store, from which workers fetch blobs and to which they upload them.
 pub trait RemoteStore: Send + Sync {
+    /// Downloads blobs into the local `store`.
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
-    /// Returns when the blobs are durable there.
+    /// Uploads blobs from the local `store`, and returns when they are durable in the cluster.
     fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Commits the checkpoint of a trial, whose blobs were sent; None discards it.
@@ -29,7 +30,7 @@ pub trait RemoteStore: Send + Sync {
         Ok(None)
     }
 
-    /// Has these trees deleted with the run of this lease.
+    /// Ties trees to the run of a lease, so that they are deleted when that run is removed.
     fn register_files(&self, _fence: Fence, _roots: &[Digest]) -> Result<(), Error> {
         Ok(())
     }

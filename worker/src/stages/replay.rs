@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use dagmar_common::artifact::Artifact;
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Function, Replay, ReplayMode, TaskCommand};
+use dagmar_common::graph::{Function, Replay, ReplayMode, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Outcome, OutputValue, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
@@ -84,17 +84,16 @@ impl Workspaces {
             Err(_) => Ok(None),
         };
 
-        let Some(replayed) = replayed.transpose() else {
-            return ControlFlow::Continue(prepared);
+        let flow = match replayed {
+            Ok(None) => return ControlFlow::Continue(prepared),
+            Ok(Some(outcome)) => ControlFlow::Break(outcome),
+            Err(error) => ControlFlow::Continue(Err(error)),
         };
+        // The trial will not run, so it needs no workspace.
         if let Some(path) = workspace {
             self.remove(path);
         }
-
-        match replayed {
-            Ok(outcome) => ControlFlow::Break(outcome),
-            Err(error) => ControlFlow::Continue(Err(error)),
-        }
+        flow
     }
 
     /// None if the trial runs. `project` is its prepared directory, or the error of its
@@ -132,6 +131,9 @@ impl Workspaces {
         };
 
         if let Some(reason) = step.failure {
+            if mode == ReplayMode::IfUnaffected {
+                return Ok(None);
+            }
             let outcome = not_run(&format!("not run; this step failed in {run}"));
             let status = TrialStatus::Failed(reason);
             let outputs = step.outputs.clone();
@@ -140,7 +142,7 @@ impl Workspaces {
                 outputs,
                 ..outcome
             };
-            return Ok((mode != ReplayMode::IfUnaffected).then_some(failed));
+            return Ok(Some(failed));
         }
 
         let trace = step
@@ -215,7 +217,8 @@ impl Workspaces {
         Ok(recording)
     }
 
-    /// Credentials do not count: like variables, they belong to the caller.
+    /// Describes the changes to the files that a trace has read. Credential files do not count:
+    /// like variables, they belong to whoever starts the reproduction.
     fn changed_files(
         &self,
         recording: &Recording,
@@ -267,27 +270,47 @@ impl Workspaces {
     ) -> Result<Vec<String>, Error> {
         let mut unrestored = BTreeSet::new();
         if let Some(trace) = trace {
-            let stored = trace.load_written_files(self)?;
-            let writes = trace
-                .writes
-                .iter()
-                .filter(|write| write.path.is_in_project())
-                .cloned();
-            let (writes, lost): (Vec<_>, Vec<_>) =
-                writes.partition(|write| is_restorable(write, &stored));
-            unrestored.extend(lost.iter().map(|write| write.path.to_string()));
-            let view = LiveFiles {
-                project: &self.root,
-                hashes: &recording.hashes,
-            };
-
-            // The directory was made for this run, so nothing in it can be lost.
-            match Restoration::plan(&writes, &stored, &view, None, &|_, _| true) {
-                Ok(restoration) => restoration.apply(self, &self.root)?,
-                Err(_) => unrestored.extend(writes.iter().map(|write| write.path.to_string())),
-            }
+            unrestored.extend(self.restore_traced_writes(recording, trace)?);
         }
+        unrestored.extend(self.restore_recorded_artifacts(start, step)?);
+        Ok(unrestored.into_iter().collect())
+    }
 
+    /// Returns the paths that could not be restored.
+    fn restore_traced_writes(
+        &self,
+        recording: &Recording,
+        trace: &Trace,
+    ) -> Result<Vec<String>, Error> {
+        let stored = trace.load_written_files(self)?;
+        let (restorable, mut unrestored): (Vec<Write>, Vec<Write>) = trace
+            .writes
+            .iter()
+            .filter(|write| write.path.is_in_project())
+            .cloned()
+            .partition(|write| is_restorable(write, &stored));
+        let view = LiveFiles {
+            project: &self.root,
+            hashes: &recording.hashes,
+        };
+
+        // The directory was made for this run, so any file in it may be overwritten.
+        match Restoration::plan(&restorable, &stored, &view, None, &|_, _| true) {
+            Ok(restoration) => restoration.apply(self, &self.root)?,
+            Err(_) => unrestored.extend(restorable),
+        }
+        Ok(unrestored
+            .iter()
+            .map(|write| write.path.to_string())
+            .collect())
+    }
+
+    /// Returns the paths that could not be restored.
+    fn restore_recorded_artifacts(
+        &self,
+        start: &StartTrial,
+        step: &RecordedStep,
+    ) -> Result<Vec<String>, Error> {
         let artifacts = step
             .outputs
             .iter()
@@ -303,28 +326,32 @@ impl Workspaces {
         let lost = lost
             .iter()
             .filter(|entry| !directory.join(&entry.path).exists());
-        unrestored.extend(lost.map(|entry| display_path(&entry.path)));
+        let mut unrestored = Vec::from_iter(lost.map(|entry| display_path(&entry.path)));
 
-        // A `working_dir` can leave the directory, also by a link, and then has files of the user.
-        let inside = start
-            .task
-            .environment
-            .working_dir
-            .as_deref()
-            .unwrap_or_default();
-        let nearest = directory
-            .ancestors()
-            .find_map(|ancestor| ancestor.canonicalize().ok());
-        let resolved = nearest.zip(self.root.canonicalize().ok());
-        if !tree::stays_inside(Path::new(""), Path::new(inside))
-            || !resolved.is_some_and(|(nearest, root)| nearest.starts_with(root))
-        {
+        // Outside of the run's directory, unpacking could overwrite files of the user.
+        if !works_inside(&start.task, &self.root) {
             unrestored.extend(stored.iter().map(|entry| display_path(&entry.path)));
         } else if !stored.is_empty() {
             Unpacker::new(self, Existing::ReplaceFiles).unpack(&Tree::new(stored)?, &directory)?;
         }
-        Ok(unrestored.into_iter().collect())
+        Ok(unrestored)
     }
+}
+
+/// Whether a task's `working_dir` stays inside `root`, both as written and with links resolved.
+fn works_inside(task: &Task, root: &Path) -> bool {
+    let working_dir = task.environment.working_dir.as_deref().unwrap_or_default();
+    if !tree::stays_inside(Path::new(""), Path::new(working_dir)) {
+        return false;
+    }
+
+    // The directory may not exist yet, so resolve the nearest ancestor that does.
+    let nearest = task_directory(task, root)
+        .ancestors()
+        .find_map(|ancestor| ancestor.canonicalize().ok());
+    nearest
+        .zip(root.canonicalize().ok())
+        .is_some_and(|(nearest, root)| nearest.starts_with(root))
 }
 
 fn is_restorable(write: &Write, stored: &Tree) -> bool {
@@ -344,8 +371,9 @@ struct ValueComparison<'a> {
     start: &'a StartTrial,
     results: &'a RecordedResults,
     step: &'a RecordedStep,
-    /// The recorded key, if it names all parameters that the step uses.
-    arguments: Option<&'a BTreeMap<KeyPart, Digest>>,
+    /// The recorded cache key, if it tells which parameters the step uses. Otherwise all count.
+    selective_key: Option<&'a BTreeMap<KeyPart, Digest>>,
+    /// Whether the step asked for artifacts while it ran, beyond those of `catalog.get`.
     fetches_artifacts: bool,
 }
 
@@ -361,7 +389,7 @@ impl<'a> ValueComparison<'a> {
         let is_function = matches!(task.function, Function::Process(TaskCommand::Python(_)));
 
         // The key of a cached function names the parameters that it takes or asks for.
-        let arguments = key.filter(|key| {
+        let selective_key = key.filter(|key| {
             is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
         });
         let fetches_artifacts =
@@ -370,7 +398,7 @@ impl<'a> ValueComparison<'a> {
             start,
             results,
             step,
-            arguments,
+            selective_key,
             fetches_artifacts,
         }
     }
@@ -409,6 +437,7 @@ impl<'a> ValueComparison<'a> {
         let mut changes = Vec::new();
         for key in keys {
             if let Some(name) = OutputKind::File.name_in(key) {
+                // The key of a tree is `DIRECTORY//HASH`.
                 let name = name
                     .split_once("//")
                     .map_or(name, |(directory, _)| directory);
@@ -420,13 +449,16 @@ impl<'a> ValueComparison<'a> {
         changes
     }
 
+    /// An artifact that the step's record omits matters only if the step may have asked for it.
     fn is_same_artifact(&self, key: &str, value: &Value) -> bool {
         self.matches_recorded(key, value)
-            .unwrap_or_else(|| !self.fetches_artifacts || self.is_known(key, value))
+            .unwrap_or_else(|| !self.fetches_artifacts || self.occurs_in_original(key, value))
     }
 
     fn is_same_parameter(&self, key: &Arc<str>, value: &Value) -> bool {
         let maps = &self.start.name.maps;
+        // The item of a map is recorded only by its label, which need not be its whole value. It is
+        // also unchanged if the lists from which it comes are.
         if maps.iter().any(|names| names.items.contains(key)) {
             let is_label = |label: &Arc<str>| **label == *value.unquoted();
             return self.step.items.iter().any(is_label) || self.has_same_lists();
@@ -436,7 +468,7 @@ impl<'a> ValueComparison<'a> {
             || self.step.index_names.iter().any(|name| **name == **key)
             || self
                 .matches_recorded(key, value)
-                .unwrap_or_else(|| self.is_known(key, value))
+                .unwrap_or_else(|| self.occurs_in_original(key, value))
     }
 
     fn has_same_lists(&self) -> bool {
@@ -446,7 +478,7 @@ impl<'a> ValueComparison<'a> {
         };
         parameters::lists(scope, maps)
             .iter()
-            .all(|(name, list)| self.is_known(name, list))
+            .all(|(name, list)| self.occurs_in_original(name, list))
     }
 
     /// None if the record of the step omits this value.
@@ -456,12 +488,12 @@ impl<'a> ValueComparison<'a> {
     }
 
     /// Whether any step of the original had this value.
-    fn is_known(&self, key: &str, value: &Value) -> bool {
+    fn occurs_in_original(&self, key: &str, value: &Value) -> bool {
         self.results.known_values.contains(&fingerprint(key, value))
     }
 
     fn is_used(&self, name: &str) -> bool {
-        self.arguments
+        self.selective_key
             .is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())))
     }
 }

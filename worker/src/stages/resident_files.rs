@@ -30,7 +30,8 @@ use crate::run_as;
 use crate::task::location::task_directory;
 use crate::virtual_environment::ResolvedEnvironment;
 
-/// The files of one set of resident processes. They are given up with this value.
+/// The files of one set of resident processes. Dropping this removes the directory and releases the
+/// inputs.
 pub struct ResidentFiles {
     pub process_set: u64,
     /// None if the trials run in place.
@@ -72,14 +73,16 @@ impl ResidentFiles {
         lock(&self.contents).as_ref()?.snapshot.clone()
     }
 
-    /// The virtual environment of a task, if the directory is ready for it as it is.
+    /// If a task can start in the directory without preparation, returns its virtual environment.
+    /// This requires that neither it nor the previous trial has catalog files, which must be
+    /// swapped.
     fn ready_for(&self, task: &Task) -> Option<ResolvedEnvironment> {
         let contents = lock(&self.contents);
         let Contents {
             python, patterns, ..
         } = contents.as_ref()?;
         let is_ready = patterns.is_empty()
-            && patterns_of(task).is_empty()
+            && catalog_patterns(task).is_empty()
             && task.replay.is_none()
             && python.as_ref().is_ok_and(|resolved| {
                 resolved
@@ -102,7 +105,7 @@ impl Drop for ResidentFiles {
     fn drop(&mut self) {
         if let Some(directory) = self.directory.take() {
             // After the end of the worker, the next one removes it.
-            let _ = self.jobs.send(Job::Remove(directory, None));
+            let _ = self.jobs.send(Job::Remove(directory));
         }
     }
 }
@@ -110,7 +113,7 @@ impl Drop for ResidentFiles {
 impl Stages {
     /// Whether a fresh process of this trial would have a workspace.
     pub fn uses_workspace(&self, start: &StartTrial) -> bool {
-        !self.workspaces.is_in_place(start) && self.needs_files(start)
+        !self.workspaces.is_in_place(start) && self.always_needs_preparation(start)
     }
 
     pub fn resident_files(&self, process_set: u64, has_directory: bool) -> Arc<ResidentFiles> {
@@ -158,7 +161,8 @@ impl Stages {
 
     /// The workspace of a trial that an earlier daemon started in the directory of a process set.
     pub fn adopt_resident(&self, start: &StartTrial, process_set: u64) -> Workspace {
-        let files = self.resident_files(process_set, true);
+        let has_directory = true;
+        let files = self.resident_files(process_set, has_directory);
         self.assign_resident(start, &files);
         let path = self.workspaces.workspace_of(start.fence);
         let python = Box::new(Ok(None));
@@ -201,7 +205,7 @@ impl Workspaces {
 
         let task = &*start.task;
         let previous = lock(&files.contents).take();
-        let patterns = patterns_of(task);
+        let patterns = catalog_patterns(task);
         let snapshot = match previous {
             None => {
                 if let Err(error) = fs::rename(&workspace.path, directory) {
@@ -211,16 +215,16 @@ impl Workspaces {
                 workspace.copy.take().map(|copy| copy.snapshot)
             }
             Some(previous) => {
-                let [from, to] =
-                    [&workspace.path, directory].map(|root| task_directory(task, root));
+                let from = task_directory(task, &workspace.path);
+                let to = task_directory(task, directory);
                 // Include the previous trial's patterns, so that its files do not leak into this
                 // one.
-                let patterns: Vec<_> = previous
+                let replaced: Vec<_> = previous
                     .patterns
                     .union(&patterns)
                     .flat_map(|text| PathPattern::new(text))
                     .collect();
-                if let Err(error) = replace_matches(&patterns, &from, &to) {
+                if let Err(error) = replace_matches(&replaced, &from, &to) {
                     // An earlier trial is at fault, so this one is tried again in a new directory.
                     files.abandon();
                     return Err(Error::new(Code::Storage, single_line(&error)));
@@ -239,7 +243,7 @@ impl Workspaces {
     }
 }
 
-fn patterns_of(task: &Task) -> BTreeSet<String> {
+fn catalog_patterns(task: &Task) -> BTreeSet<String> {
     task.catalog
         .get
         .iter()
@@ -248,15 +252,15 @@ fn patterns_of(task: &Task) -> BTreeSet<String> {
         .collect()
 }
 
-/// Makes the patterns match in `to` what they match in `from`. Directories stay, since the process
-/// may rely on one that it has made.
+/// Deletes the matching files in `to`, then moves the matching files of `from` there. Directories
+/// are not deleted, since the process may rely on one that it has made.
 fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(), Error> {
     // An earlier trial may have left links, which root must not follow.
     let change = |path: &Path, action: &dyn Fn() -> io::Result<()>| {
         run_as::impersonate(action).map_err(|error| Error::storage("replace", path, &error))
     };
     for pattern in patterns {
-        for Match { path, found } in matches(pattern, to)? {
+        for Match { path, found } in collect_matches(pattern, to)? {
             let path = to.join(path);
             if !matches!(found, Found::EmptyDir) {
                 change(&path, &|| remove_if_present(&path))?;
@@ -265,7 +269,7 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
     }
 
     for pattern in patterns {
-        for Match { path, found } in matches(pattern, from)? {
+        for Match { path, found } in collect_matches(pattern, from)? {
             let source = from.join(&path);
             let target = to.join(&path);
             change(&target, &|| {
@@ -281,11 +285,11 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
 }
 
 /// All matches at once, since the caller changes the directory.
-fn matches(pattern: &PathPattern, directory: &Path) -> Result<Vec<Match>, Error> {
+fn collect_matches(pattern: &PathPattern, directory: &Path) -> Result<Vec<Match>, Error> {
     if !run_as::impersonate(|| directory.is_dir()) {
         return Ok(Vec::new());
     }
-    Matches::new(pattern, directory, false)?.collect()
+    Matches::new(pattern, directory)?.collect()
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

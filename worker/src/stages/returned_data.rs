@@ -26,7 +26,7 @@ use serde::Deserialize;
 use serde_json::Value as Json;
 
 use super::attempts::OBJECTS_SUBDIR;
-use super::catalog_put::{OutputWriter, PutSource};
+use super::catalog_put::{Keep, OutputWriter, PutSource};
 use super::large_values;
 use super::matches::Match;
 use super::returned_paths::PathOrigin;
@@ -56,13 +56,14 @@ pub fn restore_references(
     inputs: &[InputGuard],
     outputs: &mut [OutputValue],
 ) {
-    // A function that keeps its values returns a `File` for this, and text stays text.
-    let is_exact = matches!(
+    // A function whose results are not converted to JSON passes an input on as a `File` object. If
+    // it returns a path as text, it means text.
+    let returns_exact_values = matches!(
         &task.function,
         Function::Process(TaskCommand::Python(function))
             if function.conversion != ValueConversion::All
     );
-    if inputs.is_empty() || is_exact {
+    if inputs.is_empty() || returns_exact_values {
         return;
     }
 
@@ -73,7 +74,7 @@ pub fn restore_references(
     for OutputValue { key, value, .. } in outputs {
         let name = OutputKind::Parameter.name_in(key);
         if name.is_some_and(|name| declared_kind(task, kinds, name) == ParameterKind::Any)
-            && value.raw_json().starts_with(['"', '['])
+            && is_text_or_list(value)
         {
             let mut replacer = Replacer::new(value);
             for (range, path) in listed_strings(value.raw_json()) {
@@ -84,6 +85,10 @@ pub fn restore_references(
             *value = replacer.finish();
         }
     }
+}
+
+fn is_text_or_list(value: &Value) -> bool {
+    value.raw_json().starts_with(['"', '['])
 }
 
 /// The type of an output in `returns`, or else that of the parameter with its name.
@@ -115,6 +120,7 @@ pub struct Returner<'a> {
 }
 
 impl Returner<'_> {
+    /// Stores the data that `outputs` name, and replaces its paths and markers with references.
     pub fn store(
         &self,
         writer: &mut OutputWriter<'_>,
@@ -129,7 +135,7 @@ impl Returner<'_> {
                 continue;
             }
             let kind = declared_kind(self.task, self.kinds, name);
-            if kind.is_data() && value.raw_json().starts_with(['"', '[']) {
+            if kind.is_data() && is_text_or_list(value) {
                 *value = self.store_paths(writer, name, kind, value)?;
             }
         }
@@ -162,7 +168,9 @@ impl Returner<'_> {
         marker: Marker,
         json: &Json,
     ) -> Result<DataRef, Error> {
-        // In containers and on the hosts of plugins, equal paths can be different files.
+        // Fail if a concurrent attempt has written and returned the same path. This cannot be
+        // checked in containers or on the hosts of plugins, where equal paths can be different
+        // files.
         if runs_directly(self.task)
             && let Ok(origin) = PathOrigin::deserialize(&json["origin"])
         {
@@ -200,7 +208,7 @@ impl Returner<'_> {
             disposable: Some(self.scratch),
             ..self.step
         };
-        let content = writer.put_file(&location, &step, false)?;
+        let content = writer.put_file(&location, &step, Keep::Content)?;
         Ok(DataRef::Object {
             type_name,
             blob: content.hash,
@@ -266,11 +274,11 @@ impl Returner<'_> {
             return Ok(input.reference.clone());
         }
 
-        // These directories are named after the parameter, since their own names differ between
-        // attempts.
-        let is_root = given == self.scratch || given == self.step.directory;
+        // The scratch and working directories have other names in each attempt, so they are stored
+        // under the name of the parameter.
+        let is_attempt_dir = given == self.scratch || given == self.step.directory;
         let name = match path.file_name() {
-            Some(name) if !is_root => Path::new(name),
+            Some(name) if !is_attempt_dir => Path::new(name),
             _ => Path::new(parameter),
         };
         let name = mask_path(self.step.masks, name);
@@ -284,7 +292,7 @@ impl Returner<'_> {
         }
         let content = match self.content_in_input(&given) {
             Some(content) => content,
-            None => writer.put_file(&location, &step, false)?,
+            None => writer.put_file(&location, &step, Keep::Content)?,
         };
         Ok(DataRef::File { name, content })
     }
@@ -315,6 +323,8 @@ impl Returner<'_> {
         walk.excluded = &[".dagmar"];
         walk.may_follow =
             Box::new(move |target| allowed.iter().any(|root| target.starts_with(root)));
+        // Store it like a `put` of its name in its parent directory. By that name, `put_tree` finds
+        // an earlier tree whose files it can reuse.
         let base = Path::new(location.file_name().unwrap_or_default());
         let matches = std::iter::from_fn(|| run_as::impersonate(|| walk.next()))
             .filter(|found| !matches!(found, Ok((_, Found::Unsupported(Unsupported::Special)))))
@@ -330,7 +340,9 @@ impl Returner<'_> {
         };
         Ok(DataRef::Dir {
             name,
-            tree: writer.put_tree(base, matches, &step, false)?.reference,
+            tree: writer
+                .put_tree(base, matches, &step, Keep::Content)?
+                .reference,
         })
     }
 
@@ -358,7 +370,8 @@ impl Returner<'_> {
         })?;
 
         // `.dagmar` is excluded, because it holds the inputs and scratch directories of other
-        // steps.
+        // steps. The exception is the step's own pickles, which are in `.dagmar` of its scratch
+        // directory.
         let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));
         for root in self.allowed {
             if let Ok(relative) = location.strip_prefix(root)

@@ -11,7 +11,8 @@ use dagmar_common::ids::Fence;
 use dagmar_supervisor::sync::lock;
 use serde::Deserialize;
 
-/// The table is emptied at this size. Steps that share a path soon return it again.
+/// The table is emptied at this size. That can miss a conflict, but steps that share a path usually
+/// conflict again soon.
 const PATHS_MAX: usize = 1 << 14;
 
 /// The path from which a step has copied what it returns. Times are nanoseconds of the wall clock.
@@ -22,6 +23,7 @@ pub struct PathOrigin {
     began: i64,
     /// When the content last changed before the copy was complete.
     changed: i64,
+    /// When the copy was complete.
     copied: i64,
 }
 
@@ -30,6 +32,7 @@ pub struct PathOrigin {
 pub struct ReturnedPaths(Mutex<HashMap<String, (Fence, PathOrigin)>>);
 
 impl ReturnedPaths {
+    /// Records that an attempt returns a path. Fails if that conflicts with the last one that did.
     pub fn claim(&self, fence: Fence, origin: PathOrigin) -> Result<(), Error> {
         let mut paths = lock(&self.0);
         if paths.len() >= PATHS_MAX {
@@ -52,7 +55,10 @@ impl PathOrigin {
     /// Any number of steps may return a file that none of them changes.
     fn conflicts_with(&self, other: &PathOrigin) -> bool {
         let overlaps = self.began < other.copied && other.began < self.copied;
-        overlaps && (self.changed != other.changed || self.changed >= self.began.min(other.began))
+        let changed_during_attempts = self.changed >= self.began.min(other.began);
+        // The times of files lag behind the wall clock, so a write can seem older than its attempt.
+        let saw_different_versions = self.changed != other.changed;
+        overlaps && (changed_during_attempts || saw_different_versions)
     }
 }
 

@@ -3,7 +3,7 @@
 //! Permissions do not stop root, or a step that owns the files. An input is therefore checked before
 //! and after each use. Only files whose `ctime` is not older than the last check are hashed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -42,14 +42,15 @@ use crate::untrusted_files;
 const FILE_OVERHEAD_BYTES: u64 = 4096;
 /// The number of inputs above which unused ones are evicted, however small they are.
 const INPUTS_MAX: usize = 20_000;
-/// A smaller input is cheaper to hash again than to wait a clock tick for.
+/// After unpacking an input, the worker waits for the file system's clock to advance, so that the
+/// next check need not hash the files. Below this size, hashing is cheaper than waiting.
 const SMALL_INPUT_BYTES: u64 = 1 << 20;
 /// Larger inputs are deleted in the background.
 const BACKGROUND_REMOVAL_BYTES: u64 = 256 << 20;
 /// A directory with fewer files is scanned for each step instead of being watched.
 const WATCHED_FILES_MIN: u64 = 256;
-/// inotify misses writes through a hard link elsewhere, so a watched directory is still scanned
-/// for one part in this many of the time.
+/// inotify misses writes through a hard link elsewhere, so a watched directory is still scanned.
+/// The pause between two scans is this many times as long as a scan takes.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
 const NAME_BYTES_MAX: usize = 255;
 /// The extension of the file beside an input that records its last check.
@@ -57,6 +58,9 @@ pub(super) const VERIFIED_EXTENSION: &str = "verified";
 
 /// A reading of the file system's clock: seconds and nanoseconds.
 type FileTime = (i64, i64);
+
+/// A time of verification before the `ctime` of any file, so that the next check hashes them all.
+const NEVER_VERIFIED: FileTime = (0, 0);
 
 pub struct SharedInputs {
     root: PathBuf,
@@ -67,6 +71,7 @@ pub struct SharedInputs {
 
 #[derive(Default)]
 struct Index {
+    /// By [`key_of`].
     inputs: HashMap<String, Arc<Input>>,
     bytes: u64,
 }
@@ -158,7 +163,8 @@ impl SharedInputs {
         self.evict_while(|_, freed| freed < bytes);
     }
 
-    fn evict_while(&self, is_needed: impl Fn(&Index, u64) -> bool) {
+    /// `needs_more_room` is given the index and the number of bytes that were freed so far.
+    fn evict_while(&self, needs_more_room: impl Fn(&Index, u64) -> bool) {
         let mut index = self.index();
         // An input is unused if only the index refers to it: each `InputGuard` holds a reference.
         let mut unused: Vec<_> = index
@@ -171,7 +177,7 @@ impl SharedInputs {
         let mut freed = 0;
         let mut trash = Vec::new();
         for (_, key) in unused {
-            if !is_needed(&index, freed) {
+            if !needs_more_room(&index, freed) {
                 break;
             }
             let Some(input) = index.inputs.remove(&key) else {
@@ -198,11 +204,11 @@ impl SharedInputs {
             // A temporary path: an earlier daemon was unpacking or deleting it.
             if key.starts_with('.') {
                 trash.push(directory);
-            } else if let Some(bytes) = key.split_once('-').and_then(|(_, size)| size.parse().ok())
-            {
+            } else if let Some(bytes) = bytes_in_key(&key) {
                 let state = State {
                     verified_at: Some(
-                        CheckRecord::read(&directory).map_or((0, 0), |record| record.verified_at),
+                        CheckRecord::read(&directory)
+                            .map_or(NEVER_VERIFIED, |record| record.verified_at),
                     ),
                     is_inherited: true,
                     last_used: entry
@@ -222,7 +228,8 @@ impl SharedInputs {
                 );
             }
         }
-        delete(trash, true);
+        let in_background = true;
+        delete(trash, in_background);
         index
     }
 
@@ -323,9 +330,9 @@ impl Workspaces {
             state.is_inherited = false;
         }
 
-        let is_new =
-            state.verified_at.is_none() || !self.verify(reference, &path, &input, &mut state)?;
-        if is_new {
+        let needs_unpacking = state.verified_at.is_none()
+            || !self.verify_or_discard(reference, &path, &input, &mut state)?;
+        if needs_unpacking {
             let staging = inputs.temporary_path();
             let unpacked = self.unpack_input(reference, &input, &staging);
             state.verified_at = Some(unpacked.inspect_err(|_| self.remove(&staging))?);
@@ -334,7 +341,7 @@ impl Workspaces {
         state.last_used = Some(SystemTime::now());
         let generation = state.generation;
         drop(state);
-        if is_new && inputs.index().bytes > inputs.bytes_max() {
+        if needs_unpacking && inputs.index().bytes > inputs.bytes_max() {
             inputs.shrink();
         }
 
@@ -374,7 +381,9 @@ impl Workspaces {
         let mut state = lock(&input.state);
         // Another generation means that some step's check has found the input modified. The files
         // may be intact again by now, but this step may have read the bad ones.
-        if state.generation == *generation && self.verify(reference, path, input, &mut state)? {
+        if state.generation == *generation
+            && self.verify_or_discard(reference, path, input, &mut state)?
+        {
             return Ok(());
         }
 
@@ -386,7 +395,7 @@ impl Workspaces {
     }
 
     /// Whether an input is intact. If not, it is discarded.
-    fn verify(
+    fn verify_or_discard(
         &self,
         reference: &DataRef,
         path: &Path,
@@ -398,16 +407,16 @@ impl Workspaces {
         }
         state.watch = None;
         let started = Instant::now();
-        let since = state.verified_at.unwrap_or_default();
+        let since = state.verified_at.unwrap_or(NEVER_VERIFIED);
         let is_large =
             matches!(reference, DataRef::Dir { tree, .. } if tree.files >= WATCHED_FILES_MIN);
         let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
-        let mut inotify = if is_large {
+        let inotify = if is_large {
             inotify::init(flags).ok()
         } else {
             None
         };
-        let has_newer = scan(path, since, &mut inotify);
+        let Scan { has_newer, inotify } = scan(path, since, inotify);
         let next_scan = Instant::now() + started.elapsed() * SCAN_INTERVAL_FACTOR;
         if has_newer {
             // Taken before the comparison, so that the next check sees a write during it.
@@ -443,6 +452,7 @@ impl Workspaces {
         if !fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
             return Ok(false);
         }
+        // A walk visits paths in the order of a tree, so the two can be compared pair by pair.
         for entry in tree.entries() {
             let is_same = match (walk.next(), &entry.kind) {
                 (Some(Ok((found, _))), _) if *found != *entry.path => false,
@@ -473,7 +483,8 @@ impl Workspaces {
             return true;
         }
 
-        // The store changes the `ctime` of its blobs, and knows when it did.
+        // If the file is a hard link to a blob, the store itself may have changed its `ctime`. The
+        // store keeps track of that, so let it check the blob.
         if let Ok(store) = self.store()
             && fs::metadata(store.path(content.hash)).is_ok_and(|blob| blob.ino() == found.ino())
         {
@@ -487,7 +498,7 @@ impl Workspaces {
                 .is_ok_and(|digest| digest == content.hash)
     }
 
-    /// Unpacks an input in `staging` and moves it into place. Returns when it was intact.
+    /// Unpacks an input in `staging` and moves it into place. Returns its `verified_at` time.
     fn unpack_input(
         &self,
         reference: &DataRef,
@@ -498,6 +509,8 @@ impl Workspaces {
         // Keeps the listing counted against the memory budget while the tree is rebuilt below.
         let _charge = tree.charge();
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
+        // Files from a bucket cannot be verified by hashing, so they are treated like a large
+        // input.
         let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
         let tree = if is_small {
             tree
@@ -546,7 +559,8 @@ impl Workspaces {
         })
     }
 
-    /// Starts `staging` from an intact spare, if there is one. Returns what remains to be written.
+    /// Fills `staging` from a *spare*, an unpacked input that an earlier run has left, if there is
+    /// an intact one. Returns the entries of `tree` that remain to be written.
     fn start_from_spare(
         &self,
         reference: &DataRef,
@@ -558,12 +572,16 @@ impl Workspaces {
         };
         let path = staging.join(text_name(reference.name().unwrap_or(Path::new(""))));
         let is_intact = self.has_content(&spare.reference, &path, spare.verified_at) == Ok(true);
-        let Some(Ok((old, into))) = is_intact.then(|| self.layout(&spare.reference, staging))
-        else {
+        let spare_layout = if is_intact {
+            self.layout(&spare.reference, staging).ok()
+        } else {
+            None
+        };
+        let Some((spare_tree, into)) = spare_layout else {
             remove_all(staging).map_err(|error| Error::storage("remove", staging, &error))?;
             return Ok(tree);
         };
-        let remaining = spare_inputs::remove_differences(&into, &old, tree);
+        let remaining = spare_inputs::remove_differences(&into, &spare_tree, tree);
         Tree::new(remaining.map_err(|error| Error::storage("update", &into, &error))?)
     }
 
@@ -580,15 +598,17 @@ impl Workspaces {
 
         self.make_room(store.root(), Footprint::default(), &tree.blob_sizes())?;
         ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
-        let mut entries = tree.into_entries();
-        // What cannot be linked is copied, which also reports the errors.
-        entries.retain(|entry| match entry.content() {
-            Some(content) if is_linkable(content) => {
-                self.link_blob(content, &into.join(&entry.path)).is_none()
+        let mut linked: HashSet<PathBuf> = HashSet::new();
+        for (path, content) in tree.files() {
+            if is_linkable(content) && self.link_blob(content, &into.join(path)).is_some() {
+                linked.insert(path.to_owned());
             }
-            _ => true,
-        });
-        Tree::new(entries)
+        }
+
+        // A file whose link failed is copied instead, which reports any lasting error.
+        let mut remaining = tree.into_entries();
+        remaining.retain(|entry| !linked.contains(&*entry.path));
+        Tree::new(remaining)
     }
 
     /// Creates a read-only hard link to a blob. None if that fails.
@@ -602,38 +622,52 @@ impl Workspaces {
         files::create_dir_all(path.parent()?).ok()?;
         blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
         fs::hard_link(store.path(content.hash), path).ok()?;
-        // The store excuses a new `ctime` until it has seen the new link.
+        // The store ignores a blob's `ctime` while the link count differs from the one that it
+        // knows. Reading the blob updates that count, so that the store notices later writes.
         store.read(content.hash).ok()?;
         Some(())
     }
 }
 
 impl Watch {
+    /// Whether no scan is due and no change was reported. This consumes events, so the watch must
+    /// be dropped once it returns false.
     fn is_quiet(&self) -> bool {
         Instant::now() < self.next_scan
             && rustix::io::read(&self.inotify, &mut [0_u8; 512][..]) == Err(Errno::AGAIN)
     }
 }
 
-/// Whether anything at or below `path` may have changed since a time. Watches the directories with
-/// `inotify`, or drops it at the limit of watches.
-fn scan(path: &Path, since: FileTime, inotify: &mut Option<OwnedFd>) -> bool {
+struct Scan {
+    /// Whether anything may have changed since the given time.
+    has_newer: bool,
+    /// Watches the scanned directories. None if none was given, or at the limit of watches.
+    inotify: Option<OwnedFd>,
+}
+
+/// Looks at the `ctime` of everything at or below `path`, and adds the directories to `inotify`.
+fn scan(path: &Path, since: FileTime, mut inotify: Option<OwnedFd>) -> Scan {
     let events = WatchFlags::ALL_EVENTS
         .difference(WatchFlags::ACCESS | WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE);
     let mut has_newer = false;
     for entry in WalkDir::new(path).follow_root_links(false) {
-        let Ok(entry) = entry else { return true };
+        let Ok(entry) = entry else {
+            return Scan {
+                has_newer: true,
+                inotify,
+            };
+        };
         if entry.file_type().is_dir()
             && let Some(fd) = inotify.as_ref()
             && inotify::add_watch(fd, entry.path(), events).is_err()
         {
-            *inotify = None;
+            inotify = None;
         }
         has_newer |= !entry
             .metadata()
             .is_ok_and(|metadata| changed_at(&metadata) < since);
     }
-    has_newer
+    Scan { has_newer, inotify }
 }
 
 fn is_linkable(content: &FileContent) -> bool {
@@ -650,9 +684,12 @@ fn changed_at(metadata: &Metadata) -> FileTime {
     (metadata.ctime(), metadata.ctime_nsec())
 }
 
-/// The name of an input's directory: `HASH-BYTES`. It covers the listing or the object from which
-/// the input is unpacked, so that a reference that only claims the hash does not find it.
+/// The name of an input's directory: `HASH-BYTES`.
+///
+/// `HASH` also covers the listing or the bucket object from which the input is unpacked. A forged
+/// reference with the right content hash but another origin therefore cannot reach the input.
 fn key_of(reference: &DataRef) -> String {
+    // `kind` is 0 for a plain file, 1 for an executable, 2 for a directory and 3 for an object.
     let (kind, origin) = match reference {
         DataRef::File { content, .. } => {
             let origin = match &content.location {
@@ -672,6 +709,12 @@ fn key_of(reference: &DataRef) -> String {
         .as_bytes();
     let hash = Digest::of(&[&[kind][..], &reference.hash().0, &origin.0, name].concat());
     format!("{hash:.40}-{}", disk_bytes(reference))
+}
+
+/// The size in a name from [`key_of`]. None for other names, such as that of a [`CheckRecord`].
+fn bytes_in_key(key: &str) -> Option<u64> {
+    let (_hash, bytes) = key.split_once('-')?;
+    bytes.parse().ok()
 }
 
 fn disk_bytes(reference: &DataRef) -> u64 {
@@ -710,11 +753,15 @@ pub(super) struct CheckRecord {
 }
 
 impl CheckRecord {
-    /// Inputs are not synced, so the time holds only until the host restarts.
+    /// Inputs are not synced to disk, so one that was checked before a reboot counts as unverified.
     pub fn read(directory: &Path) -> Option<CheckRecord> {
         let text = untrusted_files::read_own(&directory.with_extension(VERIFIED_EXTENSION)).ok()?;
         let (reference, time, boot): (Json, FileTime, String) = serde_json::from_str(&text).ok()?;
-        let verified_at = if boot == boot_id() { time } else { (0, 0) };
+        let verified_at = if boot == boot_id() {
+            time
+        } else {
+            NEVER_VERIFIED
+        };
         Some(CheckRecord {
             reference: DataRef::from_json(&reference)?,
             verified_at,

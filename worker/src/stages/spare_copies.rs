@@ -37,7 +37,7 @@ struct Spare {
 
 impl SpareCopies {
     pub fn new() -> SpareCopies {
-        // Copies of an earlier daemon may still wait for their removal.
+        // Start at a random number, because copies of an earlier daemon may still be on disk.
         let first = getrandom::u64().unwrap_or_default();
         SpareCopies {
             copies: Mutex::default(),
@@ -76,6 +76,7 @@ impl SpareCopies {
     }
 }
 
+/// Only the oldest copy can expire, and only while there are too many.
 fn next_expiry(copies: &[Spare]) -> Option<Instant> {
     (copies.len() > IDLE_COPIES_MAX).then(|| copies[0].added_at + SURPLUS_TTL)
 }
@@ -96,7 +97,8 @@ impl Workspaces {
 
     /// Copies a project for the next trial that needs it, which then starts without a wait.
     pub fn prepare_ahead(&self, code: Digest) {
-        // Not in a local run: its directory is removed at its end, even during a copy.
+        // A local run, which has no remote store, prepares nothing: its directory is removed when
+        // the run ends, which could be in the middle of the copying.
         let is_needed =
             self.remote.is_some() && !self.is_detached() && !self.spare_copies.has(code);
         if is_needed && let Ok(copy) = self.new_copy(code) {
@@ -106,18 +108,30 @@ impl Workspaces {
 
     /// Keeps the copy of an ended trial for the next one, or removes it.
     pub fn recycle(&self, mut copy: ProjectCopy) {
-        // Root must not write where steps of another user can put links in its way.
-        let is_reusable = run_as::current().is_none()
-            && !self.is_detached()
-            && copy.restore()
-            // The removal of a local run's directory would miss a new name.
-            && (self.remote.is_none() || copy.move_to(self.next_spare_path()).is_ok())
-            && self.is_verified(copy.code);
-        if is_reusable {
-            self.spare_copies.add(copy)
+        if self.make_spare(&mut copy) {
+            self.spare_copies.add(copy);
         } else {
-            self.remove(&copy.path)
+            self.remove(&copy.path);
         }
+    }
+
+    /// Restores a used copy to its original state. Returns whether another trial can have it.
+    fn make_spare(&self, copy: &mut ProjectCopy) -> bool {
+        // With a task user, the worker would restore the copy as root, and could follow links that
+        // a step has put there.
+        if run_as::current().is_some() || self.is_detached() {
+            return false;
+        }
+        if !copy.restore() {
+            return false;
+        }
+        // In a local run the copy keeps its name. The run's directory may be in the middle of its
+        // removal, which would miss a renamed entry.
+        if self.remote.is_some() && copy.move_to(self.next_spare_path()).is_err() {
+            return false;
+        }
+        // After a purge or an eviction, the copy may hold files that were meant to be removed.
+        self.is_verified(copy.code)
     }
 
     /// Removes one expired copy.
@@ -147,7 +161,7 @@ impl Workspaces {
     }
 
     fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
-        // A project that cannot be fetched gets no second try.
+        // Fetch the project first, so that a failed fetch is returned without the retry below.
         self.project(code)?;
         let path = self.next_spare_path();
         let result = self.unpack_copy(code, &path).or_else(|_| {

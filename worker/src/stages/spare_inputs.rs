@@ -39,24 +39,28 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
 }
 
 /// Moves a spare with the kind and the name of `wanted` to `staging`, and returns what it held when
-/// it was last checked. The rename decides between concurrent runs.
+/// it was last checked. If concurrent runs want the same spare, only one rename succeeds.
 pub(super) fn take(store: &Path, wanted: &DataRef, staging: &Path) -> Option<CheckRecord> {
     let is_dir = |reference: &DataRef| matches!(reference, DataRef::Dir { .. });
-    records_in(&spare_inputs_dir(store))
-        .into_iter()
-        .find_map(|path| {
-            let directory = path.with_extension("");
-            let record = CheckRecord::read(&directory)?;
-            let spare = &record.reference;
-            if spare.name() != wanted.name() || is_dir(spare) != is_dir(wanted) {
-                return None;
-            }
-            fs::create_dir_all(staging.parent()?)
-                .and_then(|()| fs::rename(directory, staging))
-                .ok()?;
-            let _ = fs::remove_file(path);
-            Some(record)
-        })
+    let staging_parent = staging.parent()?;
+    for record_path in records_in(&spare_inputs_dir(store)) {
+        let directory = record_path.with_extension("");
+        let Some(record) = CheckRecord::read(&directory) else {
+            continue;
+        };
+        let spare = &record.reference;
+        if spare.name() != wanted.name() || is_dir(spare) != is_dir(wanted) {
+            continue;
+        }
+
+        let moved =
+            fs::create_dir_all(staging_parent).and_then(|()| fs::rename(directory, staging));
+        if moved.is_ok() {
+            let _ = fs::remove_file(record_path);
+            return Some(record);
+        }
+    }
+    None
 }
 
 /// Removes from a directory that holds `old` whatever `new` does not have. Returns the entries that
@@ -100,6 +104,8 @@ fn contains(tree: &Tree, entry: &Entry) -> bool {
     }
 }
 
+/// The [`CheckRecord`] files in a directory. Each large input has one, whose path is that of the
+/// input plus an extension.
 fn records_in(inputs: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(inputs)
         .into_iter()

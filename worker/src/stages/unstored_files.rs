@@ -19,7 +19,7 @@ use dagmar_storage::is_unmodified_input;
 const PYCACHE_DIR: &str = "__pycache__";
 /// How many files are named; the rest are counted.
 const LISTED_MAX: usize = 3;
-/// The search stops after this many entries.
+/// Each thread of the search stops after this many entries.
 const VISITED_MAX: usize = 100_000;
 
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
@@ -55,6 +55,8 @@ fn search(directory: &Path, stored: &[PathPattern], helper: thread::Builder) -> 
         visited: 0,
     };
     first.visit(directory, "");
+
+    // The second thread takes half of the top-level directories.
     let pending_dirs = first
         .pending_dirs
         .split_off(first.pending_dirs.len().div_ceil(2));
@@ -85,7 +87,7 @@ struct UnstoredFile {
 struct Search<'a> {
     stored: &'a [PathPattern],
     unstored: Vec<UnstoredFile>,
-    /// Directories still to visit.
+    /// Directories still to visit: the path on disk, and the path relative to the top directory.
     pending_dirs: Vec<(PathBuf, String)>,
     visited: usize,
 }
@@ -120,15 +122,15 @@ impl Search<'_> {
                 format!("{path}/{name}")
             };
 
-            let mut patterns = self
+            let mut matching_patterns = self
                 .stored
                 .iter()
                 .filter(|pattern| pattern.matches(&child_path));
             if metadata.is_dir() {
-                if !patterns.any(PathPattern::is_whole_directory) {
+                if !matching_patterns.any(PathPattern::is_whole_directory) {
                     self.pending_dirs.push((entry.path(), child_path));
                 }
-            } else if metadata.is_file() && patterns.next().is_none() {
+            } else if metadata.is_file() && matching_patterns.next().is_none() {
                 self.unstored.push(UnstoredFile {
                     size: metadata.len(),
                     path: child_path,

@@ -63,7 +63,7 @@ const RESEND_DELAY: Duration = Duration::from_secs(1);
 
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
-type Project = Arc<Mutex<Option<Arc<Tree>>>>;
+type ProjectSlot = Arc<Mutex<Option<Arc<Tree>>>>;
 
 /// The trial of a workspace.
 pub fn trial_of(path: &Path) -> Option<Fence> {
@@ -92,14 +92,17 @@ struct ExtraSources {
 
 impl ExtraSources {
     fn resolve(scratch: PathBuf, inputs: Vec<InputGuard>) -> ExtraSources {
-        // The step may have left a link there, to a directory that its container does not show.
+        // The step may have replaced either directory with a link, to make the worker store files
+        // of the host that the step's container cannot see.
         let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
         let own_scratch = match scratch.canonicalize() {
             Ok(canonical) if !scratch.is_symlink() => Some(canonical),
             _ => None,
         };
-        let preserved =
-            preserved.filter(|path| own_scratch.iter().any(|own| path.starts_with(own)));
+        let preserved = match (preserved, &own_scratch) {
+            (Some(path), Some(own_scratch)) if path.starts_with(own_scratch) => Some(path),
+            _ => None,
+        };
 
         let input_paths = inputs
             .iter()
@@ -138,7 +141,8 @@ pub struct Workspaces {
     pub(super) checkpoints: Checkpoints,
     pub(super) inputs: SharedInputs,
     pub(super) recordings: Recordings,
-    projects: Mutex<HashMap<Digest, Project>>,
+    /// The verified projects, by code snapshot. Cleared by operations that remove blobs.
+    projects: Mutex<HashMap<Digest, ProjectSlot>>,
     pub secret_caches: Arc<SecretCaches>,
     pub(super) jobs_started: AtomicU64,
     /// Variables that trials inherit, and those with secrets.
@@ -151,6 +155,7 @@ pub struct Workspaces {
 }
 
 impl Workspaces {
+    /// For a local run of the project in `root`.
     pub fn in_place(root: &Path, workspaces: &Path, blobs: &Path) -> Workspaces {
         Workspaces::new(root, workspaces, blobs, StorageSettings::single_user())
     }
@@ -186,13 +191,14 @@ impl Workspaces {
         }
     }
 
+    /// For the worker of a cluster, on which every trial gets a workspace below `directory`.
     pub fn isolated(
-        workspaces: &Path,
+        directory: &Path,
         blobs: &Path,
         remote: Box<dyn RemoteStore>,
         settings: StorageSettings,
     ) -> Result<Workspaces, Error> {
-        let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
+        let workspaces = Workspaces::new(directory, directory, blobs, settings);
 
         let memos = workspaces.cache.memos.clone();
         let replays = workspaces.replays.clone();
@@ -211,6 +217,7 @@ impl Workspaces {
             load_budget,
             ..workspaces
         };
+        // Open the store now, so that a problem with it is reported at startup.
         workspaces.store()?;
         Ok(workspaces)
     }
@@ -220,7 +227,7 @@ impl Workspaces {
         self.environment.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a trial runs in the directory of all others.
+    /// Whether a trial runs in the user's project directory instead of a workspace.
     pub fn is_in_place(&self, start: &StartTrial) -> bool {
         self.remote.is_none() && start.code_snapshot.is_none()
     }
@@ -354,7 +361,8 @@ impl Workspaces {
         let environment = self.worker_variables();
         let fallback = self.directory.parent().unwrap_or(workspace);
         let cache_dir = virtual_environment::cache_dir(environment, fallback);
-        VirtualEnvironment::for_task(task, workspace, true, &cache_dir)
+        let is_copy = true;
+        VirtualEnvironment::for_task(task, workspace, is_copy, &cache_dir)
     }
 
     fn get_inputs(&self, start: &StartTrial, base: &Path) -> Result<(), Error> {
@@ -369,10 +377,10 @@ impl Workspaces {
         }
 
         let directory = task_directory(&start.task, base);
-        // A copy of the project has all of its files, also those that no step has written.
+        // A pattern that matches no artifact may still match a file in the copy of the project.
         let exists_locally = |pattern: &PathPattern| {
             !is_in_place
-                && Matches::new(pattern, &directory, false)
+                && Matches::new(pattern, &directory)
                     .is_ok_and(|mut matches| matches.next().is_some())
         };
         let unpacker = if is_in_place {
@@ -401,12 +409,7 @@ impl Workspaces {
     ) -> Outcome {
         self.publish_environment(&mut outcome);
         let mut catalog = ended.task.catalog.clone();
-        // Files that the step has named while it ran.
-        outcome.outputs.retain(|output| {
-            let path = OutputKind::FileRequest.name_in(&output.key);
-            catalog.put.extend(path.map(str::to_owned));
-            path.is_none()
-        });
+        catalog.put.extend(take_file_requests(&mut outcome));
         match self.store_outputs(outcome.clone(), ended, &catalog, is_awaited) {
             Ok(outcome) => outcome,
             // The step's own failure is more informative.
@@ -499,7 +502,7 @@ impl Workspaces {
             return Err(error);
         }
 
-        // This may be why the step failed, also if another step was at fault.
+        // Steps share their inputs, so a change by another step may be why this one failed.
         let mut text = single_line(&error);
         if let Some(masks) = &ended.masks {
             text = masks.mask_str(&text);
@@ -532,21 +535,7 @@ impl Workspaces {
             return Ok(());
         }
 
-        let mut own = match &ended.workspace {
-            Some(workspace) => vec![workspace.path()],
-            None if self.remote.is_some() => vec![&*ended.directory],
-            None => vec![&*self.root, &*ended.directory],
-        };
-        if !attempt.checkpoint.path().is_symlink() {
-            own.push(attempt.checkpoint.path());
-        }
-        let allowed: Vec<_> = own
-            .into_iter()
-            .flat_map(Path::canonicalize)
-            .chain(sources.own_scratch.clone())
-            .chain(sources.input_paths.iter().cloned())
-            .collect();
-
+        let allowed = self.returnable_dirs(attempt, ended, sources);
         let returner = Returner {
             workspaces: self,
             fence: outcome.fence,
@@ -559,6 +548,28 @@ impl Workspaces {
             listings: Default::default(),
         };
         returner.store(writer, &mut outcome.outputs)
+    }
+
+    /// The canonical paths below which a step's outputs may name files.
+    fn returnable_dirs(
+        &self,
+        attempt: &Attempt,
+        ended: &EndedTrial,
+        sources: &ExtraSources,
+    ) -> Vec<PathBuf> {
+        let mut own = match &ended.workspace {
+            Some(workspace) => vec![workspace.path()],
+            None if self.remote.is_some() => vec![&*ended.directory],
+            None => vec![&*self.root, &*ended.directory],
+        };
+        if !attempt.checkpoint.path().is_symlink() {
+            own.push(attempt.checkpoint.path());
+        }
+        own.into_iter()
+            .flat_map(Path::canonicalize)
+            .chain(sources.own_scratch.clone())
+            .chain(sources.input_paths.iter().cloned())
+            .collect()
     }
 
     /// Uploads blobs to the remote store, if there is one.
@@ -593,8 +604,10 @@ impl Workspaces {
         lock(&self.stall_reason).clone()
     }
 
+    /// Removes blobs and the files unpacked from them. Returns whether all blobs are gone: unless
+    /// the worker is idle, recently used ones stay.
     pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
-        // The copies of projects that no trial has yet may have some of the files, too.
+        // Spare copies and shared inputs may hold the content of these blobs.
         lock(&self.projects).clear();
         self.clear_spare_copies();
         self.inputs.evict(u64::MAX);
@@ -635,16 +648,16 @@ impl Workspaces {
 
     /// The listing of a project, whose files are fetched with it.
     pub(super) fn project(&self, code: Digest) -> Result<Arc<Tree>, Error> {
-        let project = {
+        let slot = {
             let mut projects = lock(&self.projects);
             if projects.len() >= VERIFIED_PROJECTS_MAX && !projects.contains_key(&code) {
                 projects.clear();
             }
             projects.entry(code).or_default().clone()
         };
-        let mut project = lock(&project);
-        if let Some(project) = &*project {
-            return Ok(project.clone());
+        let mut fetched = lock(&slot);
+        if let Some(snapshot) = &*fetched {
+            return Ok(snapshot.clone());
         }
 
         let snapshot = if self.remote.is_some() {
@@ -653,7 +666,7 @@ impl Workspaces {
             code_snapshot::with_available_files(self, code_snapshot::load(self, code)?)?
         };
         ContentReader::new(self).prefetch(snapshot.files().map(|(_, content)| content))?;
-        Ok(project.insert(Arc::new(snapshot)).clone())
+        Ok(fetched.insert(Arc::new(snapshot)).clone())
     }
 
     /// Fetches blobs that are missing or damaged: after a power failure the end of a file may be
@@ -708,6 +721,20 @@ impl BlobSource for Workspaces {
     }
 }
 
+/// Removes the outputs by which a running step asked to store a file, and returns their paths.
+fn take_file_requests(outcome: &mut Outcome) -> Vec<String> {
+    let paths = outcome
+        .outputs
+        .iter()
+        .filter_map(|output| OutputKind::FileRequest.name_in(&output.key))
+        .map(str::to_owned)
+        .collect();
+    outcome
+        .outputs
+        .retain(|output| !OutputKind::FileRequest.matches(&output.key));
+    paths
+}
+
 /// Whether an outcome is small enough, with what tracing will add to it.
 fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
     let reserved = if task.is_traced() {
@@ -739,8 +766,8 @@ fn note_unstored_files(outcome: &mut Outcome, ended: &EndedTrial, catalog: &Cata
     }
 }
 
-/// Whether a retry may succeed. The store has accepted the coordinator, so a denial means that
-/// credentials have expired.
+/// Whether a retry may succeed. That includes `Forbidden`: the coordinator was able to use the
+/// same store, so a denial means that credentials have expired, and they may be renewed.
 pub fn is_transient(error: &Error) -> bool {
     matches!(error.code, Code::Unreachable | Code::Busy | Code::Forbidden)
 }

@@ -7,6 +7,7 @@
 //! base, then the parameters common to a map, then those of one item. Outside of maps, a step may
 //! extend the environment of the step before it.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -61,17 +62,21 @@ pub(super) const BASE_ID: u32 = 1;
 pub type InputPaths = Arc<dyn Fn(&Value) -> Value + Send + Sync>;
 
 /// The key of a shared environment: one run and one scope.
+///
+/// It identifies shared objects by their addresses. The [`SharedEnvironment`] keeps these objects
+/// alive, so that no address is reused while its key is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ScopeKey {
     run: RunNo,
     overlay: Option<usize>,
-    base: usize,
+    base: Option<usize>,
     /// The task, if it has variables of its own.
-    task: usize,
+    task: Option<usize>,
     /// How the steps before a handler or a finalizer ended.
-    preceding: usize,
-    /// The hash of the variables that the worker has found, which may differ between attempts.
-    variables_hash: u64,
+    preceding: Option<usize>,
+    /// The hash of the extra variables, such as secrets, which may differ between attempts. None
+    /// for the environment of a map.
+    variables_hash: Option<u64>,
     /// Whether paths replace the references to files and directories.
     gets_paths: bool,
     gets_variables: bool,
@@ -107,12 +112,13 @@ struct SharedEnvironment {
     /// The file of `$DAGMAR_PARAMETERS`, or for a map that of `$DAGMAR_LISTS`.
     file: PathBuf,
     file_stamp: FileStamp,
-    /// For a map, the parameters that all of its items see. Otherwise empty, except in the latest
-    /// environment, until the next environment takes them. Large values are still references.
-    values: BTreeMap<Arc<str>, Value>,
+    /// The parameters that another environment starts with if it extends this one. Each item of a
+    /// map copies them. Outside of maps, the next step takes them. Empty if this environment cannot
+    /// be extended. Large values are still references.
+    inheritable_values: Parameters,
     /// The bytes still available for parameter variables.
     budget: usize,
-    /// For a map, the variables of `values`.
+    /// For a map, the variables of `inheritable_values`.
     map_variables: Variables,
     /// See [`TrialEnvironment::passed`].
     passed: Variables,
@@ -134,7 +140,7 @@ struct Parent {
 /// The parameters of a step, divided into those that a known environment has and the rest.
 struct Inheritance {
     parent: Option<Parent>,
-    values: Parameters,
+    parent_values: Parameters,
     own_values: Parameters,
 }
 
@@ -265,6 +271,7 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> io::Result<TrialEnvironment> {
         let task = &start.task;
+        let collects_exports = false;
         if task.arguments.is_some()
             && !gets_variables(task)
             && !has_placeholders(task)
@@ -275,11 +282,11 @@ impl Environments {
                 ..start.clone()
             };
             let key = self.share(&without_values, extra_variables, batch)?;
-            let mut environment = self.for_trial(start, key, false)?;
+            let mut environment = self.for_trial(start, key, collects_exports)?;
             environment.additions.set(ARGUMENTS, &text);
             return Ok(environment);
         }
-        self.prepare(start, false, extra_variables, batch)
+        self.prepare(start, collects_exports, extra_variables, batch)
     }
 
     /// The text of the parameters file, if it is short enough for a variable.
@@ -301,39 +308,34 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
-        let task = has_own_variables(&start.task, extra_variables).then_some(&start.task);
-        let preceding = start
-            .preceding_steps
-            .as_ref()
-            .map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
-        let key = ScopeKey {
-            preceding,
-            variables_hash: hash,
-            ..key_of(start, &start.scope, task)
-        };
-        if !self.is_intact(&key) {
-            // Keep the count: running trials will still release the damaged environment.
-            let references = self
-                .by_key
-                .remove(&key)
-                .map_or(0, |damaged| damaged.references);
-            let map = parameters::map_scope(&start.scope, &start.name.maps)
-                .map(|scope| self.define_for_map(start, scope, batch))
-                .transpose()?;
-            let shared = self.define_for_steps(start, map, extra_variables, batch)?;
-            let shared = SharedEnvironment {
-                references,
-                ..shared
-            };
-            if !shared.values.is_empty() {
-                self.latest = Some(key);
-            }
-            self.by_key.insert(key, shared);
+        let key = key_of_trial(start, extra_variables);
+        if self.is_intact(&key) {
+            return Ok(key);
         }
+
+        let references = self.remove_damaged(&key);
+        let map = match parameters::map_scope(&start.scope, &start.name.maps) {
+            Some(scope) => Some(self.define_for_map(start, scope, batch)?),
+            None => None,
+        };
+        let mut shared = self.define_for_steps(start, map, extra_variables, batch)?;
+        shared.references = references;
+        if !shared.inheritable_values.is_empty() {
+            self.latest = Some(key);
+        }
+        self.by_key.insert(key, shared);
         Ok(key)
     }
 
+    /// Forgets an environment that is not intact, if there is one, and returns its reference count.
+    /// The replacement must start with that count, because the holders will release the same key.
+    fn remove_damaged(&mut self, key: &ScopeKey) -> u32 {
+        self.by_key
+            .remove(key)
+            .map_or(0, |damaged| damaged.references)
+    }
+
+    /// Takes a reference to the shared environment `key`, and adds the variables of one trial.
     fn for_trial(
         &mut self,
         start: &StartTrial,
@@ -416,16 +418,20 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> io::Result<SharedEnvironment> {
         let has_own = has_own_variables(&start.task, extra_variables);
-        let is_plain = !has_own && map.is_none() && start.preceding_steps.is_none();
-        let inheritance = self.inherit(start, map, is_plain);
+        // Consecutive steps form a chain, in which each environment extends the one before. A step
+        // with more than parameters stays out of it, or later steps would inherit its variables.
+        let can_chain = !has_own && map.is_none() && start.preceding_steps.is_none();
+        let inheritance = self.inherit(start, map, can_chain);
         let ParameterVariables {
             parent,
             mut entries,
             values,
             is_extensible,
-        } = self.parameter_variables(start, inheritance, is_plain)?;
+        } = self.parameter_variables(start, inheritance, can_chain)?;
 
         self.add_declared_variables(start, &values, &mut entries)?;
+
+        // Parameters and `env` win over `pass_env`, as do the parameters inherited from a map.
         let mut passed = self.passed_variables(&start.task, extra_variables);
         passed.yield_to(&entries);
         if let Some(map) = map.and_then(|key| self.by_key.get(&key))
@@ -468,7 +474,7 @@ impl Environments {
             map,
             file,
             file_stamp,
-            values: if is_extensible {
+            inheritable_values: if is_extensible {
                 values
             } else {
                 BTreeMap::new()
@@ -490,12 +496,12 @@ impl Environments {
         passed
     }
 
-    /// Finds the environment to extend: that of the `map`, or for a plain step the latest one.
+    /// Finds the environment to extend: that of the `map`, or the latest one if `can_chain`.
     fn inherit(
         &mut self,
         start: &StartTrial,
         map: Option<ScopeKey>,
-        is_plain: bool,
+        can_chain: bool,
     ) -> Inheritance {
         if let Some(map) = map.and_then(|key| self.by_key.get(&key)) {
             return Inheritance {
@@ -503,16 +509,16 @@ impl Environments {
                     id: map.id,
                     budget: map.budget,
                 }),
-                values: map.values.clone(),
+                parent_values: map.inheritable_values.clone(),
                 own_values: parameters::of_item(&start.scope),
             };
         }
-        if is_plain && let Some(inheritance) = self.extend_latest(start) {
+        if can_chain && let Some(inheritance) = self.extend_latest(start) {
             return inheritance;
         }
         Inheritance {
             parent: None,
-            values: BTreeMap::new(),
+            parent_values: BTreeMap::new(),
             own_values: start.scope.flatten(),
         }
     }
@@ -522,11 +528,11 @@ impl Environments {
         &self,
         start: &StartTrial,
         inheritance: Inheritance,
-        is_plain: bool,
+        can_chain: bool,
     ) -> io::Result<ParameterVariables> {
         let Inheritance {
             parent,
-            mut values,
+            parent_values: mut values,
             mut own_values,
         } = inheritance;
         self.insert_paths(start, &mut own_values);
@@ -541,13 +547,15 @@ impl Environments {
                 self.add_parameter_variables(start, &own_values, &mut parent.budget, &mut entries)?;
             // If the budget ran out, start again from the base, so that which variables are dropped
             // does not depend on the previous step. Items of a map always have the same parent.
-            if fit || !is_plain {
+            // They are the only steps that have a parent without being in a chain.
+            let is_map_item = !can_chain;
+            if fit || is_map_item {
                 values.extend(own_values);
                 return Ok(ParameterVariables {
                     parent,
                     entries,
                     values,
-                    is_extensible: is_plain,
+                    is_extensible: can_chain,
                 });
             }
         }
@@ -563,7 +571,7 @@ impl Environments {
             parent,
             entries,
             values,
-            is_extensible: is_plain && fit,
+            is_extensible: can_chain && fit,
         })
     }
 
@@ -571,7 +579,7 @@ impl Environments {
     fn extend_latest(&mut self, start: &StartTrial) -> Option<Inheritance> {
         let key = self.latest.take()?;
         let latest = self.by_key.get_mut(&key)?;
-        let values = std::mem::take(&mut latest.values);
+        let parent_values = std::mem::take(&mut latest.inheritable_values);
         let scope = &latest.scope;
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
         if key.run != start.name.run
@@ -589,7 +597,7 @@ impl Environments {
                 id: latest.id,
                 budget: latest.budget,
             }),
-            values,
+            parent_values,
             own_values: added.into_iter().collect(),
         })
     }
@@ -606,15 +614,12 @@ impl Environments {
             overlay: ValueView::default(),
             base: Some(scope.clone()),
         };
-        let key = key_of(start, &map_scope, None);
+        let key = key_of_scope(start, &map_scope);
         if self.is_intact(&key) {
             return Ok(key);
         }
 
-        let references = self
-            .by_key
-            .remove(&key)
-            .map_or(0, |damaged| damaged.references);
+        let references = self.remove_damaged(&key);
         let lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
@@ -630,7 +635,7 @@ impl Environments {
             map: None,
             file,
             file_stamp,
-            values,
+            inheritable_values: values,
             budget,
             map_variables: entries,
             passed: Variables::default(),
@@ -661,7 +666,8 @@ impl Environments {
             .map_or_else(|| value.clone(), |input_paths| input_paths(value))
     }
 
-    /// The texts of large values get their paths when they are read.
+    /// Replaces references to files by paths, if the step gets paths. References inside a large
+    /// value are replaced later, when its text is read.
     fn insert_paths(&self, start: &StartTrial, values: &mut Parameters) {
         for value in values.values_mut() {
             *value = self.as_parameter(start, value);
@@ -700,25 +706,7 @@ impl Environments {
         let reader = self.reader(start);
         let mut total_bytes = 0;
         for (name, template) in &start.task.environment.env {
-            let failure = OnceCell::new();
-            let delivered = |name: &str| {
-                // The parameters of a function still have their references.
-                let value = self.with_paths(values.get(name)?);
-                let error = match reader.read_short(&value, &|text| self.with_paths(text)) {
-                    Ok(Some(value)) => return Some(value),
-                    Ok(None) => invalid_data(BindError::in_template(
-                        "env",
-                        template,
-                        TemplateError::TooLong,
-                    )),
-                    Err(error) => value_error(start, name, &error),
-                };
-                failure.get_or_init(|| error);
-                None
-            };
-            let value = parameters::substitute(template, &start.scope, &delivered)
-                .map_err(|error| failure.into_inner().unwrap_or(error))?;
-
+            let value = self.fill_placeholders(start, template, values, &reader)?;
             total_bytes += value.len();
             if total_bytes > ENVIRONMENT_BYTES_MAX {
                 let limit = ENVIRONMENT_BYTES_MAX >> 20;
@@ -733,6 +721,35 @@ impl Environments {
             }
         }
         Ok(())
+    }
+
+    fn fill_placeholders<'t>(
+        &self,
+        start: &StartTrial,
+        template: &'t str,
+        values: &Parameters,
+        reader: &ValueReader<'_>,
+    ) -> io::Result<Cow<'t, str>> {
+        // The lookup can only tell `substitute` that a value is missing. The real reason is kept
+        // here, and replaces the error of `substitute`.
+        let first_failure = OnceCell::new();
+        let delivered = |name: &str| {
+            // `env` always gets paths, even for a function, whose parameters keep their references.
+            let value = self.with_paths(values.get(name)?);
+            let error = match reader.read_short(&value, &|text| self.with_paths(text)) {
+                Ok(Some(value)) => return Some(value),
+                Ok(None) => invalid_data(BindError::in_template(
+                    "env",
+                    template,
+                    TemplateError::TooLong,
+                )),
+                Err(error) => value_error(start, name, &error),
+            };
+            first_failure.get_or_init(|| error);
+            None
+        };
+        parameters::substitute(template, &start.scope, &delivered)
+            .map_err(|error| first_failure.into_inner().unwrap_or(error))
     }
 
     fn define(&mut self, base_id: u32, entries: &Variables, batch: &mut RequestBatch) -> u32 {
@@ -862,27 +879,39 @@ fn has_startup_modules(task: &Task) -> bool {
     task.is_traced() && runs_directly(task)
 }
 
-fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
-    let base = scope
-        .base
-        .as_ref()
-        .map_or(0, |base| Arc::as_ptr(base) as usize);
-    let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
+fn address_of<T>(shared: &Arc<T>) -> usize {
+    Arc::as_ptr(shared) as usize
+}
+
+/// The key of the environment in which a trial runs.
+fn key_of_trial(start: &StartTrial, extra_variables: &[(String, Vec<u8>)]) -> ScopeKey {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    ScopeKey {
+        task: has_own_variables(&start.task, extra_variables).then(|| address_of(&start.task)),
+        preceding: start.preceding_steps.as_ref().map(address_of),
+        variables_hash: Some(hasher.hash_one(extra_variables)),
+        ..key_of_scope(start, &start.scope)
+    }
+}
+
+/// The key of an environment that has nothing but the parameters of `scope`.
+fn key_of_scope(start: &StartTrial, scope: &Scope) -> ScopeKey {
     ScopeKey {
         run: start.name.run,
         overlay: scope.overlay.identity(),
-        base,
-        task,
-        preceding: 0,
-        variables_hash: 0,
+        base: scope.base.as_ref().map(address_of),
+        task: None,
+        preceding: None,
+        variables_hash: None,
         gets_paths: gets_paths(&start.task),
         gets_variables: gets_variables(&start.task),
     }
 }
 
-/// Whether a task finds its parameters in variables. A cached function does not, because its key
-/// has only the parameters that it asks for, and no tracer sees the use of a variable. Neither
-/// does a function that is called with exactly its `with`.
+/// Whether a task finds its parameters in variables. Two kinds of Python function do not:
+/// * A cached one. Its cache key has only the parameters that it asks for, and the tracer could not
+///   notice that it reads another one from a variable.
+/// * One that is called with exactly the arguments in its `with`.
 pub fn gets_variables(task: &Task) -> bool {
     let Function::Process(TaskCommand::Python(function)) = &task.function else {
         return true;
@@ -950,13 +979,11 @@ impl ParameterFile {
     /// Recognizes such a file among those of a worker.
     pub fn of(path: &Path) -> Option<ParameterFile> {
         let (_, extension) = path.file_name()?.to_str()?.split_once('.')?;
+        if !path.parent()?.ends_with(PARAMETERS_DIR) {
+            return None;
+        }
         let mut kinds = [ParameterFile::Parameters, ParameterFile::Lists].into_iter();
-        kinds.find(|kind| {
-            kind.extension() == extension
-                && path
-                    .parent()
-                    .is_some_and(|dir| dir.ends_with(PARAMETERS_DIR))
-        })
+        kinds.find(|kind| kind.extension() == extension)
     }
 
     fn extension(self) -> &'static str {
@@ -1000,7 +1027,7 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Vari
 fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
     let name = &start.name;
     let mut entries = Variables::default();
-    let key = format_step_reference(&name.run_id, &name.path);
+    let step = format_step_reference(&name.run_id, &name.path);
     entries.set("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
     entries.set(
         METRICS,
@@ -1016,19 +1043,14 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
     }
 
     entries.set("DAGMAR_FENCE", start.fence.to_string().as_bytes());
-    entries.set("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
-    // The idempotency key includes a hash of the item, because after a retry the same index of a
-    // list can hold another item.
-    let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
-        Some(parameters::file_text(&start.scope.flatten()))
-    } else {
-        parameters::items_identity(&start.scope, &name.maps)
-    };
-
-    let items = items.map_or_else(String::new, |items| {
-        format!(":{:.8}", Digest::of(items.as_bytes()))
-    });
-    entries.set("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());
+    entries.set(
+        "DAGMAR_TRIAL",
+        format!("{step}:{}", name.attempt).as_bytes(),
+    );
+    entries.set(
+        "DAGMAR_IDEMPOTENCY_KEY",
+        idempotency_key(start, &step).as_bytes(),
+    );
     if !name.indices.is_empty() {
         let indices: Vec<String> = name.indices.iter().map(u32::to_string).collect();
         entries.set("DAGMAR_ITEM", indices.join(".").as_bytes());
@@ -1036,11 +1058,28 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
     entries
 }
 
+/// In a map, the key includes a hash of the item, because after a retry the same index of a list
+/// can hold another item.
+fn idempotency_key(start: &StartTrial, step: &str) -> String {
+    let name = &start.name;
+    let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
+        // A step with `with` sees only its arguments, so they stand in for the item.
+        Some(parameters::file_text(&start.scope.flatten()))
+    } else {
+        parameters::items_identity(&start.scope, &name.maps)
+    };
+    match items {
+        Some(items) => format!("{step}:{:.8}", Digest::of(items.as_bytes())),
+        None => step.to_owned(),
+    }
+}
+
 /// Identifies a version of a file, to detect its replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileStamp {
     inode: u64,
-    changed: (i64, i64),
+    ctime: i64,
+    ctime_nanos: i64,
 }
 
 impl FileStamp {
@@ -1048,7 +1087,8 @@ impl FileStamp {
         let metadata = fs::symlink_metadata(file)?;
         Ok(FileStamp {
             inode: metadata.ino(),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
+            ctime: metadata.ctime(),
+            ctime_nanos: metadata.ctime_nsec(),
         })
     }
 }

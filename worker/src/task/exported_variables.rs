@@ -38,14 +38,20 @@ use crate::run_as;
 /// The text works in dash and bash, with any `set` options, IFS and umask that the script leaves
 /// behind. Traps in subshells are not touched. After `exec` there are no exports.
 const PREAMBLE: &str = concat!(
+    // DAGMAR_LINE is a newline: the default IFS without its space and its tab.
     "DAGMAR_EXPORTS=$DAGMAR_OUTPUT.exports;DAGMAR_LINE=${IFS#??};",
+    // Our trap. `&&:` keeps `set -e` from acting on the status, and the redirection hides `set -x`.
     "DAGMAR_END='{ dagmar_end&&:;} 2>/dev/null';",
+    // Writes the exports, or else empties their file, and returns the status that it found.
     r#"dagmar_end(){ set -- "$?";{ \export -p;}>|"$DAGMAR_EXPORTS"||{ :;}>|"$DAGMAR_EXPORTS"||:;"#,
     r#"return "$1";};"#,
+    // Stands in for `trap`: sets the trap, and calls `dagmar_both` if it is one for EXIT.
     r#"dagmar_trap(){ trap "$@"||return;for DAGMAR_WORD do case $DAGMAR_WORD in "#,
     r#"0|EXIT|exit|SIGEXIT)dagmar_both "$@";return;;esac;done;};"#,
+    // Combines the two EXIT traps, except in a subshell, whose real pid differs from `$$`.
     r#"dagmar_both(){ IFS=' ' read -r DAGMAR_PID DAGMAR_WORD 2>/dev/null </proc/self/stat"#,
     r#"&&[ "$DAGMAR_PID" = "$$" ]||return 0;[ "$1" != -- ]||shift;"#,
+    // An option such as `-p` sets no trap. A reset such as `trap - EXIT` becomes the action `:`.
     "case $1 in -?*)return;;-|EXIT|exit|SIGEXIT|[0-9]|[0-9][0-9])set -- :;;esac;",
     r#"trap "$DAGMAR_END;$1$DAGMAR_LINE$DAGMAR_END" EXIT;};"#,
     r#"alias trap=dagmar_trap;trap "$DAGMAR_END" EXIT; "#,
@@ -79,12 +85,14 @@ pub fn with_preamble<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, 
 
     let start = script.len() - script.trim_start_matches([' ', '\t', '\n']).len();
     let (blank, text) = script.split_at(start);
-    // The shell expands an alias only after the line that defines it.
+    // The shell expands an alias only after the line that defines it, so a `trap` at the start of
+    // the script is replaced here.
     let result = match text.strip_prefix("trap") {
         Some(rest) if rest.starts_with([' ', '\t']) => {
             format!("{preamble}{blank}dagmar_trap{rest}")
         }
-        // `trap` later in the first line: correct exports matter more than line numbers.
+        // For a `trap` later in the first line, the script moves down by a line. Correct exports
+        // matter more than line numbers.
         _ if script
             .lines()
             .next()
@@ -122,7 +130,7 @@ pub fn recreate(path: &Path) -> io::Result<fs::File> {
     files::remove_if_exists(path).map_err(io::Error::other)?;
     let file = fs::File::create_new(path)?;
     if let Some(user) = run_as::current() {
-        // By now the path may name another file.
+        // Use the descriptor, because a step may have replaced the file at the path by now.
         fchown(&file, Some(user.uid), Some(user.gid))?;
     }
     Ok(file)
@@ -161,6 +169,7 @@ pub fn outputs(
 
     let mut changed = BTreeMap::new();
     let exported = parse_variables(exports, returns)?;
+    // The prefixes are in increasing precedence, so a later one overwrites an earlier one.
     for prefix in PREFIXES {
         for (variable, text) in &exported {
             let is_known = |name: &str| parameters.get(name).is_some();
@@ -255,29 +264,18 @@ fn parse_variables(
             });
         };
 
-        // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
-        // is a list of bash, and `-Ax` a table.
-        let is_list = words.get(1).is_some_and(|flags| {
-            flags.starts_with(b"-") && flags.iter().any(|flag| b"aA".contains(flag))
-        });
-        let Some(word) = words
-            .into_iter()
-            .skip(1)
-            .find(|word| !word.starts_with(b"-"))
+        let Some(Assignment {
+            name,
+            text,
+            is_array,
+        }) = Assignment::parse(&words)
         else {
-            continue;
-        };
-
-        let Some(equals) = word.iter().position(|byte| *byte == b'=') else {
-            continue;
-        };
-        let Ok(name) = std::str::from_utf8(&word[..equals]) else {
             continue;
         };
 
         let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
-            if is_list {
+            if is_array {
                 let reason = "shell arrays are not supported; write JSON to $DAGMAR_OUTPUT, \
                               such as `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
                 let location = OutputLocation::Variable(name.to_owned());
@@ -286,10 +284,33 @@ fn parse_variables(
                     reason: reason.to_owned(),
                 });
             }
-            exported.insert(name.to_owned(), word[equals + 1..].to_vec());
+            exported.insert(name.to_owned(), text.to_vec());
         }
     }
     Ok(exported)
+}
+
+/// One command in the output of `export -p`: `export name=text` or `declare -x name=text`.
+struct Assignment<'a> {
+    name: &'a str,
+    text: &'a [u8],
+    /// Bash writes `declare -ax` for an array, and `declare -Ax` for an associative one.
+    is_array: bool,
+}
+
+impl<'a> Assignment<'a> {
+    /// None if the variable has no value, or its name is not UTF-8.
+    fn parse(words: &'a [Vec<u8>]) -> Option<Self> {
+        let (_builtin, arguments) = words.split_first()?;
+        let flags = arguments.first()?.strip_prefix(b"-").unwrap_or_default();
+        let word = arguments.iter().find(|word| !word.starts_with(b"-"))?;
+        let equals = word.iter().position(|byte| *byte == b'=')?;
+        Some(Assignment {
+            name: std::str::from_utf8(&word[..equals]).ok()?,
+            text: &word[equals + 1..],
+            is_array: flags.contains(&b'a') || flags.contains(&b'A'),
+        })
+    }
 }
 
 #[cfg(test)]

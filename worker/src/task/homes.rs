@@ -23,8 +23,13 @@ const TEMP_SUBDIR: &str = "tmp";
 
 pub struct RunHomes {
     root: PathBuf,
-    /// Each with the time at which it was last seen in use.
-    homes: Mutex<HashMap<PathBuf, (Arc<RunHome>, Instant)>>,
+    homes: Mutex<HashMap<PathBuf, TrackedHome>>,
+}
+
+struct TrackedHome {
+    /// Each running step of the run holds another reference.
+    home: Arc<RunHome>,
+    last_used: Instant,
 }
 
 pub struct RunHome(PathBuf);
@@ -37,14 +42,14 @@ impl RunHomes {
             homes: Mutex::default(),
         };
         for entry in fs::read_dir(&homes.root).into_iter().flatten().flatten() {
-            homes.hold(entry.path());
+            homes.track(entry.path());
         }
         homes
     }
 
     /// The home of a run, which does not expire while the result is alive.
     pub fn acquire(&self, run: RunNo) -> io::Result<Arc<RunHome>> {
-        let home = self.hold(self.root.join(run.to_string()));
+        let home = self.track(self.root.join(run.to_string()));
         let create = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
         create(&home.0)?;
         if let Some(user) = run_as::current() {
@@ -56,33 +61,42 @@ impl RunHomes {
         Ok(home)
     }
 
-    fn hold(&self, path: PathBuf) -> Arc<RunHome> {
+    fn track(&self, path: PathBuf) -> Arc<RunHome> {
         let mut homes = lock(&self.homes);
         let now = Instant::now();
-        let new = |path: &PathBuf| (Arc::new(RunHome(path.clone())), now);
-        let (home, last_used) = homes.entry(path).or_insert_with_key(new);
-        *last_used = now;
-        home.clone()
+        let tracked = homes.entry(path).or_insert_with_key(|path| TrackedHome {
+            home: Arc::new(RunHome(path.clone())),
+            last_used: now,
+        });
+        tracked.last_used = now;
+        tracked.home.clone()
     }
 
-    /// Takes away the homes that were unused for `idle_time`, and returns what is left to delete.
+    /// Renames the homes that were unused for `idle_time`, and returns their new paths for the
+    /// caller to delete. A step that starts during the deletion thus gets a fresh home.
     pub fn expire(&self, now: Instant, idle_time: Duration) -> Vec<PathBuf> {
-        let mut trash = Vec::new();
-        lock(&self.homes).retain(|path, (home, last_used)| {
-            if Arc::strong_count(home) > 1 {
-                *last_used = now;
-            } else if now.duration_since(*last_used) >= idle_time {
-                // Rename it first, because another step of the run may start while its files are
-                // being deleted.
-                let renamed = path.with_extension("old");
-                if fs::rename(path, &renamed).is_err() {
-                    return path.exists();
-                }
-                trash.push(renamed);
-                return false;
+        let mut homes = lock(&self.homes);
+        let mut expired = Vec::new();
+        for (path, tracked) in homes.iter_mut() {
+            let is_in_use = Arc::strong_count(&tracked.home) > 1;
+            if is_in_use {
+                tracked.last_used = now;
+            } else if now.duration_since(tracked.last_used) >= idle_time {
+                expired.push(path.clone());
             }
-            true
-        });
+        }
+
+        let mut trash = Vec::new();
+        for path in expired {
+            let renamed = path.with_extension("old");
+            if fs::rename(&path, &renamed).is_ok() {
+                trash.push(renamed);
+            } else if path.exists() {
+                // The next call tries again.
+                continue;
+            }
+            homes.remove(&path);
+        }
         trash
     }
 }

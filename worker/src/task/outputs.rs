@@ -40,8 +40,10 @@ const SLOW_IMPORTS: &str = "\u{1e}slow imports=";
 
 const EXECUTABLE_KEYS: [&str; 2] = [OBJECT_KEY, EXPRESSION_KEY];
 
-/// Reads all outputs of a task, sorted by name. `parameters` are those of a script whose
-/// exports count, `returns` the variables that it declares.
+/// Reads all outputs of a task, sorted by name.
+///
+/// For a script whose exported variables are outputs too, `parameters` has the values that it was
+/// given, and `returns` the variables that it declares. For any other task, `parameters` is None.
 pub fn collect(
     path: &Path,
     parameters: Option<&Scope>,
@@ -109,6 +111,7 @@ fn check_is_data(name: &str, value: &Value) -> Result<(), ReservedKey> {
     if !json.starts_with(['{', '[']) {
         return Ok(());
     }
+    // A `Value` has normalized spacing and escapes, so a key can be spelled in only this way.
     for key in EXECUTABLE_KEYS {
         if json.contains(&format!("\"{key}\": ")) {
             return Err(ReservedKey {
@@ -200,21 +203,18 @@ pub fn append_identity(path: &Path, identity: &OutputValue) -> io::Result<()> {
 
 /// Reads the code identities of a failed task, of which nothing else counts.
 pub fn read_identities(path: &Path) -> Vec<OutputValue> {
-    let mut content = read(path, OutputLocation::File, VALUES_BYTES_MAX)
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    // Parse only the identity lines at the end: what a failed task wrote may be malformed.
-    let is_reserved = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
-    let lines = content
+    let Ok(Some(content)) = read(path, OutputLocation::File, VALUES_BYTES_MAX) else {
+        return Vec::new();
+    };
+    // Identities are appended after the task has ended, so they are the last lines. Parse only
+    // those: what a failed task wrote may be malformed.
+    let trailer_bytes: usize = content
         .rsplit(|byte| *byte == b'\n')
-        .take_while(|line| is_reserved(line));
-    let bytes = lines
-        .map(|line| line.len() + 1)
-        .sum::<usize>()
-        .min(content.len());
-    let trailer = content.split_off(content.len() - bytes);
-    parse(&trailer, &ParameterKinds::default()).unwrap_or_default()
+        .take_while(|line| line.is_empty() || line.starts_with(CODE.as_bytes()))
+        .map(|line| line.len() + "\n".len())
+        .sum();
+    let trailer = &content[content.len().saturating_sub(trailer_bytes)..];
+    parse(trailer, &ParameterKinds::default()).unwrap_or_default()
 }
 
 /// Removes a task's files for outputs, even if they are directories.
@@ -265,17 +265,19 @@ struct Ranked {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precedence {
-    /// Variables, and what the API has set: of the items of a map, the last one counts.
+    /// A Python step has set the value in a variable or through the API. This is the lowest.
     Set,
+    /// A plain line `name=value`.
     Line,
+    /// A Python function has returned the value.
     Returned,
 }
 
-/// Parses lines `name=value`, or `name<<END`, lines, `END`, and typed ones. The last value of a
-/// name wins.
+/// Parses lines `name=value`, or `name<<END`, lines, `END`, and typed ones. Of several values for
+/// one name, the last one with the highest [`Precedence`] wins.
 pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, BadOutput> {
     let mut values: BTreeMap<&str, Ranked> = BTreeMap::new();
-    let mut others: BTreeMap<Arc<str>, OutputValue> = BTreeMap::new();
+    let mut records: BTreeMap<Arc<str>, OutputValue> = BTreeMap::new();
     let mut lines = Lines {
         rest: bytes,
         number: 0,
@@ -286,15 +288,14 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         }
         let number = lines.number;
         let bad = |reason: &str| bad_line(number, reason);
-        if values.len() + others.len() > OUTPUTS_MAX {
+        if values.len() + records.len() > OUTPUTS_MAX {
             return Err(bad(&format!(
                 "a step can have at most {OUTPUTS_MAX} outputs; combine them into one JSON value"
             )));
         }
 
-        if let Some(other) = parse_other(line) {
-            let other = other.ok_or_else(|| bad("invalid file record"))?;
-            others.insert(other.key.clone(), other);
+        if let Some(record) = parse_record(line).map_err(|_| bad("invalid file record"))? {
+            records.insert(record.key.clone(), record);
             continue;
         }
 
@@ -321,7 +322,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             VALUES_BYTES_MAX,
         ));
     }
-    Ok(by_name(others, values))
+    Ok(by_name(records, values))
 }
 
 /// Parses the `line` that was read last: `name=value`, or `name<<END` with the lines that follow.
@@ -385,10 +386,10 @@ fn add_ranked<'a>(
 
 /// All outputs, sorted by name.
 fn by_name(
-    others: BTreeMap<Arc<str>, OutputValue>,
+    records: BTreeMap<Arc<str>, OutputValue>,
     values: BTreeMap<&str, Ranked>,
 ) -> Vec<OutputValue> {
-    let mut sorted = others;
+    let mut sorted = records;
     for (name, Ranked { precedence, value }) in values {
         let key = OutputKind::Parameter.key(name);
         let source = match precedence {
@@ -400,22 +401,31 @@ fn by_name(
     sorted.into_values().collect()
 }
 
-/// Parses a line that names a file to store or a code identity. None if the line is a value, and
-/// `Some(None)` if it is malformed.
-fn parse_other(line: &str) -> Option<Option<OutputValue>> {
-    let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
+struct MalformedRecord;
+
+/// Parses a *record*: a line with a file to store, slow imports or a code identity. None for any
+/// other line.
+fn parse_record(line: &str) -> Result<Option<OutputValue>, MalformedRecord> {
+    let text = |json| {
+        let value = Value::parse(json).map_err(|_| MalformedRecord)?;
+        value.as_text().ok_or(MalformedRecord)
+    };
     if let Some(path) = line.strip_prefix(PUT_FILE) {
-        return Some(text(path).map(|path| artifact::file_request(&path)));
+        return Ok(Some(artifact::file_request(&text(path)?)));
     }
     if let Some(modules) = line.strip_prefix(SLOW_IMPORTS) {
-        return Some(text(modules).map(|modules| OutputValue {
+        return Ok(Some(OutputValue {
             key: OutputKind::SlowImports.key(""),
-            value: Value::text(&modules),
+            value: Value::text(&text(modules)?),
             source: OutputSource::File,
         }));
     }
-    let (kind, identifier) = line.strip_prefix(CODE)?.split_once('=')?;
-    Some(text(identifier).map(|identifier| code_identity::output(kind, &identifier)))
+    if let Some(identity) = line.strip_prefix(CODE)
+        && let Some((kind, identifier)) = identity.split_once('=')
+    {
+        return Ok(Some(code_identity::output(kind, &text(identifier)?)));
+    }
+    Ok(None)
 }
 
 /// Parses a typed line after its mark.
@@ -439,9 +449,9 @@ fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Pr
 }
 
 fn too_large(location: OutputLocation, subject: &str, max_bytes: usize) -> BadOutput {
-    let max_bytes = max_bytes >> 20;
+    let max_mib = max_bytes >> 20;
     let reason =
-        format!("{subject} exceeds {max_bytes} MiB; store large data as an artifact instead");
+        format!("{subject} exceeds {max_mib} MiB; store large data as an artifact instead");
     BadOutput { location, reason }
 }
 

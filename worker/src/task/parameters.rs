@@ -88,8 +88,9 @@ pub fn write_file(
     Ok(out.flush()?)
 }
 
-/// A value of `env` with the placeholders that the coordinator has left, such as the paths of
-/// files. `delivered` looks up a parameter, with paths in place of references. Fails with `InvalidData`.
+/// Fills in the placeholders that the coordinator has left in a value of `env`, such as the paths
+/// of files. `delivered` looks up a parameter, with paths in place of references. Fails with
+/// `InvalidData`.
 pub fn substitute<'t>(
     text: &'t str,
     scope: &Scope,
@@ -146,14 +147,17 @@ pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Valu
         return scope.for_each(visit);
     };
 
+    // Compare the values too: an inner map may have an ordinary parameter with the name of an outer
+    // map's list.
     let lists = lists(map, maps);
     map.for_each(&mut |name, value| {
         if !lists.get(name).is_some_and(|list| list.ptr_eq(value)) {
             visit(name, value);
         }
     });
-    for frame in scope.base.as_deref().into_iter().chain([scope]) {
-        frame
+    let item_scope = scope.base.as_deref();
+    for layer in item_scope.into_iter().chain([scope]) {
+        layer
             .overlay
             .for_each(&mut |name, _, value| visit(name, value));
     }
@@ -242,6 +246,7 @@ pub fn add_variables(
     true
 }
 
+/// A variable takes two bytes more than its name and its value: `=` and a final NUL.
 fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
     let prefixed: usize = PREFIXES
         .iter()

@@ -50,6 +50,8 @@ impl PassEnvRules {
         !self.withheld.contains(name) && passed.value(&name.to_string_lossy()).is_none()
     }
 
+    /// The variables to set or remove for a task; none if it has no `pass_env`.
+    ///
     /// `provided` are the variables that the worker has found for the task: its secrets, its home
     /// and its virtual environment. `library` is the directory of the Python SDK.
     pub(super) fn changes(
@@ -76,12 +78,14 @@ impl PassEnvRules {
             }
         }
 
+        // Restore what every step needs: unbuffered output, and the SDK in its search path.
         changes.set(PYTHON_UNBUFFERED, b"1");
         let drops_python_path = inherits
             && (passed.contains(PYTHON_PATH) || self.withheld.contains(OsStr::new(PYTHON_PATH)));
         if drops_python_path {
             changes.set(PYTHON_PATH, &self.python_path("", library));
         }
+        // Nothing above may remove or replace a provided variable. Only submitted values do.
         changes.yield_to(&provided);
 
         for (name, value) in passed.values() {

@@ -161,8 +161,10 @@ pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf>
     if inherited.iter().any(|(name, _)| name == "SUDO_UID") {
         return None;
     }
+    // Without a home directory, the empty fallback gives a relative path, which is refused below.
     let dir = virtual_environment::cache_dir(inherited, Path::new("")).with_file_name("sdk");
     let user = rustix::process::geteuid().as_raw();
+    // The directory, or its nearest existing ancestor, is ours and not world-writable.
     let is_own = |dir: &Path| {
         let nearest = dir.ancestors().find_map(|dir| dir.metadata().ok());
         nearest.is_some_and(|metadata| metadata.uid() == user && metadata.mode() & 0o002 == 0)
@@ -256,7 +258,7 @@ impl PythonSdk {
         install_library(&self.own_dir)
     }
 
-    /// Names the project that outlives its trials.
+    /// Sets the project directory of the trials that run in place.
     pub fn in_place(self, project: &Path) -> PythonSdk {
         PythonSdk {
             in_place: project.to_owned(),
@@ -272,7 +274,8 @@ impl PythonSdk {
     /// The virtual environment of a task that runs in place. Other tasks get theirs from their
     /// workspace.
     pub fn environment(&self, task: &Task) -> ResolvedEnvironment {
-        VirtualEnvironment::for_task(task, &self.in_place, false, &self.environments)
+        let is_copy = false;
+        VirtualEnvironment::for_task(task, &self.in_place, is_copy, &self.environments)
     }
 
     /// The command line for a function of the project in `directory`, and its interpreter. None if
@@ -329,6 +332,8 @@ impl PythonSdk {
         self.pack(&interpreter, "notebook", &argv, task)
     }
 
+    /// Builds `INTERPRETER main.py MODE ARGUMENTS...`, followed by `name=kind` for each value that
+    /// the task returns.
     fn pack(
         &self,
         interpreter: &Path,
@@ -369,7 +374,7 @@ impl PythonSdk {
                 &task.environment.base_dir,
                 configured,
             ));
-            return match in_virtual_env(&path) {
+            return match virtual_env_interpreter(&path) {
                 Some(python) => python,
                 None if configured.contains('/') => path,
                 // A name such as `python3.12`, to be found in PATH.
@@ -389,12 +394,12 @@ impl PythonSdk {
             .map(|path| directory.join(path))
             .or(self.virtual_env.clone());
         active
-            .and_then(|path| in_virtual_env(&path))
+            .and_then(|path| virtual_env_interpreter(&path))
             .unwrap_or_else(|| "python3".into())
     }
 }
 
-fn in_virtual_env(path: &Path) -> Option<PathBuf> {
+fn virtual_env_interpreter(path: &Path) -> Option<PathBuf> {
     let names = ["bin/python3", "bin/python"];
     names
         .iter()

@@ -41,10 +41,14 @@ pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
         let Some(value) = scope.get(name) else {
             continue;
         };
+        if found.insert(name.into(), value.clone()).is_some() {
+            continue;
+        }
+
         let json = value.raw_json();
         // An expression can refer to other arguments. Search its text for their quoted names, which
         // may find too many but misses none.
-        if found.insert(name.into(), value.clone()).is_none() && json.contains(EXPRESSION_KEY) {
+        if json.contains(EXPRESSION_KEY) {
             pending.extend(names().filter(|name| json.contains(Value::text(name).raw_json())));
         }
     }

@@ -44,8 +44,9 @@ struct UsedCache {
     last_used: Instant,
 }
 
-/// Everything about a trial that a command can see. Variables are the same for all trials of a
-/// worker, and each cache distinguishes sources by all of their settings.
+/// The files that a command for secrets can see. Its result may depend on them, so only trials
+/// with the same files share a cache. The key needs neither the variables, which are the same for
+/// all trials, nor the command, by which each cache is indexed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum SecretCacheKey {
     /// A run without a code snapshot, whose project has no identity.
@@ -185,28 +186,32 @@ impl SecretCache {
             command
         };
         for (source, names) in self.to_fetch(task) {
-            let Some(lookup) = secrets::fetch(source, &names, command) else {
+            let Some(lookups) = secrets::fetch(source, &names, command) else {
                 continue;
             };
 
-            // Secrets that are only masked need not exist.
-            let failures = names.iter().zip(&lookup).filter(|(name, lookup)| {
-                lookup.is_err()
-                    && *source == task.secrets.source
-                    && task.secrets.names.iter().any(|required| required == **name)
-            });
+            let failures = names
+                .iter()
+                .zip(&lookups)
+                .filter(|(name, lookup)| lookup.is_err() && is_required(task, source, name));
             metrics::counter!(SECRET_FAILURES).increment(failures.count() as u64);
-            let fetched_at = Instant::now();
-            let names = names.into_iter().map(str::to_owned);
-            let cached = names
-                .zip(lookup)
-                .map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
-            let mut by_source = lock(&self.by_source);
-            by_source.entry(source.clone()).or_default().extend(cached);
-            let values = by_source.values().flat_map(HashMap::values);
-            let bytes = values.flat_map(|cached| &cached.lookup).map(Vec::len).sum();
-            self.bytes.store(bytes, Ordering::Relaxed);
+            self.insert(source, &names, lookups);
         }
+    }
+
+    /// `lookups` has the result for each of `names`, in the same order.
+    fn insert(&self, source: &SecretSource, names: &[&str], lookups: Vec<SecretLookup>) {
+        let fetched_at = Instant::now();
+        let mut by_source = lock(&self.by_source);
+        let by_name = by_source.entry(source.clone()).or_default();
+        for (&name, lookup) in names.iter().zip(lookups) {
+            by_name.insert(name.to_owned(), CachedSecret { lookup, fetched_at });
+        }
+
+        let all_cached = by_source.values().flat_map(HashMap::values);
+        let values = all_cached.filter_map(|cached| cached.lookup.as_ref().ok());
+        self.bytes
+            .store(values.map(Vec::len).sum(), Ordering::Relaxed);
     }
 
     fn bytes(&self) -> usize {
@@ -224,17 +229,14 @@ impl SecretCache {
     /// The names to fetch from each source. A missing secret is fetched every time, unless it is
     /// only needed for masking.
     fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
-        let cached_secrets = lock(&self.by_source);
-        let required = &task.secrets.names;
+        let by_source = lock(&self.by_source);
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for (source, name) in task.secrets.all() {
             if !source.is_external() {
                 continue;
             }
-            let is_optional = *source != task.secrets.source || !required.contains(name);
-            let cached = cached_secrets
-                .get(source)
-                .and_then(|cached_secrets| cached_secrets.get(name));
+            let is_optional = !is_required(task, source, name);
+            let cached = by_source.get(source).and_then(|by_name| by_name.get(name));
             let is_fresh = cached.is_some_and(|cached| {
                 cached.fetched_at.elapsed() < TTL && (is_optional || cached.lookup.is_ok())
             });
@@ -244,6 +246,12 @@ impl SecretCache {
         }
         to_fetch
     }
+}
+
+/// Whether a task cannot start without a secret. Others, such as those that are only masked, need
+/// not exist.
+fn is_required(task: &Task, source: &SecretSource, name: &str) -> bool {
+    *source == task.secrets.source && task.secrets.names.iter().any(|required| required == name)
 }
 
 #[cfg(test)]

@@ -86,6 +86,7 @@ impl SecretGrants {
         .concat()
     }
 
+    /// The grants of a file. A file that no flag names belongs to the default namespace.
     fn of_file(&self, name: &str) -> Vec<Granted<String>> {
         let mut grants = self.secret_file.clone();
         grants.retain(|grant| grant.value == name);
@@ -130,13 +131,14 @@ impl HostSecrets {
         names.filter_map(variable).collect()
     }
 
-    pub(super) fn has_file(&self, name: &str) -> bool {
+    pub(super) fn may_read_file(&self, name: &str) -> bool {
         self.grants
             .of_file(name)
             .iter()
             .any(|grant| grant.namespaces.contains(&self.namespace))
     }
 
+    /// Checks that the namespace may fetch a secret from AWS, which uses the rights of the worker.
     /// Commands and plugins need no grant, because they run with the rights of the step.
     pub(super) fn check_fetch(&self, source: &SecretSource, name: &str) -> Result<(), NotGranted> {
         let SecretSource::Aws {
@@ -154,18 +156,13 @@ impl HostSecrets {
             location.clone()
         };
 
-        // An ARN can name any secret, so it must not pass for a name that starts with `a`.
-        let covers = |granted: &String| {
-            id.starts_with(granted)
-                && (granted.is_empty() || granted.contains(':') == id.contains(':'))
-        };
         let is_granted = if grants.is_empty() {
             namespace.is_default()
         } else {
             grants
                 .iter()
                 .filter_map(|grant| grant.to(namespace))
-                .any(covers)
+                .any(|granted| prefix_covers(granted, &id))
         };
         if is_granted {
             return Ok(());
@@ -181,7 +178,7 @@ impl HostSecrets {
         let directory = directory();
         let can_read = |name| run_as::impersonate(|| File::open(directory.join(name)).is_ok());
         if !file_names()
-            .filter(|name| !self.has_file(name))
+            .filter(|name| !self.may_read_file(name))
             .any(can_read)
         {
             return Ok(());
@@ -191,6 +188,13 @@ impl HostSecrets {
         Err(Error::new(Code::Forbidden, message)
             .with_help(format!("chown root {directory} && chmod 700 {directory}")))
     }
+}
+
+/// Whether a granted prefix covers the `id` of an AWS secret, which is a name or an ARN. The prefix
+/// of a name never covers an ARN: a grant of `a` would otherwise match every `arn:aws:...`.
+fn prefix_covers(prefix: &str, id: &str) -> bool {
+    let is_arn = |text: &str| text.contains(':');
+    prefix.is_empty() || (id.starts_with(prefix) && is_arn(prefix) == is_arn(id))
 }
 
 fn variable(name: &str) -> Option<(OsString, OsString)> {
@@ -248,7 +252,8 @@ mod tests {
 
     #[test]
     fn a_file_belongs_to_default_until_it_is_granted() {
-        let files = |namespace| ["A", "B"].map(|name| host(namespace, &["ml:B"]).has_file(name));
+        let files =
+            |namespace| ["A", "B"].map(|name| host(namespace, &["ml:B"]).may_read_file(name));
         assert_eq!(
             ["default", "ml", "etl"].map(files),
             [[true, false], [false, true], [false; 2]]

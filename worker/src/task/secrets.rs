@@ -42,7 +42,7 @@ pub struct TaskSecrets {
     pub variables: Vec<(String, Vec<u8>)>,
     /// All values, to be masked.
     pub values: PackedStrings,
-    /// The size of the secrets themselves, without their parts.
+    /// The total size of the secrets. Strings taken from inside a JSON secret do not count again.
     bytes: usize,
 }
 
@@ -84,11 +84,12 @@ impl TaskSecrets {
         // The process may have ended meanwhile.
         let environment =
             run_as::impersonate(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
+        // Collected separately, so that old and new values do not share one size limit.
         let mut original = TaskSecrets::default();
         for entry in environment.split(|byte| *byte == 0) {
             let value_of = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
             for value in task.secrets.exposed().filter_map(value_of) {
-                // The process was not started with a value that fails here.
+                // Cannot fail: these values passed the same checks before the process started.
                 let _ = original.mask(value);
             }
         }
@@ -101,7 +102,7 @@ impl TaskSecrets {
     /// Masks a secret that the step does not require, and returns its value if it has a usable one.
     fn mask_optional(
         &mut self,
-        source: &OpenSource<'_>,
+        source: &SourceReader<'_>,
         name: &str,
     ) -> Result<Option<Vec<u8>>, SecretError> {
         let Some(value) = source.find(name) else {
@@ -114,7 +115,7 @@ impl TaskSecrets {
         }
     }
 
-    /// Adds a value to be masked, and what programs read out of it.
+    /// Adds a value to be masked, and the strings in it if it is a JSON object.
     fn mask(&mut self, value: &[u8]) -> Result<(), BadSecret> {
         self.bytes += value.len();
         if self.bytes > SECRETS_BYTES_MAX {
@@ -142,8 +143,8 @@ pub(super) fn host_secrets_dir(variables: &[(OsString, OsString)]) -> PathBuf {
         .map_or(DEFAULT_SECRETS_DIR.into(), PathBuf::from)
 }
 
-/// Looks up the secrets of a task. Their files are in its copy of the project, or else in the
-/// project itself: these are the `roots`. The error names the unreadable secret.
+/// Looks up the secrets of a task. `roots` has the directories in which a file with secrets is
+/// searched: first the task's copy of the project, then the project itself.
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
@@ -156,7 +157,7 @@ pub fn look_up(
         return Ok(resolved);
     }
 
-    let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
+    let source = SourceReader::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
             return Err(SecretError::Unreadable {
@@ -180,7 +181,7 @@ pub fn look_up(
     }
 
     for (other, names) in &secrets.other_sources {
-        let source = OpenSource::open(other, environment, secret_cache, roots);
+        let source = SourceReader::open(other, environment, secret_cache, roots);
         for name in names {
             resolved.mask_optional(&source, name)?;
         }
@@ -222,14 +223,16 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
 
         // The path of a file that is yet to be stored must stay intact.
         if kind != OutputKind::FileRequest {
-            let mut masked = masks.mask_str(name);
-            // A secret with `=` that was written as a line is split into a name and a value.
-            let line = masks.mask_str(&format!("{name}={}", original.value.unquoted()));
-            if !line.starts_with(&format!("{masked}=")) {
-                masked = String::from_utf8_lossy(MASK).into_owned();
-                output.value = Value::text(&masked);
+            let mut masked_name = masks.mask_str(name);
+            // A secret such as `abc=def`, written as a line, was parsed into a name and a value,
+            // neither of which matches it. Detect that by masking the line as a whole.
+            let masked_line = masks.mask_str(&format!("{name}={}", original.value.unquoted()));
+            let secret_spans_both = !masked_line.starts_with(&format!("{masked_name}="));
+            if secret_spans_both {
+                masked_name = String::from_utf8_lossy(MASK).into_owned();
+                output.value = Value::text(&masked_name);
             }
-            output.key = kind.key(&masked);
+            output.key = kind.key(&masked_name);
         }
 
         if *output != original && !kind.is_log_only() {
@@ -264,7 +267,8 @@ pub fn mask_path(masks: Option<&Masks>, path: &Path) -> PathBuf {
     masked
 }
 
-enum OpenSource<'a> {
+/// A [`SecretSource`] that is ready for lookups by name.
+enum SourceReader<'a> {
     Environment {
         variables: &'a [(OsString, OsString)],
         prefix: &'a str,
@@ -280,17 +284,17 @@ enum OpenSource<'a> {
     Fetched(&'a SecretCache, &'a SecretSource),
 }
 
-impl<'a> OpenSource<'a> {
+impl<'a> SourceReader<'a> {
     fn open(
         source: &'a SecretSource,
         variables: &'a [(OsString, OsString)],
         secret_cache: &'a SecretCache,
         [copy, project]: [&Path; 2],
-    ) -> OpenSource<'a> {
+    ) -> SourceReader<'a> {
         let is_in_copy = |name: &str| run_as::impersonate(|| copy.join(name).exists());
         let path = |name: &str| if is_in_copy(name) { copy } else { project }.join(name);
         match source {
-            SecretSource::Environment { prefix, suffix } => OpenSource::Environment {
+            SecretSource::Environment { prefix, suffix } => SourceReader::Environment {
                 variables,
                 prefix,
                 suffix,
@@ -300,14 +304,14 @@ impl<'a> OpenSource<'a> {
                     .ok()
                     .and_then(|text| String::from_utf8(text).ok());
                 let lookup_env = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
-                OpenSource::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
+                SourceReader::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
             }
             SecretSource::Files { folder: dir } if dir.is_empty() => {
-                OpenSource::HostFiles(host_secrets_dir(variables), &secret_cache.host)
+                SourceReader::HostFiles(host_secrets_dir(variables), &secret_cache.host)
             }
-            SecretSource::Files { folder: dir } => OpenSource::NamedFiles(path(dir)),
+            SecretSource::Files { folder: dir } => SourceReader::NamedFiles(path(dir)),
             SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. } => {
-                OpenSource::Fetched(secret_cache, source)
+                SourceReader::Fetched(secret_cache, source)
             }
         }
     }
@@ -315,11 +319,16 @@ impl<'a> OpenSource<'a> {
     fn find(&self, name: &str) -> Option<Vec<u8>> {
         // A path would lead out of the directory of secrets.
         let is_path = name.contains('/') || name.starts_with('.');
-        if is_path && matches!(self, OpenSource::HostFiles(..) | OpenSource::NamedFiles(..)) {
+        if is_path
+            && matches!(
+                self,
+                SourceReader::HostFiles(..) | SourceReader::NamedFiles(..)
+            )
+        {
             return None;
         }
         match self {
-            OpenSource::Environment {
+            SourceReader::Environment {
                 variables,
                 prefix,
                 suffix,
@@ -327,14 +336,14 @@ impl<'a> OpenSource<'a> {
                 let value = variable(variables, &format!("{prefix}{name}{suffix}"))?;
                 Some(value.as_bytes().to_vec())
             }
-            OpenSource::Dotenv(_, values) => values
+            SourceReader::Dotenv(_, values) => values
                 .as_ref()?
                 .get(name)?
                 .clone()
                 .ok()
                 .map(String::into_bytes),
-            OpenSource::HostFiles(_, host) if !host.has_file(name) => None,
-            OpenSource::HostFiles(dir, _) => {
+            SourceReader::HostFiles(_, host) if !host.may_read_file(name) => None,
+            SourceReader::HostFiles(dir, _) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
                 let file = dagmar_storage::regular_file::open(&dir.join(name)).ok()?;
@@ -342,16 +351,18 @@ impl<'a> OpenSource<'a> {
                     .ok()
                     .map(trim_line_end)
             }
-            OpenSource::NamedFiles(dir) => untrusted_files::read(&dir.join(name), OUTPUT_BYTES_MAX)
-                .ok()
-                .map(trim_line_end),
-            OpenSource::Fetched(secret_cache, source) => secret_cache.find(source, name)?.ok(),
+            SourceReader::NamedFiles(dir) => {
+                untrusted_files::read(&dir.join(name), OUTPUT_BYTES_MAX)
+                    .ok()
+                    .map(trim_line_end)
+            }
+            SourceReader::Fetched(secret_cache, source) => secret_cache.find(source, name)?.ok(),
         }
     }
 
     fn missing_reason(&self, name: &str) -> String {
         match self {
-            OpenSource::Environment { prefix, suffix, .. } => {
+            SourceReader::Environment { prefix, suffix, .. } => {
                 let variable = format!("{prefix}{name}{suffix}");
                 format!(
                     "`{variable}` is not set; export it before running dagmar, or, on a cluster, \
@@ -359,19 +370,21 @@ impl<'a> OpenSource<'a> {
                      `--secret {variable}`"
                 )
             }
-            OpenSource::Dotenv(path, None) => missing_file_reason(path),
-            OpenSource::Dotenv(path, Some(values)) => match values.get(name) {
+            SourceReader::Dotenv(path, None) => missing_file_reason(path),
+            SourceReader::Dotenv(path, Some(values)) => match values.get(name) {
                 Some(Err(error)) => format!("the value in `{path}` {error}"),
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
-            OpenSource::HostFiles(dir, _) => format!("file {} not found", dir.join(name).display()),
-            OpenSource::NamedFiles(dir) => {
+            SourceReader::HostFiles(dir, _) => {
+                format!("file {} not found", dir.join(name).display())
+            }
+            SourceReader::NamedFiles(dir) => {
                 format!(
                     "file {} not found or not readable by steps",
                     dir.join(name).display()
                 )
             }
-            OpenSource::Fetched(secret_cache, source) => match secret_cache.find(source, name) {
+            SourceReader::Fetched(secret_cache, source) => match secret_cache.find(source, name) {
                 Some(Err(reason)) => reason,
                 _ => "the secret provider was not queried".to_owned(),
             },

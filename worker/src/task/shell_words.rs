@@ -86,8 +86,8 @@ impl<'a> Commands<'a> {
                     b'r' => word.push(b'\r'),
                     b't' => word.push(b'\t'),
                     b'v' => word.push(11),
-                    b'x' => word.push(self.number(0, 16, 2)),
-                    octal @ b'0'..=b'7' => word.push(self.number(octal - b'0', 8, 2)),
+                    b'x' => word.push(self.finish_number(0, 16)),
+                    octal @ b'0'..=b'7' => word.push(self.finish_number(octal - b'0', 8)),
                     literal @ (b'\\' | b'\'' | b'"' | b'?') => word.push(literal),
                     other => word.extend([b'\\', other]),
                 },
@@ -96,9 +96,10 @@ impl<'a> Commands<'a> {
         }
     }
 
-    fn number(&mut self, first: u8, radix: u32, digits_max: usize) -> u8 {
-        let mut number = u32::from(first);
-        for _ in 0..digits_max {
+    /// Reads up to two more digits of an escape such as `\x41` or `\101`.
+    fn finish_number(&mut self, value_so_far: u8, radix: u32) -> u8 {
+        let mut number = u32::from(value_so_far);
+        for _ in 0..2 {
             let digit = self
                 .rest
                 .first()

@@ -9,14 +9,16 @@ use dagmar_supervisor::variables::Variables;
 
 use super::environment::gets_variables;
 
-/// The default, and then the variables that a user has set, separated by commas. A run that a step
-/// starts needs it to distinguish our values from the user's.
+/// Holds our default count and the names of the variables that a user has set, such as
+/// `4,MKL_NUM_THREADS`. A run that a step starts needs it to tell our values from the user's.
 pub const DEFAULTS: &str = "DAGMAR_THREADS";
 
-/// The variables that are set by a worker's environment, or also for one step.
+/// The thread counts that a user has chosen, in the worker's environment or for one step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThreadCounts {
+    /// The names of these variables, which get no default.
     chosen: Vec<&'static str>,
+    /// The user's `OMP_NUM_THREADS`, if it is a positive number.
     openmp: Option<u32>,
 }
 
@@ -38,17 +40,18 @@ impl ThreadCounts {
 
     /// Adds the variables of a step with one CPU, which all steps inherit.
     pub fn add_base(&self, entries: &mut Variables) {
-        self.add(1, entries);
+        self.add_defaults(1, entries);
     }
 
     /// Adds the variables of a trial, unless they are those of [`Self::add_base`].
     pub fn add_for_trial(&self, start: &StartTrial, entries: &mut Variables) {
         let task = &start.task;
         let mut counts = self.clone();
-        let mut is_passed = false;
+        // `pass_env` removes the inherited value of each variable that it lists, even our default.
+        let mut loses_base_value = false;
         if let Some(passed) = &task.environment.pass_env {
             for name in passed.names() {
-                is_passed |= THREAD_COUNTS.contains(&name);
+                loses_base_value |= THREAD_COUNTS.contains(&name);
                 counts.forget(name);
             }
             for (name, value) in passed.values() {
@@ -67,8 +70,8 @@ impl ThreadCounts {
         }
 
         let cpus = task.resources.cpu_millis.div_ceil(1_000);
-        if cpus > 1 || is_passed || counts != *self {
-            counts.add(cpus.max(1), entries);
+        if cpus > 1 || loses_base_value || counts != *self {
+            counts.add_defaults(cpus.max(1), entries);
         }
     }
 
@@ -79,7 +82,7 @@ impl ThreadCounts {
         }
     }
 
-    fn add(&self, cpus: u32, entries: &mut Variables) {
+    fn add_defaults(&self, cpus: u32, entries: &mut Variables) {
         // Libraries fall back to `OMP_NUM_THREADS`. If the user has set it, our defaults for their
         // own variables must not override it.
         let count = self.openmp.unwrap_or(cpus).to_string();
@@ -112,7 +115,6 @@ fn is_default(name: &OsStr, value: &OsStr, defaults: &str) -> bool {
     }
     let mut words = defaults.split(',');
     let has_our_value = words.next().is_some_and(|count| value == count);
-    has_our_value
-        && THREAD_COUNTS.iter().any(|variable| name == *variable)
-        && words.all(|word| name != word)
+    let is_chosen = words.any(|chosen| name == chosen);
+    has_our_value && THREAD_COUNTS.iter().any(|variable| name == *variable) && !is_chosen
 }

@@ -1,7 +1,8 @@
 //! Reads the large values of a step, one stored text at a time.
 //!
-//! A value with its references resolved can be any multiple of its own size, so it is never in
-//! memory as a whole, and no part of it stays there.
+//! A value can hold references to *stored texts*: pieces of JSON in the blob store. It can refer to
+//! the same text many times, so a small value can expand to any size. The expanded value is
+//! therefore never in memory as a whole, and texts are not cached.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -18,11 +19,14 @@ use dagmar_daemon::turns::{Turn, Turns};
 
 use crate::limits::REPEATED_VALUES_BYTES_MAX;
 
-/// The right to have a stored text in memory. Its holder waits for neither a step nor the network.
+/// Lets only one thread of the worker have a stored text in memory. All namespaces wait for it, so
+/// its holder must not wait for a step or for the network.
 static STORED_TEXT: Turns = Turns::new(1);
-/// The right to keep the references of a long text while their data is fetched. That can take any
-/// time, so a namespace waits only for itself.
+/// Lets each namespace keep one long [`DataList`] in memory while its data is fetched. `Turns`
+/// gives a namespace one turn at a time; the total is unlimited, so that a slow download delays no
+/// other namespace.
 static LONG_LIST: Turns = Turns::new(usize::MAX);
+/// The references in a text up to this size need no turn of [`LONG_LIST`].
 const SHORT_LIST_BYTES_MAX: usize = 256 << 10;
 
 /// Changes a stored text into what the step sees of it.
@@ -36,8 +40,8 @@ pub struct ValueReader<'a> {
     budget: RefCell<RepeatBudget>,
 }
 
-/// Limits what references multiply. A text that is read once exists in the store at that size, and
-/// is never in memory together with another, so it needs no limit.
+/// Limits the bytes of texts that are read more than once. The first read of a text is free,
+/// because it yields no more than what is already in the store.
 struct RepeatBudget {
     seen: HashSet<Digest>,
     repeated_bytes: usize,
@@ -95,7 +99,8 @@ impl<'a> ValueReader<'a> {
         Ok(visit(&Value::from_raw_json(text)))
     }
 
-    /// Visits the text of a value in order, until `visit` returns false. Returns whether it never did.
+    /// Visits the pieces of a value's expanded text in order, and stops early if `visit` returns
+    /// false. Returns true if it was not stopped.
     pub fn for_each_part(
         &self,
         value: &Value,
@@ -146,7 +151,8 @@ impl<'a> ValueReader<'a> {
         Ok(false)
     }
 
-    /// The references to data in a value. Drop each list before taking the next.
+    /// The references to data in a value. Drop each list before taking the next, which would
+    /// otherwise wait forever for the turn that a long list holds.
     pub fn data_lists(&self, value: &Value) -> impl Iterator<Item = Result<DataList, Error>> {
         let inline = DataList {
             references: data::references_in(value).collect(),

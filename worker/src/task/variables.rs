@@ -119,7 +119,8 @@ pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, Str
     })
 }
 
-/// In the client of a container: the variables of [`of_step`], and the deferred ones.
+/// In the client of a container: the variables of [`of_step`], and those that were deferred so
+/// that they affect only the step's command, and not its launchers.
 pub fn of_container(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
     let mut variables: BTreeMap<String, String> = of_step(declared).collect();
     for (name, value) in Variables::for_command().iter() {

@@ -72,7 +72,27 @@ impl ForkContext<'_> {
         Some(interpreter)
     }
 
-    /// Empty for a copy, which changes with each trial.
+    fn server_argv(
+        &self,
+        function: &PythonFunction,
+        task: &Task,
+        interpreter: &Path,
+    ) -> PackedStrings {
+        let library = self.python.library();
+        let server = library.join("dagmar/runtime/forkserver/main.py");
+        let mut argv = PackedStrings::new();
+        argv.push(interpreter.as_os_str().as_bytes());
+        argv.push(server.as_os_str().as_bytes());
+        argv.push(self.shared_project());
+        let directory_key = self.directory_key(function, task, interpreter);
+        argv.push(directory_key.to_string().as_bytes());
+        for module in &function.warm_modules {
+            argv.push(module.as_bytes());
+        }
+        argv
+    }
+
+    /// The path of the project. Empty for a copy, whose path differs for each trial.
     fn shared_project(&self) -> &[u8] {
         if self.is_copy {
             b""
@@ -93,7 +113,8 @@ impl ForkContext<'_> {
         key.push(0);
 
         if interpreter.is_relative() {
-            // Above their own directories, all copies find the same files.
+            // The interpreter is found in PATH, so version files can select it. For a copy, search
+            // only inside it, since all copies have the same parents. The empty path sets no limit.
             let top = if self.is_copy {
                 self.project
             } else {
@@ -107,6 +128,7 @@ impl ForkContext<'_> {
 
 impl ColdSteps {
     /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
+    /// If so, returns the key to pass to [`Self::record_status`].
     pub fn request_fork(
         &self,
         start: &StartTrial,
@@ -127,18 +149,7 @@ impl ColdSteps {
         let mut changes = environment_changes(context.python, task);
         copy_thread_counts(additions, &mut changes);
 
-        let library = context.python.library();
-        let server = library.join("dagmar/runtime/forkserver/main.py");
-        let mut argv = PackedStrings::new();
-        argv.push(interpreter.as_os_str().as_bytes());
-        argv.push(server.as_os_str().as_bytes());
-        argv.push(context.shared_project());
-        let directory_key = context.directory_key(function, task, &interpreter);
-        argv.push(directory_key.to_string().as_bytes());
-        for module in &function.warm_modules {
-            argv.push(module.as_bytes());
-        }
-
+        let argv = context.server_argv(function, task, &interpreter);
         if is_timed_item(&start.name.path) {
             additions.set(TIME_IMPORTS, function.warm_modules.join(" ").as_bytes());
         }
@@ -159,10 +170,12 @@ impl ColdSteps {
 
     /// Records how a fork has ended.
     pub fn record_status(&mut self, step: Option<StepKey>, status: &TrialStatus) {
-        let failed = |reason: &_| matches!(reason, ExitReason::Signal(_) | ExitReason::TimeLimit);
-        if matches!(status, TrialStatus::Failed(reason) if failed(reason)) {
-            self.0.extend(step);
+        if let Some(step) = step
+            && let TrialStatus::Failed(ExitReason::Signal(_) | ExitReason::TimeLimit) = status
+        {
+            self.0.insert(step);
         }
+        // Keys are ordered by run, so this forgets a step of the oldest one.
         if self.0.len() > COLD_STEPS_MAX {
             self.0.pop_first();
         }
@@ -192,7 +205,8 @@ fn copy_thread_counts(from: &Variables, to: &mut Variables) {
     }
 }
 
-/// Selects one item of a step for each map or loop around it.
+/// Whether one index in the path is [`TIMED_ITEM`] and all others are 0, as in `outer.0.inner.3.s`.
+/// This selects one trial of a step for each map or loop around it.
 fn is_timed_item(path: &str) -> bool {
     let indices = path.split('.').filter(|part| is_index(part));
     indices.filter(|index| *index != "0").eq([TIMED_ITEM])
@@ -211,7 +225,7 @@ fn step_of(name: &TrialName) -> StepKey {
     (name.run, parts.join("."))
 }
 
-/// The files by which a shim in PATH chooses a version of Python, up to the directory `top`.
+/// The joined contents of the nearest [`VERSION_FILES`], searched from `directory` up to `top`.
 pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
     let dirs = directory.ancestors().take_while(|dir| dir.starts_with(top));
     let read = |file: &Path| untrusted_files::read(file, VERSION_FILE_BYTES_MAX).ok();

@@ -20,6 +20,12 @@ use super::{RecordedProcess, outcome};
 pub(super) const VERSION: u16 = 1;
 pub(super) const UUID_BYTES: usize = 36;
 
+const OPENED_TAG: u8 = 1;
+const REQUESTED_TAG: u8 = 2;
+const STARTED_TAG: u8 = 3;
+const ACKNOWLEDGED_TAG: u8 = 4;
+const FINISHED_TAG: u8 = 6;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Opened { boot: String, mark: String },
@@ -42,29 +48,29 @@ impl Record {
         let mut body = Vec::with_capacity(1 + 2 * UUID_BYTES);
         match self {
             Record::Opened { boot, mark } => {
-                body.push(1);
+                body.push(OPENED_TAG);
                 body.extend_from_slice(boot.as_bytes());
                 body.extend_from_slice(mark.as_bytes());
             }
             Record::Requested { fence, trial } => {
-                body.push(2);
+                body.push(REQUESTED_TAG);
                 body.extend(fence.0.to_le_bytes());
                 body.extend(trial.run.0.to_le_bytes());
                 body.extend(trial.cpu_millis.to_le_bytes());
                 body.extend_from_slice(trial.path.as_bytes());
             }
             Record::Started(process) => {
-                body.push(3);
+                body.push(STARTED_TAG);
                 body.extend(process.fence.0.to_le_bytes());
                 body.extend(process.pid.to_le_bytes());
                 body.extend(process.boot_us.to_le_bytes());
             }
             Record::Acknowledged { fence } => {
-                body.push(4);
+                body.push(ACKNOWLEDGED_TAG);
                 body.extend(fence.0.to_le_bytes());
             }
             Record::Finished(outcome) => {
-                body.push(6);
+                body.push(FINISHED_TAG);
                 outcome::encode(outcome, &mut body);
             }
         }
@@ -73,49 +79,41 @@ impl Record {
 
     pub fn decode(body: &[u8]) -> Option<Record> {
         let (tag, fields) = body.split_first()?;
-        match tag {
-            1 => {
+        match *tag {
+            OPENED_TAG => {
                 let (boot, mark) = fields.split_at_checked(UUID_BYTES)?;
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-                return Some(Record::Opened {
+                Some(Record::Opened {
                     boot: text(boot)?,
                     mark: text(mark)?,
-                });
+                })
             }
-            6 => return outcome::decode(fields).map(Record::Finished),
-            _ => {}
-        }
-
-        let (fence, fields) = fields.split_first_chunk()?;
-        let fence = Fence(u64::from_le_bytes(*fence));
-        match (tag, fields.len()) {
-            (2, _) => {
+            REQUESTED_TAG => {
+                let (fence, fields) = fields.split_first_chunk()?;
                 let (run, fields) = fields.split_first_chunk()?;
                 let (cpu_millis, path) = fields.split_first_chunk()?;
-                let run = RunNo(u64::from_le_bytes(*run));
-                let path = std::str::from_utf8(path).ok()?.into();
-                let cpu_millis = u32::from_le_bytes(*cpu_millis);
                 Some(Record::Requested {
-                    fence,
+                    fence: Fence(u64::from_le_bytes(*fence)),
                     trial: RecordedTrial {
-                        run,
-                        path,
-                        cpu_millis,
+                        run: RunNo(u64::from_le_bytes(*run)),
+                        path: std::str::from_utf8(path).ok()?.into(),
+                        cpu_millis: u32::from_le_bytes(*cpu_millis),
                     },
                 })
             }
-            (3, 12) => {
+            STARTED_TAG => {
+                let (fence, fields) = fields.split_first_chunk()?;
                 let (pid, boot_us) = fields.split_first_chunk()?;
-                let pid = u32::from_le_bytes(*pid);
-                let boot_us = boot_us.try_into().ok()?;
-                let boot_us = u64::from_le_bytes(boot_us);
                 Some(Record::Started(RecordedProcess {
-                    fence,
-                    pid,
-                    boot_us,
+                    fence: Fence(u64::from_le_bytes(*fence)),
+                    pid: u32::from_le_bytes(*pid),
+                    boot_us: u64::from_le_bytes(boot_us.try_into().ok()?),
                 }))
             }
-            (4, 0) => Some(Record::Acknowledged { fence }),
+            ACKNOWLEDGED_TAG => Some(Record::Acknowledged {
+                fence: Fence(u64::from_le_bytes(fields.try_into().ok()?)),
+            }),
+            FINISHED_TAG => outcome::decode(fields).map(Record::Finished),
             _ => None,
         }
     }

@@ -31,9 +31,17 @@ pub struct Leftovers {
     /// None if the host has restarted since, or there are no records.
     pub(super) mark: Option<SupervisorMark>,
     pub open: BTreeMap<Fence, OpenTrial>,
-    /// Whether there are records at all. They may have been deleted, or lost with the power of the
-    /// host before a trial was started that must not run twice.
+    /// Whether there are records at all. They may have been deleted. A power failure can lose them
+    /// too, since they are not fsynced until a trial starts that must not run twice.
     pub has_records: bool,
+}
+
+struct Replayed {
+    leftovers: Leftovers,
+    /// The mark in the file's header, even if it is from an earlier boot. None without a header.
+    file_mark: Option<SupervisorMark>,
+    /// The length of the file without a torn record at its end.
+    intact_length: u64,
 }
 
 impl Leftovers {
@@ -41,11 +49,11 @@ impl Leftovers {
     pub fn read(path: &Path) -> io::Result<Self> {
         match fs::read(path) {
             Ok(bytes) => {
-                let (leftovers, intact) = Leftovers::replay_all(&bytes, &boot_id()?)?;
-                if let Some((file_mark, length)) = intact {
-                    watermark::check(path, &file_mark, length)?;
+                let replayed = Leftovers::replay_all(&bytes, &boot_id()?)?;
+                if let Some(file_mark) = &replayed.file_mark {
+                    watermark::check(path, file_mark, replayed.intact_length)?;
                 }
-                Ok(leftovers)
+                Ok(replayed.leftovers)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Leftovers::default()),
             Err(error) => Err(error),
@@ -54,14 +62,10 @@ impl Leftovers {
 
     /// Reads records from bytes. `boot_id_now` is the boot id of this host.
     pub fn replay(bytes: &[u8], boot_id_now: &str) -> io::Result<Self> {
-        Leftovers::replay_all(bytes, boot_id_now).map(|(leftovers, _)| leftovers)
+        Leftovers::replay_all(bytes, boot_id_now).map(|replayed| replayed.leftovers)
     }
 
-    /// Also returns the mark of the supervisor and the length of the intact records.
-    fn replay_all(
-        bytes: &[u8],
-        boot_id_now: &str,
-    ) -> io::Result<(Self, Option<(SupervisorMark, u64)>)> {
+    fn replay_all(bytes: &[u8], boot_id_now: &str) -> io::Result<Replayed> {
         let mut leftovers = Leftovers::default();
         let mut file_mark = None;
         let mut rest = bytes;
@@ -118,7 +122,7 @@ impl Leftovers {
             }
         }
 
-        if leftovers.mark.is_none() {
+        if !leftovers.is_from_this_boot() {
             // The host has restarted, and files that a step wrote may be lost: it runs again.
             for trial in leftovers.open.values_mut() {
                 trial.outcome = None;
@@ -126,10 +130,11 @@ impl Leftovers {
         }
 
         let intact_length = (bytes.len() - rest.len()) as u64;
-        Ok((
+        Ok(Replayed {
             leftovers,
-            file_mark.map(|file_mark| (file_mark, intact_length)),
-        ))
+            file_mark,
+            intact_length,
+        })
     }
 
     /// The mark of the earlier supervisor, if its processes may still run.
@@ -151,7 +156,7 @@ impl Leftovers {
     /// Kills all processes that are left, and returns their number.
     pub fn sweep(&self) -> usize {
         let Some(mark) = &self.mark else { return 0 };
-        // By identity first, since a process may have cleared its environment with the mark.
+        // Kill by pid first, since a process that has cleared its environment has no mark.
         kill_groups(self.processes()) + kill_marked(mark, SWEEP_TIMEOUT)
     }
 }
@@ -192,8 +197,8 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
     if !run_as::may_own_process(process.pid) {
         return Vec::new();
     }
-    let all_pids = procfs::all_pids().filter_map(procfs::stat);
-    all_pids
+    let all_processes = procfs::all_pids().filter_map(procfs::stat);
+    all_processes
         .filter(|stat| stat.group == process.pid && !stat.zombie)
         .collect()
 }

@@ -126,7 +126,8 @@ impl<'a> Fields<'a> {
         std::str::from_utf8(text).ok()
     }
 
-    /// A field behind a byte that says whether it is present.
+    /// A field behind a byte that says whether it is present. The outer None means malformed bytes,
+    /// as in the other methods.
     fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
         match self.take()? {
             [0] => Some(None),

@@ -26,6 +26,9 @@ use crate::run_as;
 /// The exit code of a step whose environment could not be built.
 const BUILD_FAILED_EXIT_CODE: u8 = 125;
 
+/// The Python version of a task or a script that asks for none.
+const ANY_VERSION: &str = "";
+
 /// The module that resolves editable packages in the project of each step. The SDK knows its name.
 const PROJECT_LINK_FILE: &str = "_dagmar_project.py";
 const PROJECT_LINK_SOURCE: &str = include_str!("project_link.py");
@@ -154,7 +157,7 @@ impl Builder<'_> {
         if self.has_uv || script.requires_python.is_empty() {
             return self.create_with(&script.requires_python);
         }
-        self.create_with("")?;
+        self.create_with(ANY_VERSION)?;
         let mut python = run_as::command(self.environment.interpreter());
         python.args(["-I", "-c", CHECK_VERSION, &script.requires_python]);
         run("find a suitable Python", &mut python)
@@ -167,9 +170,9 @@ impl Builder<'_> {
             remove_all(dir).map_err(|error| self.environment.io_error(error))?;
         }
         let mut create = match (self.has_uv, version) {
-            (true, "") => command("uv", &["venv", "--quiet"]),
+            (true, ANY_VERSION) => command("uv", &["venv", "--quiet"]),
             (true, version) => command("uv", &["venv", "--quiet", "--python", version]),
-            (false, "") => command("python3", &["-m", "venv"]),
+            (false, ANY_VERSION) => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
 
@@ -205,8 +208,9 @@ impl Builder<'_> {
         }
 
         let mut pip = self.installer();
-        let omits_dependencies = environment.is_locked && environment.format.is_none();
-        if omits_dependencies {
+        // A list that serves as a lockfile already names every package to install.
+        let is_locked_list = environment.is_locked && environment.format.is_none();
+        if is_locked_list {
             pip.arg("--no-deps");
         }
         pip.args(packages);
@@ -214,7 +218,8 @@ impl Builder<'_> {
             pip.arg("-r").arg(file);
         }
 
-        // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
+        // Pass the pinned versions as constraints, so that the requirements still decide where each
+        // package comes from: an index, a URL or a path.
         if let Some(pin) = &environment.pin
             && !environment.is_exact
         {
@@ -270,11 +275,13 @@ impl Builder<'_> {
         uv
     }
 
-    /// Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
-    /// setuptools trusts the directory `build` of a package unless it is given another one.
+    /// Installs local packages a second time, as fresh copies. The first installation may have only
+    /// linked a package (`-e`), or have taken a build of older sources from uv's cache.
     fn copy_local_packages(&self) -> Result<(), BuildError> {
         let VirtualEnvironment { dir, copied, .. } = self.environment;
         for (number, package) in copied.iter().enumerate() {
+            // Give setuptools an empty build directory. It would otherwise reuse stale files from
+            // the package's own `build`.
             let settings = dir.join("setuptools.cfg");
             let text = format!("[build]\nbuild_base = {}/build/{number}\n", dir.display());
             fs::write(&settings, text).map_err(|error| self.environment.io_error(error))?;
@@ -286,6 +293,7 @@ impl Builder<'_> {
         Ok(())
     }
 
+    /// Installs and runs [`PROJECT_LINK_FILE`], if the project has editable packages.
     fn link_project(&self) -> Result<(), BuildError> {
         let environment = self.environment;
         if !environment.links_project {
@@ -308,15 +316,14 @@ impl Builder<'_> {
 
     fn installer(&self) -> Command {
         let python = self.environment.interpreter();
-        let mut pip = run_as::command(if self.has_uv {
-            Path::new("uv")
+        let mut pip = if self.has_uv {
+            let mut uv = command("uv", &["pip", "install", "--python"]);
+            uv.arg(&python);
+            uv
         } else {
-            &python
-        });
-        if self.has_uv {
-            pip.args(["pip", "install", "--python"]).arg(&python)
-        } else {
-            pip.args(["-m", "pip", "install", "--disable-pip-version-check"])
+            let mut pip = run_as::command(&python);
+            pip.args(["-m", "pip", "install", "--disable-pip-version-check"]);
+            pip
         };
         pip.current_dir(&self.environment.base);
         pip
@@ -370,7 +377,8 @@ fn run(action: &'static str, command: &mut Command) -> Result<(), BuildError> {
     }
 }
 
-/// The command of the step, or another of our launchers.
+/// The command of the step, or another of our launchers. Deferred variables are meant for the step
+/// alone, so only the last launcher applies them.
 fn next_command(program: &OsStr) -> Command {
     let mut command = run_as::command(program);
     let is_launcher = program == "/proc/self/exe";

@@ -30,6 +30,7 @@ pub fn hashes(environment: &Path) -> PackageHashes {
         if package.ends_with("__pycache__") {
             continue;
         }
+        // A package is a directory, or a single file such as `six.py`.
         let files = entries(&package).into_iter().chain([package.clone()]);
         let lines: String = files.filter_map(|file| describe(&file)).collect();
         hashes.insert(name_of(&package), Digest::of(lines.as_bytes()).to_string());
@@ -37,6 +38,7 @@ pub fn hashes(environment: &Path) -> PackageHashes {
     hashes
 }
 
+/// The line that is hashed for a file; None for a directory.
 fn describe(file: &Path) -> Option<String> {
     let size = fs::metadata(file)
         .ok()

@@ -32,14 +32,19 @@ pub enum PackageLink {
 }
 
 impl LocalPackage {
-    /// The package of one line of requirements; None if the line names no path. No environment may
-    /// point into the `copy` of a project, which is removed with its step.
-    pub fn from_requirement(line: &str, base: &Path, copy: Option<&Path>) -> Option<LocalPackage> {
+    /// The package of one line of requirements; None if the line names no path. An editable
+    /// package inside `project_copy` is copied instead of linked, because that directory is removed
+    /// with its step while the environment remains.
+    pub fn from_requirement(
+        line: &str,
+        base: &Path,
+        project_copy: Option<&Path>,
+    ) -> Option<LocalPackage> {
         let requirement = PathRequirement::parse(line)?;
         let path = base.join(requirement.path);
-        let is_path = path.exists();
-        let is_linked = requirement.is_editable && !copy.is_some_and(|copy| path.starts_with(copy));
-        is_path.then_some(LocalPackage {
+        let is_temporary = project_copy.is_some_and(|copy| path.starts_with(copy));
+        let is_linked = requirement.is_editable && !is_temporary;
+        path.exists().then_some(LocalPackage {
             path,
             link: is_linked.then_some(PackageLink::Absolute),
         })

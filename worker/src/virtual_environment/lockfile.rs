@@ -9,6 +9,7 @@ use toml::{Table, Value};
 
 use super::local::{LocalPackage, PackageLink};
 use super::read_text;
+use super::requirements::Requirements;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockFormat {
@@ -27,31 +28,32 @@ impl LockFormat {
         (name.starts_with("pylock.") && name.ends_with(".toml")).then_some(LockFormat::Pylock)
     }
 
-    /// Adds what identifies the environment to `text`, and returns the packages that have a path.
-    pub fn read(
-        self,
-        file: &Path,
-        project: &Path,
-        text: &mut String,
-    ) -> io::Result<Vec<LocalPackage>> {
-        let content = read_text(file)?;
+    pub fn read_requirements(self, file: &Path, project: &Path) -> io::Result<Requirements> {
+        let mut content = read_text(file)?;
         let lock: Table = content.parse().map_err(io::Error::other)?;
-        *text += &content;
         let directory = file.parent().unwrap_or(project);
         if self == LockFormat::Uv {
-            text.extend(
-                UV_PROJECT_FILES
-                    .iter()
-                    .flat_map(|name| read_text(&directory.join(name))),
-            );
+            // These files also affect what uv installs. Each of them may be missing.
+            for name in UV_PROJECT_FILES {
+                content += &read_text(&directory.join(name)).unwrap_or_default();
+            }
         }
 
-        let list = if self == LockFormat::Uv {
-            "package"
-        } else {
-            "packages"
-        };
+        Ok(Requirements {
+            content,
+            file: Some(file.to_owned()),
+            format: Some(self),
+            script: None,
+            local: self.local_packages(&lock, directory, project),
+        })
+    }
 
+    /// The packages that have a path. It is relative to the `directory` of the lockfile.
+    fn local_packages(self, lock: &Table, directory: &Path, project: &Path) -> Vec<LocalPackage> {
+        let list = match self {
+            LockFormat::Uv => "package",
+            LockFormat::Pylock => "packages",
+        };
         let packages = lock
             .get(list)
             .and_then(Value::as_array)
@@ -65,13 +67,13 @@ impl LockFormat {
                 Ok(relative) => Some(PackageLink::Relative(relative.to_owned())),
                 Err(_) => Some(PackageLink::Absolute),
             };
-            // The installer knows best whether a missing one is needed, and says so.
+            // Skip a missing package. If it is needed, the installer reports the error.
             path.exists().then_some(LocalPackage { path, link })
         });
-        Ok(local.collect())
+        local.collect()
     }
 
-    /// The path of a package, and whether its code stays there.
+    /// The path of a package, and whether it is editable: imported from there instead of copied.
     fn location(self, package: &Value) -> Option<(&str, bool)> {
         match self {
             LockFormat::Uv => {
@@ -84,7 +86,7 @@ impl LockFormat {
                 ];
                 kinds
                     .into_iter()
-                    .find_map(|(key, stays)| Some((source.get(key)?.as_str()?, stays)))
+                    .find_map(|(key, is_editable)| Some((source.get(key)?.as_str()?, is_editable)))
             }
             LockFormat::Pylock => {
                 let source = package

@@ -10,8 +10,9 @@ use toml::{Table, Value};
 
 use super::local::LocalPackage;
 use super::read_text;
+use super::requirements::Requirements;
 
-/// Steps get this package from their worker, so only its requirement is installed.
+/// Steps get this package from their worker, so only its dependency below is installed.
 pub const SDK_PACKAGE: &str = "dagmar";
 const SDK_REQUIREMENT: &str = "cloudpickle>=3";
 
@@ -52,8 +53,8 @@ struct UvSettings {
 }
 
 impl Script {
-    /// Adds what identifies the environment to `text`. The code of the script does not.
-    pub fn read(path: &Path, text: &mut String) -> io::Result<Script> {
+    /// Reads the header and the lockfile of a script. Its code does not affect the environment.
+    pub fn read_requirements(path: &Path, base: &Path) -> io::Result<Requirements> {
         let metadata = script_metadata::extract(&read_text(path)?)
             .ok_or_else(|| io::Error::other("it has no `# /// script` header"))?;
         let mut header: Header = toml::from_str(&metadata).map_err(io::Error::other)?;
@@ -61,8 +62,6 @@ impl Script {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             lock => Some(lock?),
         };
-        text.push_str(&metadata);
-        text.push_str(lock.as_deref().unwrap_or_default());
 
         for dependency in &mut header.dependencies {
             if is_sdk(dependency) {
@@ -73,13 +72,19 @@ impl Script {
         uv.sources.remove(SDK_PACKAGE);
         let sources = uv.sources.values().flat_map(source_paths);
 
-        Ok(Script {
+        let script = Script {
             path: path.to_owned(),
             requires_python: header.requires_python,
             dependencies: header.dependencies,
             is_locked: lock.is_some(),
             has_uv_settings: !uv.sources.is_empty() || !uv.others.is_empty(),
             sources: sources.map(|source| path.with_file_name(source)).collect(),
+        };
+        Ok(Requirements {
+            content: metadata + lock.as_deref().unwrap_or_default(),
+            local: script.local_packages(base),
+            script: Some(script),
+            ..Requirements::default()
         })
     }
 
@@ -89,7 +94,7 @@ impl Script {
     }
 
     /// The packages that have a path. The environment gets copies of them.
-    pub fn local_packages(&self, base: &Path) -> Vec<LocalPackage> {
+    fn local_packages(&self, base: &Path) -> Vec<LocalPackage> {
         let mut packages = Vec::new();
         for dependency in &self.dependencies {
             packages.extend(LocalPackage::from_requirement(dependency, base, None));

@@ -29,6 +29,7 @@ pub struct CgroupParents {
 }
 
 impl CgroupParents {
+    /// `directories` has the parent for `pids`, and then the one for `memory`.
     pub(crate) fn new(version: CgroupVersion, directories: PackedView<'_>) -> Option<Self> {
         let mut paths = directories
             .iter()
@@ -83,8 +84,8 @@ impl Cgroup {
         }
 
         if let Some((directory, bytes)) = cgroup.memory.as_ref().zip(limits.memory) {
-            // With swap, a task would thrash at its limit. The files are missing if the kernel
-            // does not account for it.
+            // Also turn off swap, with which a task would thrash at its limit. Those writes may
+            // fail: their files are missing if the kernel does not account for swap.
             match cgroup.version {
                 CgroupVersion::V1 => {
                     write(&directory.join("memory.limit_in_bytes"), bytes)?;
@@ -109,7 +110,8 @@ impl Cgroup {
     /// What a new process needs to be in this cgroup before it runs its program.
     pub(crate) fn entry(&self) -> io::Result<CgroupEntry> {
         let (directory, members) = match self.version {
-            // Moving one thread takes no global lock, and a new process has only one.
+            // `tasks` moves a single thread, which avoids the global lock of `cgroup.procs`.
+            // That is enough, because a new process has only one thread.
             CgroupVersion::V1 => (None, "tasks"),
             CgroupVersion::V2 => (Some(File::open(&self.pids)?.into()), "cgroup.procs"),
         };

@@ -39,12 +39,20 @@ impl Supervisor {
         let Some(leader_exit) = self.process(slot).and_then(|process| process.leader_exit()) else {
             return;
         };
-        if leader_exit.survivors_killed_at.is_none()
-            && !self.await_survivors(slot, &leader_exit, now)
-        {
-            return;
+        if leader_exit.survivors_killed_at.is_none() {
+            self.drain(slot, now);
+            if let Some(next_check) = self.give_survivors_time(slot, &leader_exit, now) {
+                self.watch_pipes(slot);
+                self.tasks.set_timer(slot, Some(next_check));
+                return;
+            }
+            let Some(process) = self.process(slot) else {
+                return;
+            };
+            process.kill_survivors(now);
         }
 
+        // `kill_survivors` signals only the process group, so also kill each survivor by its pid.
         let killed_at = leader_exit.survivors_killed_at.unwrap_or(now);
         let survivors = self.survivors(slot);
         for survivor in &survivors {
@@ -62,41 +70,34 @@ impl Supervisor {
         }
     }
 
-    /// Gives the rest of the process group time to end. True once it is killed: when the streams
-    /// are closed and no process is waited for, or when the time is over.
-    fn await_survivors(&mut self, slot: u32, leader_exit: &LeaderExit, now: u64) -> bool {
-        self.drain(slot, now);
-        let Some(process) = self.process(slot) else {
-            return false;
-        };
-        // A task that is being stopped gets its whole grace period for all of its processes. After
-        // a normal exit, only open pipes are worth waiting for, since they may still carry output.
-        let until = process.survivor_deadline(leader_exit);
-        let streams_closed = process.streams_closed();
-        let stopping = process.is_stopping();
-        if now < until && (stopping || !streams_closed) {
-            let survivors = if stopping {
-                self.survivors(slot)
-            } else {
-                Vec::new()
-            };
-            if !streams_closed || !survivors.is_empty() {
-                self.terminate_survivors(slot, &survivors);
-                self.watch_pipes(slot);
-                let next = if stopping {
-                    until.min(now + SURVIVOR_POLL_INTERVAL_US)
-                } else {
-                    until
-                };
-                self.tasks.set_timer(slot, Some(next));
-                return false;
-            }
+    /// Lets the survivors end by themselves, with a TERM if the task is being stopped. Returns when
+    /// to check again, or None if the time is over or there is nothing left to wait for.
+    fn give_survivors_time(
+        &mut self,
+        slot: u32,
+        leader_exit: &LeaderExit,
+        now: u64,
+    ) -> Option<u64> {
+        let process = self.process(slot)?;
+        let deadline = process.survivor_deadline(leader_exit);
+        if now >= deadline {
+            return None;
         }
 
-        if let Some(process) = self.process(slot) {
-            process.kill_survivors(now);
+        let streams_closed = process.streams_closed();
+        let (awaited, next_check) = if process.is_stopping() {
+            // All processes of the task get its whole grace period.
+            let next_poll = now + SURVIVOR_POLL_INTERVAL_US;
+            (self.survivors(slot), deadline.min(next_poll))
+        } else {
+            // After a normal exit, wait only for open pipes, which may still carry output.
+            (Vec::new(), deadline)
+        };
+        if streams_closed && awaited.is_empty() {
+            return None;
         }
-        true
+        self.terminate_survivors(slot, &awaited);
+        Some(next_check)
     }
 
     fn terminate_survivors(&mut self, slot: u32, survivors: &[ProcessStat]) {
@@ -162,7 +163,7 @@ impl Supervisor {
 
         // A resident process may die just as it is handed a task. If it never read the task, no
         // user code ran, so the task is reported as not started instead of failed.
-        let died_while_idle = process.cause() == ExitCause::Natural
+        let never_read_task = process.cause() == ExitCause::Natural
             && process
                 .resident
                 .as_ref()
@@ -177,7 +178,7 @@ impl Supervisor {
             process
                 .output
                 .finish(|event| self.outgoing.push_lazily(event, flush_by));
-            let end = if died_while_idle {
+            let end = if never_read_task {
                 TaskEnd::Dequeued { fence: task.fence }
             } else {
                 TaskEnd::Exited(process.exited(task.fence, reaped.exit, at_us))
@@ -256,9 +257,10 @@ impl Supervisor {
         }
     }
 
+    /// Reaps the orphans that have ended, and returns the others, without their descendants.
     pub(crate) fn orphan_roots(&mut self) -> Vec<u32> {
         // Lazy, because there are usually no orphans.
-        let leaders = LazyCell::new(|| {
+        let started_here = LazyCell::new(|| {
             let processes = self.tasks.iter().filter_map(|task| task.process.as_ref());
             let tasks = processes
                 .flat_map(|process| [Some(pid_of(process)), process.guard_pid()])
@@ -267,7 +269,7 @@ impl Supervisor {
                 .chain(self.spawners.fork_servers().pids())
                 .collect::<HashSet<u32>>()
         });
-        self.orphans.roots(|pid| leaders.contains(&pid))
+        self.orphans.roots(|pid| started_here.contains(&pid))
     }
 
     /// The fence of a process, if it carries the mark of this supervisor: a task may run a
@@ -285,6 +287,7 @@ impl Supervisor {
     }
 }
 
+/// The pid of a task's leader, which is also the id of its process group.
 fn pid_of(process: &Process) -> u32 {
     process.pid.as_raw_nonzero().get().unsigned_abs()
 }

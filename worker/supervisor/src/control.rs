@@ -77,7 +77,8 @@ impl Supervisor {
     /// Sends the tasks that have not ended, then the output that was buffered without a daemon,
     /// then the exits that no daemon has acknowledged.
     pub(crate) fn send_task_list(&mut self) {
-        if !std::mem::replace(&mut self.has_task_list, true) {
+        if !self.has_task_list {
+            self.has_task_list = true;
             // Events have piled up since the last daemon left. Set their output aside and drop the
             // rest, so that the welcome and the list come first.
             self.outgoing.on_disconnect();
@@ -110,9 +111,11 @@ impl Supervisor {
 
     /// Reports the end of a task, and repeats it to every new daemon until one acknowledges it.
     pub(crate) fn report_end(&mut self, end: TaskEnd) {
-        self.report_end_by(end, 0);
+        let at_once = 0;
+        self.report_end_by(end, at_once);
     }
 
+    /// Like `report_end`, but the event may wait until the time `flush_by` to be sent with others.
     pub(crate) fn report_end_by(&mut self, end: TaskEnd, flush_by: u64) {
         self.outgoing.push_lazily(&end.event(), flush_by);
         if self.on_close != OnClose::Kill {

@@ -54,21 +54,26 @@ impl CpuQueue {
         self.peek().is_some()
     }
 
-    /// A job that needs more CPUs than there are runs alone: it was granted when the worker offered
-    /// more.
+    /// The index of the job that can start now: the oldest one, or else one that needs no CPU.
     fn first_that_fits(&self) -> Option<usize> {
-        let has_resources = |job: &Job| !(job.awaits_released && self.are_residents_exiting);
-        let first = self.waiting.front()?;
-        let used = self.used_millis + u64::from(first.cpu_millis);
-        if has_resources(first)
-            && (self.used_millis == 0 || used <= u64::from(self.capacity_millis))
-        {
-            Some(0)
-        } else {
-            self.waiting
-                .iter()
-                .position(|job| job.cpu_millis == 0 && has_resources(job))
+        let oldest = self.waiting.front()?;
+        if self.has_cpus_for(oldest) && !self.waits_for_residents(oldest) {
+            return Some(0);
         }
+        self.waiting
+            .iter()
+            .position(|job| job.cpu_millis == 0 && !self.waits_for_residents(job))
+    }
+
+    /// A job can need more CPUs than there are, if it was granted when the worker offered more.
+    /// Such a job runs alone.
+    fn has_cpus_for(&self, job: &Job) -> bool {
+        let total_millis = self.used_millis + u64::from(job.cpu_millis);
+        self.used_millis == 0 || total_millis <= u64::from(self.capacity_millis)
+    }
+
+    fn waits_for_residents(&self, job: &Job) -> bool {
+        job.awaits_released && self.are_residents_exiting
     }
 
     pub fn release(&mut self, cpu_millis: u32) {
@@ -87,7 +92,8 @@ impl CpuQueue {
         self.waiting.drain(..).map(|job| job.slot).collect()
     }
 
-    /// Whether the queue is long enough to keep every CPU busy while exits are delayed.
+    /// Whether so many jobs wait that every CPU stays busy even if the daemon learns of exits late,
+    /// and therefore sends new jobs late.
     pub fn is_saturated(&self) -> bool {
         let threshold = SATURATED_ROUNDS * u64::from(self.capacity_millis);
         self.waiting_millis > 0 && self.waiting_millis >= threshold

@@ -45,7 +45,8 @@ impl Environment {
             }
         }
         for (name, change) in by_name {
-            if change != name {
+            let is_removal = change == name;
+            if !is_removal {
                 entries.push(change);
             }
         }
@@ -59,16 +60,18 @@ impl Environment {
         self.with_changes(change.pack().view())
     }
 
-    /// The environment of the command that the launchers of a task start.
+    /// The environment of the command that the launchers of a task start: each deferred change (see
+    /// [`crate::variables`]) is applied, and the variable that carried it is removed.
     #[must_use]
     pub fn after_launchers(self) -> Environment {
         let mut changes = PackedStrings::new();
         for entry in self.entries().iter() {
             let entry = entry.to_bytes();
             if is_deferred(entry) {
-                let name = name_of(entry);
-                changes.push(name);
-                changes.push(&entry[name.len() + 1..]);
+                let carrier = name_of(entry);
+                let deferred_change = &entry[carrier.len() + 1..];
+                changes.push(carrier);
+                changes.push(deferred_change);
             }
         }
 
@@ -91,12 +94,13 @@ impl Environment {
 
         let mut changes = PackedStrings::new();
         for entry in new.entries().skip_bytes(shared_bytes).iter() {
-            if old.remove(name_of(entry.to_bytes())) != Some(entry) {
+            let old_entry = old.remove(name_of(entry.to_bytes()));
+            if old_entry != Some(entry) {
                 changes.push(entry.to_bytes());
             }
         }
-        for name in old.into_keys() {
-            changes.push(name);
+        for removed_name in old.into_keys() {
+            changes.push(removed_name);
         }
         changes
     }

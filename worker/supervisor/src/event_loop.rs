@@ -17,21 +17,20 @@ use rustix::io::Errno;
 use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
 use crate::environment::Environments;
-use crate::fork_servers::ForkKey;
 use crate::limit_enforcement::Watchdog;
 use crate::limits::{
     BUSY_FLUSH_US, LAZY_FLUSH_US, ORPHAN_SWEEP_INTERVAL_US, PIPE_READ_BYTES_MAX,
     POLL_TIMEOUT_MAX_US,
 };
-use crate::locks::Lock;
-use crate::masks::{MaskCache, Masks};
+use crate::masks::MaskCache;
 use crate::outgoing::Outgoing;
 use crate::output::PipeState;
 use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream, unread_file};
+use crate::requests::SpawnSettings;
 use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, Spawners};
-use crate::started_fences::FenceSet as StartedFences;
+use crate::started_fences::StartedFences;
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
 use crate::{clock, shutdown};
@@ -46,9 +45,22 @@ const CONTROL_READ_FLAGS: EventFlags = EventFlags::IN
     .union(EventFlags::RDHUP)
     .union(EventFlags::ET);
 
-/// The epoll token of a task's file: its slot and which file it is.
+/// The low bits of a task's epoll token are a [`TaskFd`], and the others are its slot.
+const TASK_FD_BITS: u32 = 2;
+
 pub fn token(slot: u32, task_fd: TaskFd) -> u64 {
-    u64::from(slot) << 2 | task_fd as u64
+    u64::from(slot) << TASK_FD_BITS | task_fd as u64
+}
+
+/// The inverse of [`token`].
+fn split_token(token: u64) -> (u32, TaskFd) {
+    let task_fd = match token % (1 << TASK_FD_BITS) {
+        0 => TaskFd::Process,
+        1 => TaskFd::Stdout,
+        2 => TaskFd::Stderr,
+        _ => TaskFd::Socket,
+    };
+    ((token >> TASK_FD_BITS) as u32, task_fd)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,17 +94,9 @@ pub struct Supervisor {
     pub(crate) shutting_down: bool,
     pub(crate) environments: Environments,
     pub(crate) started_fences: StartedFences,
-    /// Locks of tasks that are about to be spawned, by fence.
-    pub(crate) locks: BTreeMap<u64, Lock>,
-    /// Secrets of tasks that are about to be spawned, by fence.
-    pub(crate) masks: BTreeMap<u64, Masks>,
+    /// Settings that have arrived ahead of their `Spawn` request, by fence.
+    pub(crate) spawn_settings: BTreeMap<u64, SpawnSettings>,
     pub(crate) mask_cache: MaskCache,
-    /// Fork keys of tasks that are about to be spawned, by fence.
-    pub(crate) fork_keys: BTreeMap<u64, ForkKey>,
-    /// Process sets of tasks that are about to be spawned, by fence.
-    pub(crate) process_sets: BTreeMap<u64, u64>,
-    /// Tasks that are about to be spawned, and wait for the processes of released process sets.
-    pub(crate) awaiting_released: BTreeSet<u64>,
     /// Released process sets that still have processes or tasks.
     pub(crate) released_process_sets: BTreeSet<u64>,
     pub(crate) tasks: TaskTable,
@@ -108,11 +112,13 @@ pub struct Supervisor {
 struct PollState {
     epoll: Arc<OwnedFd>,
     waker: Arc<OwnedFd>,
+    /// The buffer of `collect_spawned`, kept to reuse its memory.
     finished: Vec<FinishedJob>,
     /// Pipes with data to read.
     readable: VecDeque<ReadablePipe>,
     buffer: Vec<u8>,
     next_orphan_sweep: u64,
+    /// Whether the control socket may have requests to read.
     control_ready: bool,
     /// Whether epoll is watching for the control socket to become writable.
     awaits_writable: bool,
@@ -180,12 +186,8 @@ impl Supervisor {
             shutting_down: false,
             environments: Environments::default(),
             started_fences: StartedFences::default(),
-            locks: BTreeMap::new(),
-            masks: BTreeMap::new(),
+            spawn_settings: BTreeMap::new(),
             mask_cache: MaskCache::default(),
-            fork_keys: BTreeMap::new(),
-            process_sets: BTreeMap::new(),
-            awaiting_released: BTreeSet::new(),
             released_process_sets: BTreeSet::new(),
             tasks: TaskTable::default(),
             spawners: Spawners::start(epoll.clone(), waker.clone())?,
@@ -220,7 +222,7 @@ impl Supervisor {
     }
 
     /// Writes the events that the daemon may not have read to a file for the next one. Tasks are
-    /// killed afterwards, so every exit in the file is a task's own.
+    /// killed afterwards, so the file has no exit that this shutdown caused.
     fn save_unread(&mut self) {
         let Some(file) = self.unread_file.take() else {
             return;
@@ -296,9 +298,10 @@ impl Supervisor {
         };
         self.outgoing.flush(now, control)?;
         let blocked = self.outgoing.is_blocked();
-        if std::mem::replace(&mut self.polling.awaits_writable, blocked) == blocked {
+        if self.polling.awaits_writable == blocked {
             return Ok(());
         }
+        self.polling.awaits_writable = blocked;
 
         let flags = if blocked {
             CONTROL_READ_FLAGS | EventFlags::OUT
@@ -309,32 +312,33 @@ impl Supervisor {
         epoll::modify(&*self.polling.epoll, control, data, flags)
     }
 
+    /// How long the loop may sleep: until the earliest work for which epoll has no event.
     fn timeout(&self, now: u64) -> Option<Timespec> {
         let polling = &self.polling;
         // Spawn threads wake the loop only for urgent results, so poll for the others.
-        let finished = self.spawners.is_busy().then_some(now + BUSY_FLUSH_US);
-        let orphans = (!self.tasks.is_empty()).then_some(polling.next_orphan_sweep);
+        let spawn_results = self.spawners.is_busy().then_some(now + BUSY_FLUSH_US);
+        let orphan_sweep = (!self.tasks.is_empty()).then_some(polling.next_orphan_sweep);
         // Pipes are edge-triggered: epoll does not report again the data that was left unread.
-        let readable = (!polling.readable.is_empty() && !self.outgoing.is_full()).then_some(now);
-        let exclusive = if self.tasks.has_exclusive() {
-            self.spawners.deadline()
+        let unread_pipes =
+            (!polling.readable.is_empty() && !self.outgoing.is_full()).then_some(now);
+        let exclusive_deadline = if self.tasks.has_exclusive() {
+            // A deadline in the past would make the loop spin while the tasks are being stopped.
+            self.spawners.deadline().filter(|at| *at > now)
         } else {
             None
         };
-        // A deadline in the past would make the loop spin while the tasks are being stopped.
-        let deadline = exclusive.filter(|at| *at > now);
         let samples = if self.tasks.is_empty() {
             None
         } else {
             self.watchdog.next_round()
         };
         let wakeups = [
-            finished,
-            orphans,
-            readable,
+            spawn_results,
+            orphan_sweep,
+            unread_pipes,
             self.tasks.next_timer(),
             self.outgoing.due(),
-            deadline,
+            exclusive_deadline,
             samples,
             self.reconnect_deadline,
         ];
@@ -369,13 +373,12 @@ impl Supervisor {
                 }
             }
             token => {
-                // The inverse of `token()`: the low two bits are a `TaskFd`.
-                let slot = (token >> 2) as u32;
-                match token & 3 {
-                    0 => self.on_leader_exit(slot, now),
-                    1 => self.queue_pipe(slot, Stream::Stdout),
-                    2 => self.queue_pipe(slot, Stream::Stderr),
-                    _ => {
+                let (slot, task_fd) = split_token(token);
+                match task_fd {
+                    TaskFd::Process => self.on_leader_exit(slot, now),
+                    TaskFd::Stdout => self.queue_pipe(slot, Stream::Stdout),
+                    TaskFd::Stderr => self.queue_pipe(slot, Stream::Stderr),
+                    TaskFd::Socket => {
                         self.send_to_resident(slot);
                         self.receive_from_resident(slot, now);
                     }
@@ -402,7 +405,7 @@ impl Supervisor {
         self.spawners.take_finished(&mut finished);
         for FinishedJob { slot, outcome } in finished.drain(..) {
             match outcome {
-                JobOutcome::Running(spawned) => self.track(slot, spawned, now),
+                JobOutcome::Running(spawned) => self.track_running(slot, spawned, now),
                 JobOutcome::Exited {
                     spawned,
                     reaped,
@@ -437,7 +440,7 @@ impl Supervisor {
         }
     }
 
-    fn track(&mut self, slot: u32, spawned: Spawned, now: u64) {
+    fn track_running(&mut self, slot: u32, spawned: Spawned, now: u64) {
         self.report_start(slot, spawned, now);
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
@@ -488,9 +491,11 @@ impl Supervisor {
             return;
         };
 
-        if std::mem::replace(&mut process.watched, true) {
+        if process.watched {
             return;
         }
+        process.watched = true;
+
         for (pipe, task_fd) in process.pipes.iter().zip([TaskFd::Stdout, TaskFd::Stderr]) {
             let Some(file) = pipe.file() else { continue };
             let data = EventData::new_u64(token(slot, task_fd));
@@ -513,7 +518,8 @@ impl Supervisor {
             )
             .is_err()
             {
-                // Its answer is then read when it exits.
+                // Nothing would wake the loop for the result of the task. So the process is told to
+                // exit after the task, and the result is read then.
                 resident.dismiss();
             }
         }
@@ -525,14 +531,15 @@ impl Supervisor {
             return;
         };
         let has_unsent = resident.has_unsent();
-        if std::mem::replace(&mut resident.awaits_writable, has_unsent) != has_unsent {
+        if resident.awaits_writable != has_unsent {
+            resident.awaits_writable = has_unsent;
             let flags = if has_unsent {
                 EventFlags::IN | EventFlags::OUT
             } else {
                 EventFlags::IN
             };
             let data = EventData::new_u64(token(slot, TaskFd::Socket));
-            // Changing a registration needs no memory.
+            // Unlike adding a registration, changing one needs no memory, so it does not fail.
             let _ = epoll::modify(&*self.polling.epoll, resident.socket(), data, flags);
         }
     }
@@ -546,7 +553,8 @@ impl Supervisor {
             return;
         };
         let pipe = &mut process.pipes[stream as usize];
-        if !std::mem::replace(&mut pipe.queued, true) {
+        if !pipe.queued {
+            pipe.queued = true;
             self.polling.readable.push_back(ReadablePipe {
                 slot,
                 fence,

@@ -25,7 +25,8 @@ impl FileLimit {
         }
     }
 
-    /// Raises the limit when the number of `newest` comes close to it.
+    /// Raises the limit when it is nearly reached. The kernel hands out the lowest free descriptor,
+    /// so the number of `newest` shows that at least so many files are open.
     pub fn ensure_capacity(&self, newest: &OwnedFd) {
         let number = u64::from(newest.as_raw_fd().unsigned_abs());
         let is_near_limit = self

@@ -40,9 +40,14 @@ use crate::{clock, sys};
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
 const FENCE_PLACEHOLDER: &[u8] = b"00000000000000000000";
 
-/// Status bytes from a server: it no longer needs its initial directory; it is ready to fork.
+/// From a server: it no longer needs its initial working directory.
 const STARTED: u8 = 0;
+/// From a server: it has imported its modules, and can fork.
 const READY: u8 = b'\n';
+/// To a server, together with file descriptors: make a fork.
+const FORK_REQUEST: [u8; 4] = [0; 4];
+/// To a new fork: run the task.
+const RELEASE: u8 = 1;
 
 /// How often a waiting task checks whether its server is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -54,7 +59,8 @@ pub struct ForkKey {
     /// `name` removes one.
     pub environment: Arc<Environment>,
     pub changes: PackedStrings,
-    /// The interpreter, its program, the project, a key, and then the modules to import.
+    /// The interpreter, the server's script, the project, a digest that stands for the working
+    /// directory, and then the modules to import.
     pub argv: PackedStrings,
 }
 
@@ -85,8 +91,11 @@ type Forks = Arc<Mutex<BTreeSet<u32>>>;
 enum ServerState {
     /// One task had this key. A server pays off only if there is another.
     SeenOnce,
-    /// Tasks wait for the server until this time, and then start cold.
-    Importing(Arc<ForkServer>, u64),
+    Importing {
+        server: Arc<ForkServer>,
+        /// Tasks wait for the server until this time, and then start cold.
+        wait_until: u64,
+    },
     Ready(Arc<ForkServer>),
     /// Tasks with this key cannot be forked.
     Cold {
@@ -117,8 +126,9 @@ pub struct Fork {
 impl ForkServers {
     /// The server for tasks with this key, if it is ready. Calls `start` if there is none.
     ///
-    /// The task waits while a server starts in its directory: shims such as pyenv's read that
-    /// directory, and a project copy is removed with its task.
+    /// A new server starts in the task's working directory, because shims such as pyenv's choose
+    /// the interpreter by it. That directory may be removed when the task ends, so this waits until
+    /// the server no longer needs it, and then briefly for the imports.
     pub fn find(
         &self,
         key: &ForkKey,
@@ -129,12 +139,13 @@ impl ForkServers {
             let mut servers = lock(&self.servers);
             let (_, state) = servers.iter_mut().find(|(other_key, _)| other_key == key)?;
             let now = clock::boot_us();
-            state.advance(now);
+            state.refresh_for_task(now);
             match state {
                 ServerState::Ready(server) => return Some(server.clone()),
-                ServerState::Importing(_, until) if now < *until => drop(servers),
+                ServerState::Importing { wait_until, .. } if now < *wait_until => {}
                 _ => return None,
             }
+            drop(servers);
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -162,33 +173,35 @@ impl ForkServers {
             && running < FORK_SERVERS_MAX
             && let Ok(server) = start()
         {
-            *state = ServerState::Importing(server.into(), now + FORK_SERVER_TIMEOUT_US);
+            *state = ServerState::Importing {
+                server: server.into(),
+                wait_until: now + FORK_SERVER_TIMEOUT_US,
+            };
         }
     }
 
-    /// Forgets servers that have exited. Returns the reasons why some of them could not fork.
+    /// Forgets servers that have exited. If one could not fork, its key stays as cold, and the
+    /// reason is returned.
     pub fn remove_exited(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        lock(&self.servers).retain_mut(|(_, state)| match state {
-            ServerState::Importing(server, _) if server.has_exited() => {
-                let reason = server.failure_reason();
-                let is_cold = !reason.is_empty();
-                if is_cold {
-                    reasons.push(reason.clone());
-                    *state = ServerState::Cold {
-                        reason,
-                        last_task_us: clock::boot_us(),
-                    };
+        let mut servers = lock(&self.servers);
+        for (key, state) in std::mem::take(&mut *servers) {
+            match &state {
+                ServerState::Importing { server, .. } if server.has_exited() => {
+                    if let Some(reason) = server.failure_reason() {
+                        reasons.push(reason.clone());
+                        let cold = ServerState::Cold {
+                            reason,
+                            last_task_us: clock::boot_us(),
+                        };
+                        servers.push((key, cold));
+                    }
                 }
-                is_cold
+                // Dropping the state would not reap the server while its forks still refer to it.
+                ServerState::Ready(server) if server.has_exited() => server.kill(),
+                _ => servers.push((key, state)),
             }
-            ServerState::Ready(server) if server.has_exited() => {
-                // Forks keep their handle to the server, but are reparented to this supervisor.
-                server.kill();
-                false
-            }
-            _ => true,
-        });
+        }
         reasons
     }
 
@@ -209,7 +222,7 @@ impl ForkServers {
     pub fn pids(&self) -> Vec<u32> {
         let servers = lock(&self.servers);
         let fork_servers = servers.iter().filter_map(|(_, state)| match state {
-            ServerState::Importing(server, _) | ServerState::Ready(server) => Some(server.pid),
+            ServerState::Importing { server, .. } | ServerState::Ready(server) => Some(server.pid),
             ServerState::SeenOnce | ServerState::Cold { .. } => None,
         });
         fork_servers
@@ -260,12 +273,11 @@ impl ForkServers {
             0
         };
 
-        let forks = self.forks.clone();
         let fork = Fork {
             pid,
             inherited_memory,
             server: server.clone(),
-            forks,
+            forks: self.forks.clone(),
         };
         lock(&self.forks).insert(raw_pid(pid));
         if server.has_exited() {
@@ -277,26 +289,26 @@ impl ForkServers {
         if let Some(cgroup) = cgroup {
             let _ = cgroup.add(pid);
         }
-        send(channel, &[1], SendFlags::NOSIGNAL)?;
+        send(channel, &[RELEASE], SendFlags::NOSIGNAL)?;
         Ok(fork)
     }
 }
 
 impl ServerState {
     fn is_running(&self) -> bool {
-        matches!(self, ServerState::Importing(..) | ServerState::Ready(_))
+        matches!(self, ServerState::Importing { .. } | ServerState::Ready(_))
     }
 
     fn is_expired(&self, now: u64) -> bool {
         matches!(self, ServerState::Cold { last_task_us, .. } if now > last_task_us + COLD_KEY_TTL_US)
     }
 
-    /// Reads the server's status, when a task needs it.
-    fn advance(&mut self, now: u64) {
+    /// Reads the status of an importing server, or keeps a cold key from expiring.
+    fn refresh_for_task(&mut self, now: u64) {
         match self {
-            ServerState::Importing(server, until) => {
+            ServerState::Importing { server, wait_until } => {
                 if server.consume_byte(STARTED) {
-                    *until = now + IMPORT_WAIT_US;
+                    *wait_until = now + IMPORT_WAIT_US;
                 }
                 if server.consume_byte(READY) {
                     *self = ServerState::Ready(server.clone());
@@ -309,8 +321,8 @@ impl ServerState {
 }
 
 impl ForkServer {
-    /// Wraps a started server. `environment` is what it was started with, which wrappers around
-    /// Python may change.
+    /// Wraps a started server, and sends it the environment with which it was started. The server
+    /// cannot look that up itself, since a wrapper around Python may have changed it.
     pub fn new(pid: Pid, control: OwnedFd, environment: &Environment) -> Result<Self, Errno> {
         let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
         let variables = environment.entries().iter().map(CStr::to_owned).collect();
@@ -340,16 +352,17 @@ impl ForkServer {
         matches && recv(&self.control, &mut next, RecvFlags::DONTWAIT).is_ok()
     }
 
-    /// Why a server that has exited could not fork. Empty if it could.
-    fn failure_reason(&self) -> String {
+    /// Why a server that has exited could not fork. None if it had become ready.
+    fn failure_reason(&self) -> Option<String> {
         self.consume_byte(STARTED);
         let mut line = [0; 512];
-        match recv(&self.control, &mut line, RecvFlags::DONTWAIT) {
-            Ok((length @ 1.., _)) => String::from_utf8_lossy(&line[..length])
-                .trim_end()
-                .to_owned(),
-            _ => "the fork server died".to_owned(),
-        }
+        let Ok((length @ 1.., _)) = recv(&self.control, &mut line, RecvFlags::DONTWAIT) else {
+            return Some("the fork server died".to_owned());
+        };
+        // An empty line is the status `READY`.
+        let text = String::from_utf8_lossy(&line[..length]);
+        let reason = text.trim_end();
+        (!reason.is_empty()).then(|| reason.to_owned())
     }
 
     /// Requests a fork, which waits to be released over the returned socket.
@@ -361,7 +374,7 @@ impl ForkServer {
     ) -> Result<(Pid, OwnedFd), Errno> {
         let (channel, child_end) = socket_pair()?;
         set_timeouts(&channel)?;
-        let [_, stdout, stderr, lock @ ..] = files else {
+        let [_stdin, stdout, stderr, lock @ ..] = files else {
             return Err(Errno::INVAL);
         };
 
@@ -372,14 +385,14 @@ impl ForkServer {
         rights.push(SendAncillaryMessage::ScmRights(&passed));
         sendmsg(
             &self.control,
-            &[IoSlice::new(&[0; 4])],
+            &[IoSlice::new(&FORK_REQUEST)],
             &mut rights,
             SendFlags::NOSIGNAL,
         )?;
 
         // Close our copy, or the read below would not see end-of-file if the fork dies.
         drop(child_end);
-        send_strings(&channel, &self.fork_request(job, directory))?;
+        send_strings(&channel, &self.task_message(job, directory))?;
         let pid = receive::<4>(&channel).map(i32::from_ne_bytes)?;
         // The server runs user code, and this pid is later signalled as a process group. For 1 that
         // would be `kill(-1)`, which hits every process of the user.
@@ -390,9 +403,9 @@ impl ForkServer {
         Ok((pid, channel))
     }
 
-    /// The request for a fork: the argument count, the directory, the arguments, and the variables
+    /// The task for a new fork: the argument count, the directory, the arguments, and the variables
     /// that the server lacks. The server's variables are a subset of the job's.
-    fn fork_request(&self, job: &Job, directory: &CStr) -> Vec<u8> {
+    fn task_message(&self, job: &Job, directory: &CStr) -> Vec<u8> {
         let count = job.argv.view().iter().count().to_string();
         let mut strings = Vec::with_capacity(4 << 10);
         for text in [count.as_bytes(), directory.to_bytes()] {
@@ -410,11 +423,14 @@ impl ForkServer {
     }
 
     fn has_exited(&self) -> bool {
-        let now = Timespec {
+        let no_wait = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&now)) != Ok(0)
+        poll(
+            &mut [PollFd::new(&self.pidfd, PollFlags::IN)],
+            Some(&no_wait),
+        ) != Ok(0)
     }
 
     /// The exit status of a fork. The server reaps it after sending that, and then knows its usage.
@@ -422,14 +438,14 @@ impl ForkServer {
         let _request = lock(&self.request_lock);
         let pid = pid.as_raw_nonzero().get();
         send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
-        let [exited, status] = receive::<2>(&self.control)?;
-        let exit = if exited == 1 {
+        let [has_exit_code, status] = receive::<2>(&self.control)?;
+        let exit = if has_exit_code == 1 {
             ProcessExit::Code(status)
         } else {
             ProcessExit::Signal(status)
         };
 
-        // After a missing response, later ones would be misread.
+        // If the usage came late it would be taken for the next response, so kill the server.
         let usage = receive::<16>(&self.control)
             .inspect_err(|_| self.kill())
             .ok()

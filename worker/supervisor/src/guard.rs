@@ -3,7 +3,7 @@
 //! The guard is this program, started before its task. It reads a pipe whose other end only the
 //! supervisor holds. When that closes, no supervisor is left to enforce the deadline, so the guard
 //! kills the task at once, including processes that left their group, which it finds by their
-//! marks.
+//! *marks*: the environment variables that name their supervisor and their trial's fence.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -41,10 +41,9 @@ impl Guard {
         let (read, write) = pipe.map_err(Errno::raw_os_error)?;
         let mut argv = PackedStrings::new();
         let fence = fence.to_string();
-        let argument = crate::ARGUMENT.as_bytes();
         for word in [
             b"dagmar-guard",
-            argument,
+            crate::ARGUMENT.as_bytes(),
             ARGUMENT.as_bytes(),
             mark,
             fence.as_bytes(),
@@ -66,8 +65,9 @@ impl Guard {
         Ok(Guard { pid, pipe: write })
     }
 
-    /// Names the process to guard. A guard that was killed does not read it; the supervisor still
-    /// enforces the deadline.
+    /// Tells the guard the main process of its task, in the form that `parse_leader` reads. The
+    /// write fails if the guard was killed, in which case the supervisor still enforces the
+    /// deadline.
     pub fn watch(&self, leader: u32) {
         let ticks = procfs::stat(leader).map_or(0, |stat| stat.start_ticks);
         let mut message = Vec::from(leader.to_le_bytes());
@@ -121,6 +121,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     loop {
         let found_any = guarded.kill();
         let elapsed_us = clock::boot_us().saturating_sub(started_at);
+        // One empty search proves nothing: a process shows its marks only after its exec.
         let are_all_gone = !found_any && elapsed_us >= GUARD_SEARCH_US;
         if are_all_gone || elapsed_us >= SHUTDOWN_TIMEOUT_US {
             return ExitCode::SUCCESS;

@@ -41,7 +41,7 @@ pub mod time_limit;
 pub mod variables;
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::process::ExitCode;
 
 use rustix::fs::{FileType, Mode, OFlags};
@@ -49,6 +49,8 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 /// The first argument that makes a program its own supervisor.
 pub const ARGUMENT: &str = "__supervisor";
+
+const FIRST_NON_STDIO_FD: RawFd = 3;
 
 /// Runs the supervisor; must be called before anything else in `main`, if the first argument is
 /// [`ARGUMENT`].
@@ -67,9 +69,10 @@ pub fn main() -> ExitCode {
     // forbidden, everything else works all the same.
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     let listener = take_listener();
-    let unread = take_unread();
-    match take_control().and_then(|control| event_loop::Supervisor::new(control, listener, unread))
-    {
+    let unread_file = take_unread_file();
+    let supervisor = take_control()
+        .and_then(|control| event_loop::Supervisor::new(control, listener, unread_file));
+    match supervisor {
         Ok(supervisor) => {
             supervisor.run();
             ExitCode::SUCCESS
@@ -91,7 +94,7 @@ fn take_listener() -> Option<OwnedFd> {
     if !rustix::net::sockopt::socket_acceptconn(stdout).is_ok_and(|listens| listens) {
         return None;
     }
-    let listener = rustix::io::fcntl_dupfd_cloexec(stdout, 3).ok()?;
+    let listener = rustix::io::fcntl_dupfd_cloexec(stdout, FIRST_NON_STDIO_FD).ok()?;
     let null = rustix::fs::open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
     rustix::stdio::dup2_stdout(&null).ok()?;
     Some(listener)
@@ -99,13 +102,13 @@ fn take_listener() -> Option<OwnedFd> {
 
 /// Takes stderr if it is a plain file, which is for events that the daemon did not read, and
 /// replaces it by /dev/null.
-fn take_unread() -> Option<OwnedFd> {
+fn take_unread_file() -> Option<OwnedFd> {
     let stderr = rustix::stdio::stderr();
     let mode = rustix::fs::fstat(stderr).ok()?.st_mode;
     if FileType::from_raw_mode(mode) != FileType::RegularFile {
         return None;
     }
-    let unread = rustix::io::fcntl_dupfd_cloexec(stderr, 3).ok()?;
+    let unread = rustix::io::fcntl_dupfd_cloexec(stderr, FIRST_NON_STDIO_FD).ok()?;
     let null = rustix::fs::open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
     rustix::stdio::dup2_stderr(&null).ok()?;
     Some(unread)
@@ -116,7 +119,7 @@ fn take_unread() -> Option<OwnedFd> {
 fn take_control() -> io::Result<OwnedFd> {
     let stdin = rustix::stdio::stdin();
     rustix::net::sockopt::socket_type(stdin)?;
-    let control = rustix::io::fcntl_dupfd_cloexec(stdin, 3)?;
+    let control = rustix::io::fcntl_dupfd_cloexec(stdin, FIRST_NON_STDIO_FD)?;
     let null = rustix::fs::open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     rustix::stdio::dup2_stdin(&null)?;
     // A new session, so that a Ctrl-C in the daemon's terminal reaches only the daemon. The call

@@ -22,8 +22,8 @@ pub struct Meter {
     /// The CPU time of earlier tasks.
     reported_cpu_us: u64,
     was_above_memory_limit: bool,
-    /// What a fork has from its server, which may have imported the modules of other steps. As in
-    /// a cgroup, it does not count against the limit.
+    /// The memory that a forked task shares with its fork server, which may have imported the
+    /// modules of other steps. As in a cgroup, it does not count against the limit.
     inherited_memory: u64,
 }
 
@@ -41,8 +41,8 @@ impl Meter {
             .map(|limit| limit.saturating_add(self.inherited_memory))
     }
 
-    /// Adds a measurement since the start of the process. Each kind misses something, so the
-    /// highest is the closest.
+    /// Adds a measurement of the usage since the start of the process. Samples and the kernel's
+    /// report at the exit can each be too low, so the highest value is kept.
     pub fn observe(&mut self, usage: Usage) {
         self.total.cpu_us = self.total.cpu_us.max(usage.cpu_us);
         self.total.peak_memory = self.total.peak_memory.max(usage.peak_memory);
@@ -71,8 +71,8 @@ impl Meter {
         let is_above = sample.memory > limit;
         // Between vfork and exec a child shares its parent's memory, which then counts twice. So
         // kill only after two samples in a row, or if one process alone is above the limit.
-        let is_certain = std::mem::replace(&mut self.was_above_memory_limit, is_above)
-            || sample.largest_memory > limit;
+        let is_certain = self.was_above_memory_limit || sample.largest_memory > limit;
+        self.was_above_memory_limit = is_above;
         (is_above && is_certain).then_some(ExitCause::MemoryLimit)
     }
 }
@@ -82,30 +82,37 @@ impl Meter {
 struct Sample {
     usage: Usage,
     threads: u64,
-    /// Memory that the kernel cannot reclaim: mapped files do not count, and shared pages once.
+    /// Memory that the kernel cannot reclaim: mapped files do not count, and shared pages count
+    /// once.
     memory: u64,
     /// The same for the largest process.
     largest_memory: u64,
 }
 
+/// A running task to sample.
 struct Target {
     slot: u32,
     fence: u64,
     /// The main process, which leads the process group.
     leader: u32,
+    /// The fence in the environment of its processes. In a resident process it is that of the
+    /// first task, and so may differ from `fence`.
     marked_fence: u64,
     limits: Limits,
     peak_memory: u64,
 }
 
+/// A request to the watchdog thread: one sample of every running task.
 struct Round {
     targets: Vec<Target>,
     orphans: Vec<u32>,
+    /// This supervisor's mark, which tells its orphans from those of a nested supervisor.
     mark: Vec<u8>,
 }
 
 struct Findings {
     samples: Vec<(Target, Sample)>,
+    /// The CPU time that the round took.
     cost_us: u64,
 }
 
@@ -211,8 +218,8 @@ impl Supervisor {
         let Some(process) = &mut task.process else {
             return;
         };
-        let seen = process.meter.judge(sample, task.limits);
-        if let Some(cause) = process.cgroup_breach().or(seen) {
+        let sampled_breach = process.meter.judge(sample, task.limits);
+        if let Some(cause) = process.cgroup_breach().or(sampled_breach) {
             process.kill_above_limit(cause);
         }
     }
@@ -260,7 +267,7 @@ impl Round {
                     roots.push(orphan.pid);
                 }
             }
-            let sample = sample(roots, target.limits, target.peak_memory);
+            let sample = sample_trees(roots, target.limits, target.peak_memory);
             samples.push((target, sample));
         }
         Findings {
@@ -272,7 +279,7 @@ impl Round {
 
 /// Samples some processes with their descendants. Parents are read first, so that a child that is
 /// reaped meanwhile does not count twice.
-fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
+fn sample_trees(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     let mut seen: HashSet<u32> = pids.iter().copied().collect();
     let mut sample = Sample::default();
     let mut sizes = Vec::new();
@@ -289,7 +296,7 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
 
         let status = read(pid, "status");
         let size = unreclaimable_in(&status);
-        sizes.push((pid, size));
+        sizes.push(ProcessSize { pid, bytes: size });
         sample.usage.cpu_us += stat.cpu_us;
         sample.usage.peak_memory = sample.usage.peak_memory.max(bytes_in(&status, "VmHWM:"));
         sample.largest_memory = sample.largest_memory.max(size);
@@ -310,25 +317,37 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         }
     }
 
-    // The truth lies between the largest process and the sum of all. Finding it means walking
-    // their page tables, which is done only if it can change the peak or the verdict.
-    let largest = sample.largest_memory;
-    let sum = sizes.iter().map(|(_, size)| size).sum::<u64>();
-    let affects_peak = sum > known_peak && sum - largest > sum / 16;
-    let affects_verdict = limits
-        .memory
-        .is_some_and(|limit| (largest..sum).contains(&limit));
-    sample.memory = if affects_peak || affects_verdict {
-        sizes
-            .iter()
-            .map(|(pid, size)| proportional_size(*pid, *size))
-            .sum::<u64>()
-            .max(largest)
-    } else {
-        largest
-    };
+    sample.memory = combined_memory(&sizes, limits.memory, known_peak);
     sample.usage.peak_memory = sample.usage.peak_memory.max(sample.memory);
     sample
+}
+
+struct ProcessSize {
+    pid: u32,
+    /// Unreclaimable memory, including the pages that it shares with other processes.
+    bytes: u64,
+}
+
+/// The memory of several processes together.
+///
+/// They may share pages, so the exact value lies between the largest size and the sum of all sizes.
+/// Finding it makes the kernel walk their page tables. The largest size is therefore used instead,
+/// unless the exact value could be a new peak or decides whether the limit is exceeded.
+fn combined_memory(sizes: &[ProcessSize], limit: Option<u64>, known_peak: u64) -> u64 {
+    let largest = sizes.iter().map(|size| size.bytes).max().unwrap_or(0);
+    let sum: u64 = sizes.iter().map(|size| size.bytes).sum();
+    let tolerated_error = sum / 16;
+    let affects_peak = sum > known_peak && sum - largest > tolerated_error;
+    let affects_verdict = limit.is_some_and(|limit| (largest..sum).contains(&limit));
+    if !affects_peak && !affects_verdict {
+        return largest;
+    }
+
+    let exact: u64 = sizes
+        .iter()
+        .map(|size| proportional_size(size.pid, size.bytes))
+        .sum();
+    exact.max(largest)
 }
 
 /// The memory of a process that the kernel cannot reclaim.

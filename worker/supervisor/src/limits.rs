@@ -19,8 +19,8 @@ pub const OUTGOING_BYTES_MAX: usize = 4 << 20;
 /// the socket buffer, so the daemon has read all older ones.
 pub const UNREAD_BYTES_MAX: usize = 512 << 10;
 
-/// The same when tasks outlive the daemon: more than the socket and the daemon buffer together
-/// before writing to disk. Output beyond it is marked as missing in the log.
+/// Replaces [`UNREAD_BYTES_MAX`] when tasks outlive the daemon. It also covers the output that the
+/// daemon has read but not yet written to disk. Output beyond it is marked as missing in the log.
 pub const UNSTORED_BYTES_MAX: usize = 2 << 20;
 
 /// Bytes read from one pipe per iteration of the loop, so that a noisy task does not starve the
@@ -36,8 +36,8 @@ pub const DRAIN_BYTES_MAX: usize = 1 << 20;
 /// Output at the end of a task that is kept after a stream has reached its limit.
 pub const TAIL_BYTES: usize = 1 << 20;
 
-/// All forms in which the secrets of one task are masked. A task with more does not start. The
-/// search needs about 20 bytes of memory for each of these.
+/// Total size of all encodings in which the secrets of one task are masked. A task with more does
+/// not start. The search needs about 20 times as much memory.
 pub const MASKED_FORMS_BYTES_MAX: usize = 4 << 20;
 
 /// How long a spawn thread waits for the process that it started. Most tasks end sooner, so the
@@ -47,8 +47,8 @@ pub const EXIT_WAIT_US: u64 = 5_000;
 /// Delay of events that are not urgent, such as starts: they travel with the next urgent one.
 pub const LAZY_FLUSH_US: u64 = 10_000;
 
-/// Delay of exits while at least [`SATURATED_ROUNDS`] are queued: the exits of several short tasks
-/// then share one message and wake the daemon once.
+/// Delay of exit events while the queue is long (see [`SATURATED_ROUNDS`]). The exits of several
+/// short tasks then share one message and wake the daemon once.
 pub const BUSY_FLUSH_US: u64 = 10_000;
 
 /// Queue length, in multiples of the tasks that can run at once, above which exits may be delayed
@@ -79,7 +79,7 @@ pub const SAMPLE_INTERVAL_US: u64 = 100_000;
 /// one CPU however many processes there are.
 pub const SAMPLE_COST_FACTOR: u64 = 50;
 
-/// The longest such pause.
+/// The longest pause of the watchdog.
 pub const SAMPLE_INTERVAL_MAX_US: u64 = 5_000_000;
 
 /// The `oom_score_adj` of best-effort tasks. It is the maximum, which outweighs any process size.
@@ -112,8 +112,8 @@ pub const EXCLUSIVE_GRACE_US: u64 = 2_000_000;
 /// Interval of a guard's checks whether the processes that it killed are gone.
 pub const GUARD_POLL_INTERVAL_US: u64 = 2_000;
 
-/// How long a guard keeps searching after its last kill, to find a process that was between fork
-/// and exec.
+/// The shortest time for which a guard searches, so that it also finds a process that was between
+/// fork and exec when the supervisor died.
 pub const GUARD_SEARCH_US: u64 = 500_000;
 
 /// How long the supervisor waits at its end for the processes that it killed.

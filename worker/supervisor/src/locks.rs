@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use crate::packed::PackedView;
 
-/// flock cannot wait for the first of several files, or for a new size.
+/// Pools are polled, because flock can wait neither for any of several files nor for a new size.
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The file with the size of a pool, in decimal.
@@ -63,15 +63,16 @@ impl Lock {
         } else {
             try_lock(open(&self.path)?)?
         };
-        Ok(file.map(|file| self.sign(file)))
+        Ok(file.map(|file| self.write_holder(file)))
     }
 
-    /// Waits for the lock. None if it was no longer wanted.
+    /// Waits for the lock. The wait for a pool ends with None once `is_wanted` is false, while the
+    /// wait for a mutex cannot be cancelled.
     pub fn acquire(&self, is_wanted: impl Fn() -> bool) -> Result<Option<OwnedFd>, Errno> {
         if !self.path.is_dir() {
             let file = open(&self.path)?;
             rustix::io::retry_on_intr(|| rustix::fs::flock(&file, FlockOperation::LockExclusive))?;
-            return Ok(Some(self.sign(file)));
+            return Ok(Some(self.write_holder(file)));
         }
         while is_wanted() {
             if let Some(file) = self.try_acquire()? {
@@ -82,7 +83,7 @@ impl Lock {
         Ok(None)
     }
 
-    fn sign(&self, file: OwnedFd) -> OwnedFd {
+    fn write_holder(&self, file: OwnedFd) -> OwnedFd {
         // The holder's name is only informational; the lock is held even if this write fails.
         let _ = rustix::fs::ftruncate(&file, 0);
         let _ = rustix::io::pwrite(&file, self.holder.as_bytes(), 0);
@@ -90,7 +91,8 @@ impl Lock {
     }
 }
 
-/// Counts all held slots, since those beyond the size are still in use after a pool has shrunk.
+/// Takes a slot if fewer are held than the size of the pool allows. A free slot file is not enough,
+/// since a pool that has shrunk has more files than its size.
 fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     // Whoever has locked the directory is the only one to count and take slots.
@@ -116,8 +118,9 @@ fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
         return Ok(free);
     }
 
+    // All existing slots are held, so add one. It gets the owner of the pool, who could otherwise
+    // not open a file that was created under `sudo`.
     let file = open(&slot_file(pool, slots))?;
-    // Under `sudo`, the file has to belong to the caller.
     let owner = rustix::fs::fstat(&directory)?;
     let _ = std::os::unix::fs::fchown(&file, Some(owner.st_uid), Some(owner.st_gid));
     try_lock(file)

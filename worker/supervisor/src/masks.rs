@@ -85,6 +85,7 @@ impl MaskCache {
 }
 
 fn is_in_use(cached: &Arc<Automaton>) -> bool {
+    // One reference is that of the cache itself.
     Arc::strong_count(cached) > 1
 }
 
@@ -105,7 +106,7 @@ impl Masks {
     }
 
     /// Returns the next output of a stream without secrets. What may be the beginning of one is
-    /// held back until more is known.
+    /// held back until more is known. `stream` is 0 for stdout and 1 for stderr.
     pub fn mask_chunk(&mut self, stream: usize, bytes: &[u8]) -> Vec<u8> {
         let mut masked = Vec::with_capacity(bytes.len());
         self.streams[stream].push(&self.automaton, bytes, &mut masked);
@@ -162,9 +163,9 @@ struct Scan {
     state: State,
     /// Everything before this position was passed on, as it is or as a mask.
     passed: u64,
-    /// The bytes from there on.
+    /// The bytes from `passed` on.
     held: VecDeque<u8>,
-    /// The secrets among them, in order and without overlaps.
+    /// The secrets in `held`, in order and without overlaps.
     found: VecDeque<Range<u64>>,
 }
 
@@ -178,19 +179,17 @@ impl Scan {
         self.held.extend(bytes);
         self.state = automaton.search(self.state, bytes, |end, length| {
             let end = offset + end as u64;
-            self.add(end - length as u64..end);
+            self.add_match(end - length as u64..end);
         });
-        self.pass_on(
-            self.end() - automaton.open_length(self.state) as u64,
-            masked,
-        );
+        let partial_match_start = self.end() - automaton.open_length(self.state) as u64;
+        self.pass_on(partial_match_start, masked);
     }
 
     fn finish(mut self, masked: &mut Vec<u8>) {
         self.pass_on(self.end(), masked);
     }
 
-    fn add(&mut self, mut secret: Range<u64>) {
+    fn add_match(&mut self, mut secret: Range<u64>) {
         // Matches arrive in the order of their ends, so a long one can overlap several earlier
         // ones.
         while let Some(earlier) = self
@@ -209,7 +208,8 @@ impl Scan {
         }
     }
 
-    /// Passes on everything before `position`, where the next secret can start at the earliest.
+    /// Appends the held bytes before `position` to `masked`, with a mask for each secret. The
+    /// caller guarantees that no later match starts before `position`.
     fn pass_on(&mut self, position: u64, masked: &mut Vec<u8>) {
         while let Some(secret) = self
             .found
@@ -222,6 +222,7 @@ impl Scan {
             masked.extend_from_slice(MASK);
             self.skip_to(secret.end);
         }
+        // The last masked secret may have reached beyond `position`.
         self.copy_to(position.max(self.passed), masked);
     }
 

@@ -13,13 +13,18 @@ use rustix::net::SendFlags;
 use crate::limits::{OUTGOING_BYTES_MAX, UNREAD_BYTES_MAX, UNSTORED_BYTES_MAX};
 use crate::protocol::{Event, EventBatch};
 
+/// A due time that has always passed.
+const AT_ONCE: u64 = 0;
+
 #[derive(Default)]
 pub struct Outgoing {
+    /// The events to send next.
     batch: EventBatch,
-    sent: usize,
+    /// How much of `batch` the socket has taken.
+    sent_bytes: usize,
     /// When buffered events must have been sent; None if there are none.
     due: Option<u64>,
-    /// The socket is full; epoll reports when it is writable.
+    /// Nothing can be sent: the socket is full, or no daemon is ready for events.
     blocked: bool,
     /// Output that waits for the next daemon.
     backlog: EventBatch,
@@ -34,7 +39,7 @@ impl Outgoing {
     /// Adds an urgent event.
     pub fn push(&mut self, event: &Event<'_>) {
         self.batch.push(event);
-        self.due = Some(0);
+        self.due = Some(AT_ONCE);
     }
 
     /// Adds an event that may wait until `flush_by` for others.
@@ -48,7 +53,7 @@ impl Outgoing {
     }
 
     pub fn is_full(&self) -> bool {
-        let pending_bytes = self.batch.bytes().len() + self.backlog.bytes().len() - self.sent;
+        let pending_bytes = self.batch.bytes().len() + self.backlog.bytes().len() - self.sent_bytes;
         pending_bytes >= OUTGOING_BYTES_MAX
     }
 
@@ -64,7 +69,7 @@ impl Outgoing {
         for mut batch in sent.into_iter().chain([std::mem::take(&mut self.batch)]) {
             self.backlog.append(&batch.take_outputs());
         }
-        self.sent = 0;
+        self.sent_bytes = 0;
         self.due = None;
         self.blocked = true;
     }
@@ -98,9 +103,9 @@ impl Outgoing {
             return Ok(());
         }
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        while self.sent < self.batch.bytes().len() {
-            match rustix::net::send(&socket, &self.batch.bytes()[self.sent..], flags) {
-                Ok(sent) => self.sent += sent,
+        while self.sent_bytes < self.batch.bytes().len() {
+            match rustix::net::send(&socket, &self.batch.bytes()[self.sent_bytes..], flags) {
+                Ok(sent) => self.sent_bytes += sent,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
                     self.blocked = true;
@@ -110,24 +115,24 @@ impl Outgoing {
             }
         }
 
-        self.retire();
-        self.sent = 0;
+        self.move_batch_to_recent();
+        self.sent_bytes = 0;
         self.due = None;
         Ok(())
     }
 
-    /// Keeps the batch that was sent, and reuses the memory of the oldest one.
-    fn retire(&mut self) {
+    /// Leaves `batch` empty. If an old batch has to make room, `batch` reuses its memory.
+    fn move_batch_to_recent(&mut self) {
         let sent = std::mem::take(&mut self.batch);
         self.recent_bytes += sent.bytes().len();
         self.recent.push_back(sent);
-        let max = if self.outlives_daemon {
+        let recent_bytes_max = if self.outlives_daemon {
             UNSTORED_BYTES_MAX
         } else {
             UNREAD_BYTES_MAX
         };
 
-        while self.recent_bytes > max {
+        while self.recent_bytes > recent_bytes_max {
             let Some(mut oldest) = self.recent.pop_front() else {
                 return;
             };

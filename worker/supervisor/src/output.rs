@@ -74,14 +74,17 @@ impl Pipe {
     }
 }
 
-/// Sends the output of a task as it is read, until a stream reaches its limit. From then on the
-/// newest output of both streams is held back until it is certain whether it belongs to the end.
-/// Holding back both keeps them in the order in which they were read.
+/// Sends the *head* of each stream, up to `limit` bytes, as it is read. Once a stream exceeds that,
+/// the newest [`TAIL_BYTES`] of output are held back as the *tail*, which is sent when the task
+/// ends. The tail holds both streams, so that their chunks stay in the order in which they were
+/// read.
 pub struct TaskOutput {
     fence: u64,
     /// Bytes of each stream that are sent before any are left out.
     limit: u64,
-    sent: [u64; 2],
+    /// The size of the head so far, by stream.
+    head_bytes: [u64; 2],
+    /// Bytes left out between head and tail, by stream.
     omitted: [u64; 2],
     /// Bytes of both streams that were sent.
     position: u64,
@@ -96,7 +99,7 @@ struct Chunk {
 }
 
 impl Chunk {
-    /// Memory, so that many small chunks are bounded too.
+    /// Includes the header, so that a tail of many tiny chunks is bounded too.
     fn memory_size(&self) -> usize {
         size_of::<Chunk>() + self.bytes.len()
     }
@@ -114,7 +117,7 @@ impl TaskOutput {
         TaskOutput {
             fence,
             limit,
-            sent: [0; 2],
+            head_bytes: [0; 2],
             omitted: [0; 2],
             position: 0,
             tail: VecDeque::new(),
@@ -129,7 +132,7 @@ impl TaskOutput {
     }
 
     pub fn push(&mut self, stream: Stream, bytes: &[u8], send: impl FnMut(&Event<'_>)) {
-        // Secrets are masked first, so that none is in what is kept, sent or left for later.
+        // Secrets are masked first, before a cut between head and tail can split one.
         match &mut self.masks {
             None => self.push_masked(stream, bytes, send),
             Some(masks) => {
@@ -151,8 +154,8 @@ impl TaskOutput {
             omitted: 0,
             position: 0,
         };
-        if self.tail.is_empty() && self.fits(stream, bytes) {
-            self.sent[stream as usize] += bytes.len() as u64;
+        if self.tail.is_empty() && self.fits_in_head(stream, bytes) {
+            self.head_bytes[stream as usize] += bytes.len() as u64;
             self.assign_position(&mut header, bytes);
             return send(&Event::Output { header, bytes });
         }
@@ -163,17 +166,21 @@ impl TaskOutput {
         };
         self.tail_bytes += chunk.memory_size();
         self.tail.push_back(chunk);
-        // Evict chunks that are too old for the tail. Those of a stream that is below its limit are
-        // still sent, so a flood on stdout does not cost the messages on stderr.
-        while let Some(oldest) = self.tail.front().map(Chunk::memory_size)
-            && self.tail_bytes - oldest >= TAIL_BYTES
+        self.trim_tail(send);
+    }
+
+    /// Evicts chunks that are too old for the tail. Those of a stream that is below its limit are
+    /// still sent, so a flood on stdout does not cost the messages on stderr.
+    fn trim_tail(&mut self, mut send: impl FnMut(&Event<'_>)) {
+        while let Some(oldest_size) = self.tail.front().map(Chunk::memory_size)
+            && self.tail_bytes - oldest_size >= TAIL_BYTES
             && let Some(mut chunk) = self.tail.pop_front()
         {
-            self.tail_bytes -= oldest;
+            self.tail_bytes -= oldest_size;
             let stream = chunk.header.stream;
             let length = chunk.bytes.len() as u64;
-            if self.fits(stream, &chunk.bytes) {
-                self.sent[stream as usize] += length;
+            if self.fits_in_head(stream, &chunk.bytes) {
+                self.head_bytes[stream as usize] += length;
                 self.assign_position(&mut chunk.header, &chunk.bytes);
                 send(&chunk.event());
             } else {
@@ -208,11 +215,10 @@ impl TaskOutput {
         self.position += bytes.len() as u64;
     }
 
-    /// Whether these bytes belong to the beginning of their stream.
-    fn fits(&self, stream: Stream, bytes: &[u8]) -> bool {
-        let sent = self.sent[stream as usize];
+    fn fits_in_head(&self, stream: Stream, bytes: &[u8]) -> bool {
+        let head_bytes = self.head_bytes[stream as usize];
         let omitted = self.omitted[stream as usize];
-        omitted == 0 && sent.saturating_add(bytes.len() as u64) <= self.limit
+        omitted == 0 && head_bytes.saturating_add(bytes.len() as u64) <= self.limit
     }
 }
 

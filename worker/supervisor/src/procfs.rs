@@ -57,6 +57,7 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
         .filter_map(|ticks| ticks.parse::<u64>().ok())
         .sum::<u64>()
         * TICK_US;
+    // Fields 20 and 22: num_threads and starttime.
     let threads = fields.nth(2)?.parse().ok()?;
     let start_ticks = fields.nth(1)?.parse().ok()?;
     Some(ProcessStat {
@@ -148,16 +149,23 @@ impl Orphans {
         list.is_some_and(|list| matches!(list.read_at(&mut [0; 64], 0), Ok(0)))
     }
 
-    /// Reaps orphans that have ended and returns the others. `is_leader` recognises processes that
-    /// were started here: forks whose server is gone, and all if there is no list.
-    pub fn roots(&self, is_leader: impl Fn(u32) -> bool) -> Vec<u32> {
+    /// Reaps orphans that have ended and returns the others.
+    ///
+    /// Children for which `is_started_here` is true are not orphans, and are left alone. Such a
+    /// child turns up if its fork server has died, or if /proc has to be searched, which finds the
+    /// children of all threads.
+    pub fn roots(&self, is_started_here: impl Fn(u32) -> bool) -> Vec<u32> {
         let roots = match &self.children_file {
             Some(list) => read_pids(list),
             None => scan_for_children(self.main_pid),
         };
         let mut live = Vec::new();
         for pid in roots {
-            if !is_leader(pid) && !reap(pid) {
+            if is_started_here(pid) {
+                continue;
+            }
+            let has_ended = reap(pid);
+            if !has_ended {
                 live.push(pid);
             }
         }
@@ -197,21 +205,22 @@ pub fn descendants() -> Vec<u32> {
 }
 
 /// The name of a process that removes a container after the death of its client. It ends by itself
-/// soon after, and nothing here kills it before.
+/// once that is done, so [`kill`] spares it.
 pub const REAPER_NAME: &str = "dagmar-keeper";
 
-fn is_reaper(pid: u32) -> bool {
+fn is_container_reaper(pid: u32) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let executable = |pid: &str| fs::read_link(format!("/proc/{pid}/exe"));
-    // Any process can take the name, but only ours is this program.
+    // Any process can take the name, so also check that it runs our executable.
     line.strip_prefix(REAPER_NAME.as_bytes())
         .is_some_and(|rest| rest.starts_with(b"\0"))
         && executable(&pid.to_string())
             .is_ok_and(|theirs| executable("self").is_ok_and(|ours| theirs == ours))
 }
 
+/// Sends KILL, except to the reaper of a container.
 pub fn kill(pid: u32) {
-    if is_reaper(pid) {
+    if is_container_reaper(pid) {
         return;
     }
     // An error means that the process is gone already.
@@ -256,6 +265,7 @@ fn read_pids(list: &File) -> Vec<u32> {
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = list.read_at(&mut buffer, text.len() as u64) {
         text.extend_from_slice(&buffer[..length]);
+        // The kernel nearly fills the buffer while it has more, so a read this short was the last.
         if length < 1024 {
             break;
         }
@@ -298,11 +308,11 @@ mod tests {
         };
 
         // The kernel shows the new environment a moment after the exec.
-        let info = (0..1_000).any(|_| {
+        let has_marks = (0..1_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
             marks_of(child.id()) == marks
         });
-        assert!(info, "{:?}", marks_of(child.id()));
+        assert!(has_marks, "{:?}", marks_of(child.id()));
 
         kill(child.id());
         child.wait().unwrap();

@@ -7,6 +7,9 @@
 //!
 //! The order of the fields and variants of a type that derives `Encode` is its form on the wire.
 //! Golden files guard it.
+//!
+//! Messages name a task by its *fence*, the unique number of its lease. A *resident* process runs
+//! one task after another, and those that can run the same tasks form a *process set*.
 
 mod batches;
 mod encoding;
@@ -239,10 +242,11 @@ pub enum Event<'a> {
     Dequeued {
         fence: u64,
     },
-    /// Nothing was started: `started` if the fence had been started before, else because its
-    /// environment is unknown or the supervisor is shutting down.
+    /// A spawn was refused, and started nothing.
     Rejected {
         fence: u64,
+        /// True if an earlier spawn had this fence. False if the environment is unknown or the
+        /// supervisor is shutting down.
         started: bool,
     },
     TaskList(Vec<ListedTask>),
@@ -312,7 +316,7 @@ pub enum ExitCause {
     Killed,
     /// Stopped because the supervisor was shut down.
     Shutdown,
-    /// An exclusive task was stopped at its deadline: no leader had extended it.
+    /// An exclusive task was stopped at its deadline: no coordinator had extended it.
     Deadline,
     /// A resident process took too long to load.
     LoadTimeLimit,

@@ -10,30 +10,45 @@ use rustix::io::Errno;
 
 use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
+use crate::environment::Environment;
 use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
+use crate::masks::Masks;
 use crate::packed::PackedView;
 use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, Spawn};
 use crate::resident_processes::ResidentJob;
-use crate::spawn::{CgroupJob, Job, SpawnError};
+use crate::spawn::{CgroupJob, GuardJob, Job, SpawnError};
 use crate::task::{StopRequest, Task};
 
+/// The optional settings of a task, each from a request of its own.
+#[derive(Default)]
+pub(crate) struct SpawnSettings {
+    lock: Option<Lock>,
+    masks: Option<Masks>,
+    fork_key: Option<ForkKey>,
+    process_set: Option<u64>,
+    /// Whether the task waits until the idle processes of released process sets are gone.
+    awaits_released: bool,
+}
+
+/// The daemon is gone, or does not speak this protocol.
+pub(crate) struct Disconnected;
+
 impl Supervisor {
-    /// Reads and handles all requests that have arrived. An error means that the daemon is gone or
-    /// does not speak this protocol.
-    pub(crate) fn read_requests(&mut self, now: u64) -> Result<(), ()> {
+    /// Reads and handles all requests that have arrived.
+    pub(crate) fn read_requests(&mut self, now: u64) -> Result<(), Disconnected> {
         loop {
             let Some(control) = &self.control else {
                 return Ok(());
             };
             match self.frames.read_from(control) {
-                Ok(0) => return Err(()),
+                Ok(0) => return Err(Disconnected),
                 Ok(_) => {}
                 Err(Errno::AGAIN) => return Ok(()),
                 Err(Errno::INTR) => continue,
-                Err(_) => return Err(()),
+                Err(_) => return Err(Disconnected),
             }
 
             // Moved out, because requests borrow from the buffer while they change `self`.
@@ -45,23 +60,25 @@ impl Supervisor {
     }
 
     /// Handles the requests in all complete frames.
-    fn handle_frames(&mut self, frames: &mut FrameReader, now: u64) -> Result<(), ()> {
+    fn handle_frames(&mut self, frames: &mut FrameReader, now: u64) -> Result<(), Disconnected> {
         while let Some(body) = frames.next_body().transpose() {
             match body.and_then(Request::decode) {
                 Ok(request) => self.handle_request(request, now)?,
                 Err(error) => {
                     eprintln!("supervisor: the daemon sent {error}; killing all tasks");
-                    return Err(());
+                    return Err(Disconnected);
                 }
             }
         }
         Ok(())
     }
 
-    fn handle_request(&mut self, request: Request<'_>, now: u64) -> Result<(), ()> {
-        if self.hello_received == matches!(request, Request::Hello { .. }) {
+    fn handle_request(&mut self, request: Request<'_>, now: u64) -> Result<(), Disconnected> {
+        let is_hello = matches!(request, Request::Hello { .. });
+        let expects_hello = !self.hello_received;
+        if is_hello != expects_hello {
             eprintln!("supervisor: expected one hello, as the first request; killing all tasks");
-            return Err(());
+            return Err(Disconnected);
         }
         match request {
             Request::Hello {
@@ -82,7 +99,7 @@ impl Supervisor {
             Request::RemoveEnvironment { id } => self.environments.remove(id),
             Request::Lock { fence, lock } => {
                 if let Some(lock) = Lock::new(lock) {
-                    self.locks.insert(fence, lock);
+                    self.settings_for(fence).lock = Some(lock);
                 }
             }
             Request::Secrets { fence, values } => self.set_secrets(fence, values)?,
@@ -93,16 +110,16 @@ impl Supervisor {
                 argv,
             } => self.set_fork_key(fence, environment, changes, argv),
             Request::Resident { fence, process_set } => {
-                self.process_sets.insert(fence, process_set);
+                self.settings_for(fence).process_set = Some(process_set);
             }
             Request::AwaitReleased { fence } => {
-                self.awaiting_released.insert(fence);
+                self.settings_for(fence).awaits_released = true;
             }
             Request::ReleaseProcessSet { process_set } => {
                 self.released_process_sets.insert(process_set);
                 self.dismiss_released(now);
             }
-            Request::Spawn(spawn) => self.start(&spawn),
+            Request::Spawn(spawn) => self.queue_task(&spawn),
             Request::Stop { fence, grace_us } => {
                 self.request_stop_by_fence(fence, StopRequest::Stop { grace_us }, now);
             }
@@ -131,21 +148,26 @@ impl Supervisor {
             self.environments.set_mark(mark);
         }
 
+        // A daemon that still needs the list of tasks gets its welcome together with that list.
         if self.has_task_list {
             self.send_welcome();
-            // Before anything starts: a task may kill this process at once. An error shows again
-            // at the next flush.
+            // Send the welcome before any task starts, since a task may kill this process at once.
+            // If sending fails, the loop's next flush fails too and handles the error.
             let _ = self.flush(now);
         }
     }
 
-    fn set_secrets(&mut self, fence: u64, values: PackedView<'_>) -> Result<(), ()> {
+    fn settings_for(&mut self, fence: u64) -> &mut SpawnSettings {
+        self.spawn_settings.entry(fence).or_default()
+    }
+
+    fn set_secrets(&mut self, fence: u64, values: PackedView<'_>) -> Result<(), Disconnected> {
         let Ok(masks) = self.mask_cache.get(values) else {
             eprintln!("supervisor: the daemon sent too many secrets; killing all tasks");
-            return Err(());
+            return Err(Disconnected);
         };
         if let Some(masks) = masks {
-            self.masks.insert(fence, masks);
+            self.settings_for(fence).masks = Some(masks);
         }
         Ok(())
     }
@@ -165,7 +187,7 @@ impl Supervisor {
             changes: changes.to_packed(),
             argv: argv.to_packed(),
         };
-        self.fork_keys.insert(fence, key);
+        self.settings_for(fence).fork_key = Some(key);
     }
 
     /// Drops a task if it is still queued.
@@ -185,90 +207,92 @@ impl Supervisor {
         }
     }
 
-    fn start(&mut self, spawn: &Spawn<'_>) {
+    fn queue_task(&mut self, spawn: &Spawn<'_>) {
+        let fence = spawn.fence;
         // Take the settings first, so that a rejected spawn leaves none behind.
-        let lock = self.locks.remove(&spawn.fence);
-        let masks = self.masks.remove(&spawn.fence);
-        let fork_key = self.fork_keys.remove(&spawn.fence);
-        let process_set = self.process_sets.remove(&spawn.fence);
-        let awaits_released = self.awaiting_released.remove(&spawn.fence);
-
-        let environment = match self.environments.get(spawn.environment) {
-            Some(environment) if !self.shutting_down => Arc::clone(environment),
-            _ => {
-                self.outgoing.push(&Event::Rejected {
-                    fence: spawn.fence,
-                    started: false,
-                });
-                return;
-            }
-        };
-        if !self.started_fences.insert(spawn.fence) {
-            self.outgoing.push(&Event::Rejected {
-                fence: spawn.fence,
-                started: true,
-            });
+        let SpawnSettings {
+            lock,
+            masks,
+            fork_key,
+            process_set,
+            awaits_released,
+        } = self.spawn_settings.remove(&fence).unwrap_or_default();
+        let Some(environment) = self.admit_or_reject(spawn) else {
             return;
-        }
+        };
 
         let slot = self.tasks.insert(Task::new(spawn, masks, process_set));
-        // A resident process does not exit with its task, so there is no exit to wait for.
-        let exit_wait_us = if process_set.is_some() {
-            0
-        } else {
-            EXIT_WAIT_US
-        };
-        let fence = spawn.fence;
-        let limits = spawn.limits;
-        let needs_cgroup = limits.memory.is_some() || limits.processes.is_some();
-        let cgroup = match &self.cgroups {
-            Some(parents) if needs_cgroup => Some(CgroupJob {
-                parents: Arc::clone(parents),
-                fence,
-            }),
-            _ => None,
-        };
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
-            exit_wait_us: spawn
-                .time_limit_us
-                .map_or(exit_wait_us, |limit| limit.min(exit_wait_us)),
-            guarded: spawn
-                .exclusive
-                .then(|| (self.environments.mark().to_vec(), spawn.fence)),
+            exit_wait_us: exit_wait_us(spawn, process_set),
+            guarded: spawn.exclusive.then(|| GuardJob {
+                mark: self.environments.mark().to_vec(),
+                fence,
+            }),
             token: token(slot, TaskFd::Process),
             environment,
             additions: spawn.additions.to_packed(),
             directory: spawn.directory.to_packed(),
             argv: spawn.argv.to_packed(),
             fork_key,
-            limits,
-            resident: process_set.map(|process_set| ResidentJob {
-                process_set,
-                fence: spawn.fence,
-            }),
+            limits: spawn.limits,
+            resident: process_set.map(|process_set| ResidentJob { process_set, fence }),
             awaits_released,
-            cgroup,
+            cgroup: self.cgroup_job(spawn),
+            // `push_when_locked` sets this once the lock is held.
             lock: None,
         };
+
         let Some(lock) = lock else {
             return self.spawners.push(job);
         };
-        if let Err(error) = self.spawners.push_locked(job, lock) {
+        if let Err(error) = self.spawners.push_when_locked(job, lock) {
             let errno = Errno::from_io_error(&error).unwrap_or(Errno::AGAIN);
             self.report_spawn_failure(slot, SpawnError::lock_failed(errno));
         }
     }
 
-    /// A task that has ended is not found: its exit is on its way.
+    /// Records the fence as started and returns the task's environment. If the task must not start,
+    /// tells the daemon and returns None.
+    fn admit_or_reject(&mut self, spawn: &Spawn<'_>) -> Option<Arc<Environment>> {
+        let fence = spawn.fence;
+        let environment = match self.environments.get(spawn.environment) {
+            Some(environment) if !self.shutting_down => Arc::clone(environment),
+            _ => {
+                self.outgoing.push(&Event::Rejected {
+                    fence,
+                    started: false,
+                });
+                return None;
+            }
+        };
+        if !self.started_fences.insert(fence) {
+            self.outgoing.push(&Event::Rejected {
+                fence,
+                started: true,
+            });
+            return None;
+        }
+        Some(environment)
+    }
+
+    fn cgroup_job(&self, spawn: &Spawn<'_>) -> Option<CgroupJob> {
+        let parents = self.cgroups.as_ref()?;
+        let has_limit = spawn.limits.memory.is_some() || spawn.limits.processes.is_some();
+        has_limit.then(|| CgroupJob {
+            parents: Arc::clone(parents),
+            fence: spawn.fence,
+        })
+    }
+
+    /// Does nothing if the task has ended, since the daemon then gets its exit anyway.
     fn request_stop_by_fence(&mut self, fence: u64, stop_request: StopRequest, now: u64) {
         if let Some(slot) = self.tasks.slot_of(fence) {
             self.request_stop(slot, stop_request, now);
         }
     }
 
-    /// Drops all queued jobs.
     fn drop_queued(&mut self) {
         for slot in self.spawners.dequeue_all() {
             self.report_dequeued(slot);
@@ -289,7 +313,7 @@ impl Supervisor {
             if self.spawners.dequeue(slot) {
                 self.report_dequeued(slot);
             } else {
-                // A spawn thread is starting the process. `track` applies the request afterwards.
+                // A spawn thread is starting the process. `track_running` applies the request.
                 task.stop_request = Some(stop_request);
             }
             return;
@@ -313,9 +337,22 @@ impl Supervisor {
             }
         }
 
+        // Once the main process has exited, `clean_up` owns the timer.
         if process.leader_exit().is_none() {
             let due = task.due();
             self.tasks.set_timer(slot, due);
         }
     }
+}
+
+/// How long the spawn thread waits for the process to exit. No timer runs for the task meanwhile,
+/// so the wait must not exceed its time limit.
+fn exit_wait_us(spawn: &Spawn<'_>, process_set: Option<u64>) -> u64 {
+    if process_set.is_some() {
+        // A resident process does not exit with its task.
+        return 0;
+    }
+    spawn
+        .time_limit_us
+        .map_or(EXIT_WAIT_US, |limit_us| limit_us.min(EXIT_WAIT_US))
 }

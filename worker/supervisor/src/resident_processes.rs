@@ -4,10 +4,14 @@
 //! process of that set. If there is none it starts like any other, and its process joins the set. A
 //! process keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
 //!
-//! File 3 of the process is a socket. The process sends messages of two bytes and its usage so far:
-//! [`LOADED`] once, and [`FINISHED`] for each task. It exits at the end of the stream. A further
-//! task is a length and a list of strings: the number of arguments, the arguments (none if they are
-//! the same again), and the changes to the environment.
+//! File 3 of the process is a socket:
+//!
+//! - The process sends [`LOADED`] once, and [`FINISHED`] for each task. Each message is one byte
+//!   for its kind, one for the exit code, and the usage of the process so far.
+//! - The supervisor sends each task after the first as a length and a list of strings: the number
+//!   of arguments, the arguments (none if they are the same again), and the changes to the
+//!   environment. It ends the stream to make the process exit.
+//!
 //! `sdk/python/src/dagmar/runtime/resident.py` is the other side.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -29,7 +33,7 @@ use crate::task::Task;
 const FINISHED: u8 = 0;
 /// The import and the constructor have succeeded, and the task's own time starts.
 const LOADED: u8 = 1;
-const MESSAGE_BYTES: usize = 18;
+const MESSAGE_BYTES: usize = 2 + 2 * size_of::<u64>();
 
 /// What a process has sent since the last read.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -40,12 +44,14 @@ struct Messages {
 }
 
 impl Messages {
-    /// Reads all that one task can send.
+    /// One read is enough: a task causes at most two messages, and the next task is sent only after
+    /// they were read.
     fn receive(socket: BorrowedFd<'_>) -> Self {
         let mut bytes = [0; 2 * MESSAGE_BYTES];
         let mut messages = Messages::default();
         let received = rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT);
-        for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(MESSAGE_BYTES) {
+        let length = received.map_or(0, |(length, _)| length);
+        for message in bytes[..length].chunks(MESSAGE_BYTES) {
             let [kind, code, usage @ ..] = message else {
                 continue;
             };
@@ -175,11 +181,11 @@ impl Resident {
 }
 
 impl Supervisor {
-    /// Starts the tasks of sets whose CPUs are free. This is done here, and not by a spawn thread,
+    /// Starts the resident tasks whose CPUs are free. This is done here, and not by a spawn thread,
     /// so that the end of one task and the start of the next cost one wakeup.
     pub(crate) fn start_resident_tasks(&mut self, now: u64) {
         while let Some((job, ResidentJob { process_set, fence })) = self.spawners.pop_resident() {
-            let Some(slot) = self.tasks.move_to_idle(job.slot, process_set, now) else {
+            let Some(slot) = self.tasks.start_in_idle_process(job.slot, process_set, now) else {
                 self.spawners.start_process(job);
                 continue;
             };
@@ -230,14 +236,22 @@ impl Supervisor {
             process.time_limit.end_loading(now);
         }
 
-        let code = match exit_code {
-            Some(code) if !task.is_idle => code,
-            _ => {
-                if has_loaded && let Some(due) = task.due() {
-                    self.tasks.set_timer(slot, Some(due));
-                }
-                return;
-            }
+        if let Some(code) = exit_code
+            && !task.is_idle
+        {
+            self.on_resident_task_finished(slot, code, now);
+        } else if has_loaded && let Some(due) = task.due() {
+            self.tasks.set_timer(slot, Some(due));
+        }
+    }
+
+    /// Keeps the process for another task, unless it is being stopped or has exceeded a limit.
+    fn on_resident_task_finished(&mut self, slot: u32, code: u8, now: u64) {
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
+        let Some(process) = &mut task.process else {
+            return;
         };
 
         // The cgroup outlives the task, so a breach that is not handled now would fail the next one.
@@ -252,7 +266,10 @@ impl Supervisor {
             }
             return;
         }
+        self.report_and_make_idle(slot, code, now);
+    }
 
+    fn report_and_make_idle(&mut self, slot: u32, code: u8, now: u64) {
         // All that the task wrote is in the pipes by now.
         for stream in [Stream::Stdout, Stream::Stderr] {
             self.read_pipe(slot, stream, DRAIN_BYTES_MAX, now);
@@ -264,6 +281,7 @@ impl Supervisor {
         };
 
         let fence = task.fence;
+        // Leave 0, so that the exit of the idle process does not release the CPUs again.
         let cpu_millis = std::mem::take(&mut task.cpu_millis);
         let Some(process) = &mut task.process else {
             return;
@@ -276,7 +294,8 @@ impl Supervisor {
         let exited = process.exited(fence, ProcessExit::Code(code), now);
         self.report_end_by(TaskEnd::Exited(exited), flush_by);
 
-        // Before the CPUs are free, so that no task starts that has to wait for this process.
+        // If the set was released, queued tasks may have to wait for this process to exit. The
+        // queue must know that before it gets the CPUs, or it would start them.
         self.dismiss_released(now);
         self.spawners.release(cpu_millis);
     }
@@ -313,16 +332,20 @@ impl Supervisor {
             }
             for slot in self.tasks.idle_slots(process_set) {
                 is_any_exiting = true;
-                let Some(task) = self.tasks.get_mut(slot) else {
-                    continue;
-                };
-                if task.dismiss(now + RESIDENT_EXIT_GRACE_US) {
-                    let due = task.due();
-                    self.tasks.set_timer(slot, due);
-                }
+                self.dismiss_idle(slot, now);
             }
         }
         self.spawners.set_residents_exiting(is_any_exiting);
+    }
+
+    fn dismiss_idle(&mut self, slot: u32, now: u64) {
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
+        if task.dismiss(now + RESIDENT_EXIT_GRACE_US) {
+            let due = task.due();
+            self.tasks.set_timer(slot, due);
+        }
     }
 }
 

@@ -16,7 +16,8 @@ pub fn cancel_queued(supervisor: &mut Supervisor) {
     }
 }
 
-/// Lets idle resident processes exit normally. Running tasks do not get that time.
+/// Tells idle resident processes to exit, and waits for them until their grace is over. Running
+/// tasks are killed first, so that they do not continue during that wait.
 pub fn dismiss_residents(supervisor: &mut Supervisor) {
     let kill_at = clock::boot_us() + RESIDENT_EXIT_GRACE_US;
     for task in supervisor.tasks.iter_mut() {
@@ -47,8 +48,10 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
     supervisor.spawners.fork_servers().stop_all();
     loop {
         supervisor.collect_spawned(clock::boot_us());
+        let has_children = reap_ended_children() == Children::SomeRunning;
+        let is_done = !has_children && !supervisor.spawners.is_busy();
         // Checked first, so that a shutdown with nothing left costs no search of /proc.
-        if (is_childless() && !supervisor.spawners.is_busy()) || clock::boot_us() >= give_up_at {
+        if is_done || clock::boot_us() >= give_up_at {
             return;
         }
         for pid in procfs::descendants() {
@@ -58,13 +61,18 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
     }
 }
 
-/// Reaps every child that has ended.
-fn is_childless() -> bool {
+#[derive(PartialEq, Eq)]
+enum Children {
+    SomeRunning,
+    AllGone,
+}
+
+fn reap_ended_children() -> Children {
     loop {
         match rustix::process::wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
-            Ok(None) => return false,
-            Err(_) => return true,
+            Ok(None) => return Children::SomeRunning,
+            Err(_) => return Children::AllGone,
         }
     }
 }

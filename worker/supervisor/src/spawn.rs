@@ -38,12 +38,14 @@ pub struct Job {
     pub cpu_millis: u32,
     /// How long a spawn thread waits for its exit.
     pub exit_wait_us: u64,
-    /// For an exclusive task: mark and fence, which its guard needs.
-    pub guarded: Option<(Vec<u8>, u64)>,
+    /// Set for an exclusive task.
+    pub guarded: Option<GuardJob>,
     /// The epoll token that reports its exit.
     pub token: u64,
     pub environment: Arc<Environment>,
+    /// The task's own changes to `environment`.
     pub additions: PackedStrings,
+    /// The working directory, as a list of one.
     pub directory: PackedStrings,
     pub argv: PackedStrings,
     /// Set if the task can be forked from a fork server.
@@ -61,6 +63,12 @@ impl Job {
     pub fn full_environment(&self) -> Environment {
         self.environment.with_changes(self.additions.view())
     }
+}
+
+/// The guard to start for a task, with the values by which it recognises the task's processes.
+pub struct GuardJob {
+    pub mark: Vec<u8>,
+    pub fence: u64,
 }
 
 /// The cgroup to create for a task.
@@ -128,15 +136,15 @@ impl SpawnContext {
             });
         };
 
-        let (stdout, stdout_end) = pipe().map_err(pipe_error)?;
-        let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
-        self.file_limit.ensure_capacity(&stderr_end);
+        let (stdout, stdout_writer) = pipe().map_err(pipe_error)?;
+        let (stderr, stderr_writer) = pipe().map_err(pipe_error)?;
+        self.file_limit.ensure_capacity(&stderr_writer);
         let resident = job
             .resident
             .map(|resident| Resident::new(job, resident).map(Box::new))
             .transpose()
             .map_err(pipe_error)?;
-        let files = self.inherited_files(job, &stdout_end, &stderr_end, resident.as_deref());
+        let files = self.inherited_files(job, &stdout_writer, &stderr_writer, resident.as_deref());
         let guard = self.start_guard(job)?;
 
         // If the cgroup cannot be created, as while systemd restarts the daemon, the watchdog alone
@@ -146,12 +154,8 @@ impl SpawnContext {
             .as_ref()
             .and_then(|cgroup| Cgroup::create(&cgroup.parents, cgroup.fence, job.limits).ok());
 
-        if server.is_none()
-            && let Some(key) = &job.fork_key
-            && let Some(warning) = self.fork_servers.warning_for(key)
-        {
-            // One line always fits into the empty pipe.
-            let _ = rustix::io::write(&stderr_end, warning.as_bytes());
+        if server.is_none() {
+            self.warn_about_cold_start(job, &stderr_writer);
         }
 
         let wall_us = clock::wall_us();
@@ -176,7 +180,7 @@ impl SpawnContext {
         self.configure_process(job, pid, guard.as_ref());
 
         // The pipes reach end-of-file only when our write ends are closed too.
-        drop((stdout_end, stderr_end));
+        drop((stdout_writer, stderr_writer));
         let pidfd = match open_pidfd(pid) {
             Ok(pidfd) => pidfd,
             Err(errno) => return Err(abort_spawn(pid, fork, guard, errno)),
@@ -194,6 +198,16 @@ impl SpawnContext {
             wall_us,
             boot_us,
         })
+    }
+
+    /// Explains in the task's log why its `warm` modules are not preloaded, if the reason is known.
+    fn warn_about_cold_start(&self, job: &Job, stderr: &OwnedFd) {
+        if let Some(key) = &job.fork_key
+            && let Some(warning) = self.fork_servers.warning_for(key)
+        {
+            // One line always fits into the empty pipe, so the write does not block.
+            let _ = rustix::io::write(stderr, warning.as_bytes());
+        }
     }
 
     /// The descriptors of the new process, in the order of their numbers.
@@ -229,7 +243,7 @@ impl SpawnContext {
 
     /// Starts the guard first, so that the task is never without one.
     fn start_guard(&self, job: &Job) -> Result<Option<Guard>, SpawnError> {
-        let Some((mark, fence)) = &job.guarded else {
+        let Some(GuardJob { mark, fence }) = &job.guarded else {
             return Ok(None);
         };
         let guard = Guard::start(&self.attributes, mark, *fence, self.null.as_fd());
@@ -292,7 +306,7 @@ impl SpawnContext {
             environment = resident.marked(&environment);
         }
         let program = find_executable(argv0, environment.path(), directory)?;
-        let cgroup = cgroup.and_then(|cgroup| cgroup.entry().ok());
+        let cgroup_entry = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {
             let spawn = sys::SpawnArgs {
                 program,
@@ -301,8 +315,8 @@ impl SpawnContext {
                 directory,
                 files,
             };
-            match &cgroup {
-                Some(cgroup) => sys::spawn_in_cgroup(cgroup, &spawn),
+            match &cgroup_entry {
+                Some(entry) => sys::spawn_in_cgroup(entry, &spawn),
                 None => sys::spawn(&self.attributes, &spawn),
             }
         };
@@ -350,8 +364,8 @@ fn pipe_error(errno: Errno) -> SpawnError {
     }
 }
 
-/// Opens a pidfd, retrying while descriptors are exhausted: the task has already started, other
-/// tasks free theirs when they exit, and this one has just closed two.
+/// Opens a pidfd. The task is already running, so a lack of descriptors is waited out instead of
+/// failing it. The wait is short: the caller has just closed two, and every exit frees more.
 fn open_pidfd(pid: Pid) -> Result<OwnedFd, Errno> {
     loop {
         match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {

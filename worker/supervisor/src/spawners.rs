@@ -59,20 +59,29 @@ struct Queue {
     cpu_queue: CpuQueue,
     /// Jobs that have their CPUs, and need a new resident process.
     new_residents: VecDeque<Job>,
-    /// Idle threads.
-    idle: usize,
+    idle_threads: usize,
     /// Jobs that a thread is starting, and results that the loop has not taken.
     in_flight: usize,
     finished: Vec<FinishedJob>,
-    /// Jobs that wait for their lock, each with the number of the thread that waits for it.
-    lock_waiters: Vec<(u64, Job)>,
-    /// The number of the last such thread.
+    lock_waiters: Vec<LockWaiter>,
     last_waiter_id: u64,
     /// Deadline of exclusive tasks.
     deadline: Option<u64>,
 }
 
+/// A job for whose lock a thread of its own is waiting.
+struct LockWaiter {
+    /// The thread finds its job by this number. The job's slot would not do, since another job gets
+    /// that slot if this one is dequeued.
+    id: u64,
+    job: Job,
+}
+
 impl Queue {
+    fn lock_waiter_index(&self, id: u64) -> Option<usize> {
+        self.lock_waiters.iter().position(|waiter| waiter.id == id)
+    }
+
     /// The next job, if it is for a resident process. The event loop takes such jobs, since it
     /// owns the idle processes.
     fn next_resident(&self) -> Option<ResidentJob> {
@@ -102,7 +111,7 @@ impl Spawners {
         let queue = Queue {
             cpu_queue: CpuQueue::new(0),
             new_residents: VecDeque::new(),
-            idle: 0,
+            idle_threads: 0,
             in_flight: 0,
             finished: Vec::new(),
             lock_waiters: Vec::new(),
@@ -138,7 +147,7 @@ impl Spawners {
     }
 
     /// Queues a job once it has its lock. It takes no CPU while it waits.
-    pub fn push_locked(&self, mut job: Job, wanted: Lock) -> io::Result<()> {
+    pub fn push_when_locked(&self, mut job: Job, wanted: Lock) -> io::Result<()> {
         if let Some(file) = wanted.try_acquire()? {
             job.lock = Some(Arc::new(file));
             self.push(job);
@@ -155,7 +164,7 @@ impl Spawners {
             .name("lock".to_owned())
             .stack_size(64 << 10)
             .spawn(move || shared.wait_for_lock(waiter_id, &wanted))?;
-        queue.lock_waiters.push((waiter_id, job));
+        queue.lock_waiters.push(LockWaiter { id: waiter_id, job });
         Ok(())
     }
 
@@ -164,7 +173,7 @@ impl Spawners {
         let mut queue = lock(&self.shared.queue);
         let resident = queue.next_resident()?;
         let job = queue.cpu_queue.pop()?;
-        self.shared.wake_one(&queue);
+        self.shared.wake_thread(&queue);
         Some((job, resident))
     }
 
@@ -190,9 +199,10 @@ impl Spawners {
     pub fn dequeue(&self, slot: u32) -> bool {
         // The job may have blocked smaller ones, so a thread is woken.
         self.update(|queue| {
-            let waiting = queue.lock_waiters.len();
-            queue.lock_waiters.retain(|(_, job)| job.slot != slot);
-            queue.lock_waiters.len() < waiting || queue.cpu_queue.remove_slot(slot)
+            let waiters_before = queue.lock_waiters.len();
+            queue.lock_waiters.retain(|waiter| waiter.job.slot != slot);
+            let was_waiting_for_lock = queue.lock_waiters.len() < waiters_before;
+            was_waiting_for_lock || queue.cpu_queue.remove_slot(slot)
         })
     }
 
@@ -200,7 +210,7 @@ impl Spawners {
     pub fn dequeue_all(&self) -> Vec<u32> {
         let mut queue = lock(&self.shared.queue);
         let mut slots = queue.cpu_queue.dequeue_all();
-        slots.extend(queue.lock_waiters.drain(..).map(|(_, job)| job.slot));
+        slots.extend(queue.lock_waiters.drain(..).map(|waiter| waiter.job.slot));
         while let Some(job) = queue.new_residents.pop_front() {
             queue.cpu_queue.release(job.cpu_millis);
             slots.push(job.slot);
@@ -235,10 +245,11 @@ impl Spawners {
         lock(&self.shared.queue).cpu_queue.is_saturated()
     }
 
+    /// Changes the queue, and wakes a thread if a job can start now.
     fn update<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = lock(&self.shared.queue);
         let result = change(&mut queue);
-        self.shared.wake_one(&queue);
+        self.shared.wake_thread(&queue);
         result
     }
 }
@@ -253,54 +264,48 @@ impl Shared {
                 self.wake_loop();
             }
             let Some(job) = job else {
-                queue.idle += 1;
+                queue.idle_threads += 1;
                 queue = self
                     .ready
                     .wait(queue)
                     .unwrap_or_else(PoisonError::into_inner);
-                queue.idle -= 1;
+                queue.idle_threads -= 1;
                 continue;
             };
 
             queue.in_flight += 1;
-            // If no thread is idle, waiting here would delay the next job.
-            let exit_wait_us = if queue.idle > 0 { job.exit_wait_us } else { 0 };
-            self.wake_one(&queue);
+            // If no thread is idle, waiting for the exit would delay the next job.
+            let exit_wait_us = if queue.idle_threads > 0 {
+                job.exit_wait_us
+            } else {
+                0
+            };
+            self.wake_thread(&queue);
             drop(queue);
             let outcome = self.execute(&job, exit_wait_us, &mut scratch);
             queue = lock(&self.queue);
-            self.finish(&mut queue, &job, outcome);
+            self.publish_outcome(&mut queue, &job, outcome);
         }
     }
 
-    /// Blocks until the lock is free. If its job was taken back meanwhile, the lock is released at
-    /// once. An error, such as a lack of memory for locks, is reported by the start that fails.
+    /// Blocks until the lock is held, and then queues its job. If the job was dequeued meanwhile,
+    /// the lock is released at once. An error in locking is reported as a failed spawn.
     fn wait_for_lock(&self, waiter_id: u64, wanted: &Lock) {
-        let is_wanted = || {
-            lock(&self.queue)
-                .lock_waiters
-                .iter()
-                .any(|(id, _)| *id == waiter_id)
-        };
-
+        let is_wanted = || lock(&self.queue).lock_waiter_index(waiter_id).is_some();
         let Some(acquired) = wanted.acquire(is_wanted).transpose() else {
             return;
         };
+
         let mut queue = lock(&self.queue);
-        let Some(index) = queue
-            .lock_waiters
-            .iter()
-            .position(|(waiting, _)| *waiting == waiter_id)
-        else {
+        let Some(index) = queue.lock_waiter_index(waiter_id) else {
             return;
         };
-
-        let (_, mut job) = queue.lock_waiters.swap_remove(index);
+        let mut job = queue.lock_waiters.swap_remove(index).job;
         match acquired {
             Ok(file) => {
                 job.lock = Some(Arc::new(file));
                 queue.cpu_queue.push(job);
-                self.wake_one(&queue);
+                self.wake_thread(&queue);
             }
             Err(errno) => {
                 queue.in_flight += 1;
@@ -321,8 +326,8 @@ impl Shared {
     }
 
     /// Wakes one thread if there is a job for it; that thread wakes the next.
-    fn wake_one(&self, queue: &Queue) {
-        if queue.idle > 0 && queue.has_job_for_thread() {
+    fn wake_thread(&self, queue: &Queue) {
+        if queue.idle_threads > 0 && queue.has_job_for_thread() {
             self.ready.notify_one();
         }
     }
@@ -375,10 +380,12 @@ impl Shared {
         }
     }
 
-    /// Runs under the lock, so that the loop never sees an exit before the start.
-    fn finish(&self, queue: &mut Queue, job: &Job, outcome: JobOutcome) {
+    /// Hands the outcome of a job to the event loop. The queue stays locked from the moment that
+    /// epoll watches the process until the outcome is listed. Otherwise the loop could learn of the
+    /// exit of a process before its start.
+    fn publish_outcome(&self, queue: &mut Queue, job: &Job, outcome: JobOutcome) {
         let outcome = match outcome {
-            JobOutcome::Running(spawned) => self.watch(spawned, job.token),
+            JobOutcome::Running(spawned) => self.watch_exit(spawned, job.token),
             other => other,
         };
         let is_running = matches!(outcome, JobOutcome::Running(_));
@@ -393,12 +400,13 @@ impl Shared {
 
         // With a saturated queue an exit can wait: the loop's timer fires before a CPU is idle.
         let is_urgent_exit = !is_running && !queue.cpu_queue.is_saturated();
+        // The loop must watch the socket of a new resident process to learn that its task ended.
         if job.resident.is_some() || is_urgent_exit {
             self.wake_loop();
         }
     }
 
-    fn watch(&self, spawned: Spawned, token: u64) -> JobOutcome {
+    fn watch_exit(&self, spawned: Spawned, token: u64) -> JobOutcome {
         let data = epoll::EventData::new_u64(token);
         let once = epoll::EventFlags::IN | epoll::EventFlags::ONESHOT;
         match epoll::add(&*self.epoll, &spawned.pidfd, data, once) {

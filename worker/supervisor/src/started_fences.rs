@@ -9,9 +9,9 @@ use crate::limits::FENCE_RANGES_MAX;
 
 /// First and last fence of each range; ranges neither touch nor overlap.
 #[derive(Debug, Default)]
-pub struct FenceSet(BTreeMap<u64, u64>);
+pub struct StartedFences(BTreeMap<u64, u64>);
 
-impl FenceSet {
+impl StartedFences {
     /// Adds a fence; false if it was there already.
     pub fn insert(&mut self, fence: u64) -> bool {
         let below = self
@@ -23,6 +23,7 @@ impl FenceSet {
             return false;
         }
 
+        // Join the fence with the ranges that start right above it and end right below it.
         let last = fence
             .checked_add(1)
             .and_then(|next| self.0.remove(&next))
@@ -58,7 +59,7 @@ mod tests {
 
     #[test]
     fn matches_a_btree_set() {
-        let mut started = FenceSet::default();
+        let mut started = StartedFences::default();
         let mut model = BTreeSet::new();
         let mut seed = 3_u64;
         for _ in 0..5_000 {
@@ -74,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_full_set_forgets_no_fence() {
-        let mut started = FenceSet::default();
+        let mut started = StartedFences::default();
         for fence in 0..FENCE_RANGES_MAX as u64 + 10 {
             assert!(started.insert(fence * 2));
         }

@@ -112,14 +112,7 @@ pub struct CgroupEntry {
 pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
     let argv = pointers(spawn.argv);
     let environment = pointers(spawn.environment.entries());
-    let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).and_then(|(read, write)| {
-        // Above the files of the new process, which would replace it.
-        Ok((
-            read,
-            rustix::io::fcntl_dupfd_cloexec(write, spawn.files.len() as c_int)?,
-        ))
-    });
-    let (errors, errors_end) = pipe.map_err(Errno::raw_os_error)?;
+    let (errno_reader, errno_writer) = errno_pipe(spawn).map_err(Errno::raw_os_error)?;
     let last_signal = libc::SIGRTMAX();
     let run_child = |member_files: &[OwnedFd]| -> c_int {
         for file in member_files {
@@ -130,7 +123,7 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
             if prepare_child(spawn, last_signal) {
                 libc::execve(spawn.program.as_ptr(), argv.as_ptr(), environment.as_ptr());
             }
-            let _ = rustix::io::write(&errors_end, &last_errno().to_ne_bytes());
+            let _ = rustix::io::write(&errno_writer, &last_errno().to_ne_bytes());
             libc::_exit(127)
         }
     };
@@ -142,24 +135,35 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
             .as_ref()
             .and_then(|directory| fork_into(directory))
         {
+            // This is the child, and it is in the cgroup already.
             Some(0) => run_child(&[]),
             Some(pid) => pid,
             None => vfork(&|| run_child(&cgroup.member_files)),
         }
     };
+    // A failed `vfork` returns -1, which must not be passed to `from_raw`.
     let Some(pid) = Pid::from_raw(pid.max(0)) else {
         return Err(last_errno());
     };
 
     // The pipe is close-on-exec: end-of-file means that the exec worked, and four bytes are the
     // child's errno.
-    drop(errors_end);
+    drop(errno_writer);
     let mut errno = [0; 4];
-    if rustix::io::retry_on_intr(|| rustix::io::read(&errors, &mut errno)) != Ok(errno.len()) {
+    if rustix::io::retry_on_intr(|| rustix::io::read(&errno_reader, &mut errno)) != Ok(errno.len())
+    {
         return Ok(pid);
     }
     let _ = rustix::process::waitpid(Some(pid), WaitOptions::empty());
     Err(i32::from_ne_bytes(errno))
+}
+
+/// The pipe over which a child reports why it could not exec. The child overwrites its lowest
+/// descriptors with `spawn.files`, so the writing end gets a number above those.
+fn errno_pipe(spawn: &SpawnArgs<'_>) -> Result<(OwnedFd, OwnedFd), Errno> {
+    let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
+    let writer = rustix::io::fcntl_dupfd_cloexec(writer, spawn.files.len() as c_int)?;
+    Ok((reader, writer))
 }
 
 /// Runs `child` in a new process that shares this one's memory, as posix_spawn does, and waits for
@@ -206,7 +210,8 @@ unsafe fn fork_into(cgroup: &OwnedFd) -> Option<pid_t> {
     (pid >= 0).then_some(pid as pid_t)
 }
 
-/// Does in a forked child what [`Attributes`] and [`FileActions`] do. False if errno is set.
+/// Does in a forked child what [`Attributes`] and [`FileActions`] do. False if a step
+/// failed, which leaves the reason in errno.
 ///
 /// # Safety
 ///
@@ -244,7 +249,7 @@ pub struct Reaped {
 }
 
 /// Reaps a child of this process that has ended. The usage includes the processes that it has
-/// waited for. Only the system call has that argument, not its wrapper in the C library.
+/// waited for. This makes the raw system call, since the C library's `waitid` omits the usage.
 pub fn reap(pidfd: &OwnedFd) -> Option<Reaped> {
     // SAFETY: zeros are valid for both structs, and the kernel writes nothing else. The fields of
     // `info` are those of SIGCHLD, or still zero.

@@ -4,9 +4,12 @@
 //! waiting ──► running ──► stopping (TERM, until its grace is over) ──► killed
 //!    │           └────────────┴─────────────┬───────────────────────────┘
 //!    └─► dequeued, spawn failed             ▼
-//!                             ended: its leader is a zombie, which keeps pid and group
-//!                             its own, until its streams are closed and nothing is left
+//!                                     leader exited ──► removed
 //! ```
+//!
+//! The *leader* is the main process of a task, and *survivors* are its processes that outlive the
+//! leader. The leader is not reaped until the streams are closed and no survivor is left. As a
+//! zombie it keeps its pid, so a signal to its process group cannot reach an unrelated process.
 //!
 //! The task of a resident process can also end while it is running. The entry then stays, *idle*,
 //! until the next task takes over its process or the process ends.
@@ -74,6 +77,7 @@ pub struct Process {
     pub meter: Meter,
     started_wall_us: i64,
     started_at: u64,
+    /// `Natural` until the task is stopped or killed.
     cause: ExitCause,
     pub time_limit: TimeLimit,
     /// End of the grace, once the task was asked to stop.
@@ -183,7 +187,8 @@ impl Task {
         true
     }
 
-    /// The fence in the marks of its processes.
+    /// The fence in the environment of its processes. A resident process keeps that of its first
+    /// task.
     pub fn marked_fence(&self) -> u64 {
         self.resident().map_or(self.fence, |resident| resident.mark)
     }
@@ -208,7 +213,8 @@ impl Task {
         }
     }
 
-    /// When the timer must expire; None once the main process has ended.
+    /// When the timer must expire. None once the main process has ended, since `cleanup` then sets
+    /// the timer itself.
     pub fn due(&self) -> Option<u64> {
         let process = self.process.as_ref()?;
         if process.leader_exit.is_some() {
@@ -246,12 +252,13 @@ impl Process {
         self.signal(Signal::KILL);
     }
 
-    /// Kills a task that has exceeded a limit. An earlier cause counts.
+    /// Kills a task that has exceeded a limit.
     pub fn kill_above_limit(&mut self, cause: ExitCause) {
         self.blame(cause);
         self.signal(Signal::KILL);
     }
 
+    /// Records why the task ends, unless a cause is recorded already.
     pub fn blame(&mut self, cause: ExitCause) {
         if self.cause == ExitCause::Natural {
             self.cause = cause;
@@ -291,13 +298,15 @@ impl Process {
         self.leader_exit
     }
 
-    /// True the first time, if the group was sent TERM: then survivors outside the group need it
-    /// too.
+    /// Returns whether the caller must now send TERM to the survivors outside the process group.
+    /// They get it once, and only if the group got it too.
     pub fn mark_survivors_terminated(&mut self) -> bool {
         let Some(leader_exit) = &mut self.leader_exit else {
             return false;
         };
-        !std::mem::replace(&mut leader_exit.survivors_terminated, true) && self.is_stopping()
+        let is_first_call = !leader_exit.survivors_terminated;
+        leader_exit.survivors_terminated = true;
+        is_first_call && self.is_stopping()
     }
 
     /// Kills the rest of the process group, and remembers when it first did.
@@ -312,12 +321,14 @@ impl Process {
     /// task was asked to stop, else a moment.
     pub fn survivor_deadline(&self, leader_exit: &LeaderExit) -> u64 {
         if self.is_stopping() {
+            // `on_timer` clears `kill_at` when the grace is over, and then no time is left.
             self.kill_at.unwrap_or(leader_exit.at)
         } else {
             leader_exit.at.saturating_add(LINGER_US)
         }
     }
 
+    /// Whether the task was sent TERM and given a grace period, as opposed to being killed at once.
     pub fn is_stopping(&self) -> bool {
         matches!(
             self.cause,

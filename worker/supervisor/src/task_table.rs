@@ -1,8 +1,8 @@
-//! All tasks, by slot and by fence, with their timers. An idle task has only its slot.
+//! All tasks, by slot and by fence, with their timers.
 //!
 //! A *fence* is the unique number of a trial's lease, which requests use. A *slot* is a reusable
 //! index, which epoll tokens and timers use. An *idle* task has ended, but its resident process is
-//! waiting for another task.
+//! waiting for another task. It keeps its slot, but can no longer be found by its fence.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,11 +11,12 @@ use crate::task::Task;
 #[derive(Default)]
 pub struct TaskTable {
     slots: Vec<Option<Task>>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     by_fence: HashMap<u64, u32>,
+    /// The `timer` and the slot of each task that has a timer, the earliest first.
     timers: BTreeSet<(u64, u32)>,
     exclusive: BTreeSet<u32>,
-    /// The most recently used last.
+    /// The slots of idle tasks, the most recently used last.
     idle: Vec<u32>,
 }
 
@@ -23,7 +24,7 @@ impl TaskTable {
     pub fn insert(&mut self, task: Task) -> u32 {
         let fence = task.fence;
         let exclusive = task.exclusive;
-        let slot = match self.free.pop() {
+        let slot = match self.free_slots.pop() {
             Some(slot) => slot,
             None => {
                 self.slots.push(None);
@@ -47,7 +48,7 @@ impl TaskTable {
         if task.is_idle {
             self.idle.retain(|idle| *idle != slot);
         }
-        self.free.push(slot);
+        self.free_slots.push(slot);
         Some(task)
     }
 
@@ -63,18 +64,27 @@ impl TaskTable {
 
     /// Starts a task in an idle process of its set, and returns its new slot; None if there is no
     /// such process.
-    pub fn move_to_idle(&mut self, slot: u32, process_set: u64, now: u64) -> Option<u32> {
+    pub fn start_in_idle_process(
+        &mut self,
+        queued_slot: u32,
+        process_set: u64,
+        now: u64,
+    ) -> Option<u32> {
         let fits = |task: &Task| task.process_set == Some(process_set) && task.is_available();
         let index = self
             .idle
             .iter()
             .rposition(|idle| self.get(*idle).is_some_and(fits))?;
-        let mut task = self.remove(slot)?;
-        let slot = self.idle.remove(index);
-        task.take_over(self.slots[slot as usize].take()?, now);
-        self.by_fence.insert(task.fence, slot);
-        self.slots[slot as usize] = Some(task);
-        Some(slot)
+
+        // The queued task is not idle, so its removal leaves `index` valid.
+        let mut task = self.remove(queued_slot)?;
+        // The task moves to the slot of the process, because that slot is in its epoll tokens.
+        let process_slot = self.idle.remove(index);
+        let idle_task = self.slots[process_slot as usize].take()?;
+        task.take_over(idle_task, now);
+        self.by_fence.insert(task.fence, process_slot);
+        self.slots[process_slot as usize] = Some(task);
+        Some(process_slot)
     }
 
     pub fn idle_slots(&self, process_set: u64) -> Vec<u32> {
@@ -118,6 +128,7 @@ impl TaskTable {
         self.exclusive.iter().copied().collect()
     }
 
+    /// The slots of all tasks that are not idle.
     pub fn slots(&self) -> Vec<u32> {
         self.by_fence.values().copied().collect()
     }

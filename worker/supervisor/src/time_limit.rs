@@ -26,14 +26,16 @@ impl TimeLimit {
         }
     }
 
-    /// The clock of the next task in the same process, which loads again if that has failed.
+    /// The clock of the next task in the same process. If the process failed to load for this task,
+    /// it tries again, so the next task starts with the limit for loading too.
     pub(crate) fn next(self, limit_us: Option<u64>, now: u64) -> Self {
         TimeLimit::start(limit_us, self.is_loading, now)
     }
 
     /// Starts the task's own time. Only the first call counts, so a process cannot gain more.
     pub(crate) fn end_loading(&mut self, now: u64) {
-        if std::mem::take(&mut self.is_loading) {
+        if self.is_loading {
+            self.is_loading = false;
             self.since = now;
         }
     }
@@ -50,7 +52,9 @@ impl TimeLimit {
 
     /// Why the task must be stopped now. A limit expires once.
     pub(crate) fn take_expired(&mut self, now: u64) -> Option<ExitCause> {
-        self.expires_at().filter(|at| *at <= now)?;
+        if now < self.expires_at()? {
+            return None;
+        }
         self.limit_us = None;
         Some(if self.is_loading {
             ExitCause::LoadTimeLimit

@@ -3,6 +3,7 @@
 //! A task may start with *launchers*, such as the builder of its virtual environment, the tracer or
 //! the client of its container. Changes that must reach only its command are *deferred*: each is
 //! the value of a variable that means nothing to other programs, until the last launcher applies it.
+//! For example, the *carrier* `DAGMAR_DEFERRED_0=PATH=/opt/bin` sets the `PATH` of the command.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -118,7 +119,7 @@ pub fn apply_deferred(command: &mut Command) {
     }
 }
 
-/// In a launcher: keeps the deferred changes from a program.
+/// In a launcher: hides the deferred changes from a program that it starts.
 pub fn drop_deferred(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if is_deferred(name.as_bytes()) {

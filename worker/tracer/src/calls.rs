@@ -6,6 +6,8 @@
 
 use libc::c_long;
 
+use self::Follow::{Always, ByDefault, Never, OnRequest};
+
 /// The indices of the arguments that name a path.
 #[derive(Clone, Copy, Debug)]
 pub struct PathArgument {
@@ -32,7 +34,7 @@ pub enum OpenFlags {
     Argument(usize),
     /// The argument points to a `struct open_how`.
     Struct(usize),
-    /// Those of `creat`.
+    /// The fixed flags that `creat` implies.
     #[cfg(target_arch = "x86_64")]
     Create,
 }
@@ -89,6 +91,7 @@ const fn at(directory: usize, follow: Follow) -> PathArgument {
     }
 }
 
+/// For calls such as `fchmod`, whose first argument is an open file.
 const DESCRIPTOR: PathArgument = PathArgument {
     directory: Some(0),
     path: None,
@@ -97,8 +100,6 @@ const DESCRIPTOR: PathArgument = PathArgument {
 
 /// The same on all architectures, and missing from `libc` for some.
 const SYS_FCHMODAT2: c_long = 452;
-
-use Follow::{Always, ByDefault, Never, OnRequest};
 
 const COMMON: &[(c_long, Call)] = &[
     (
@@ -187,6 +188,7 @@ const SYS_RENAMEAT: c_long = libc::SYS_renameat;
 #[cfg(not(target_arch = "x86_64"))]
 const SYS_RENAMEAT: c_long = 38;
 
+/// Calls that newer architectures have only in their `*at` form.
 #[cfg(target_arch = "x86_64")]
 const LEGACY: &[(c_long, Call)] = &[
     (

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::tracee::Tracee;
 
@@ -27,6 +27,7 @@ pub enum Address {
     Abstract(Vec<u8>),
     /// The kernel, or no address at all.
     Local,
+    /// An address of another family, with the number of that family.
     Other(u16),
 }
 
@@ -48,24 +49,30 @@ impl Address {
         let port = || data.first_chunk().copied().map(u16::from_be_bytes);
         Some(match i32::from(family) {
             libc::AF_INET => {
-                Address::Internet((Ipv4Addr::from(*data.get(2..)?.first_chunk()?), port()?).into())
+                // The address follows the two bytes of the port.
+                let ip = Ipv4Addr::from(*data.get(2..)?.first_chunk::<4>()?);
+                Address::Internet((ip, port()?).into())
             }
             libc::AF_INET6 => {
+                // The address follows the port and four bytes of flow information.
                 let ip = Ipv6Addr::from(*data.get(6..)?.first_chunk::<16>()?);
                 Address::Internet((ip.to_canonical(), port()?).into())
             }
             libc::AF_UNIX => match data.split_first()? {
                 (0, name) => Address::Abstract(name.to_vec()),
-                _ => Address::Path(OsStr::from_bytes(data.split(|byte| *byte == 0).next()?).into()),
+                _ => {
+                    let until_nul = data.split(|byte| *byte == 0).next()?;
+                    Address::Path(OsStr::from_bytes(until_nul).into())
+                }
             },
             libc::AF_UNSPEC | libc::AF_NETLINK | libc::AF_ALG => Address::Local,
             _ => Address::Other(family),
         })
     }
+}
 
-    pub fn is_system_socket(&self) -> bool {
-        matches!(self, Address::Path(path) if SYSTEM_SOCKETS.iter().any(|socket| path.starts_with(socket)))
-    }
+pub fn is_system_socket(path: &Path) -> bool {
+    SYSTEM_SOCKETS.iter().any(|socket| path.starts_with(socket))
 }
 
 impl Network {

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
-    BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, Observation, TracedPath,
-    Write, list_directory,
+    BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, ListingFilter,
+    Observation, TracedPath, Write, list_directory,
 };
 use dagmar_storage::{BlobSource, Charge};
 
@@ -35,7 +35,8 @@ pub struct Layout {
     /// The state directory, if it is in the project. Only the files that a step reads there count,
     /// so that a search of the project does not depend on earlier runs.
     pub state: Option<PathBuf>,
-    /// A directory around the project that is not private either, although it lies in one that is.
+    /// For a reproduced run: the directory that holds the project, and the inputs from outside it.
+    /// Like the project it is not private, although it lies in a private directory.
     pub fresh_directory: Option<PathBuf>,
     /// The private directory with the homes of runs, where other steps may have left files.
     pub homes: Option<PathBuf>,
@@ -43,7 +44,7 @@ pub struct Layout {
 
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Sorted by path. Credential files are not salted yet.
+    /// Sorted by path. The caller still has to salt the hashes of credential files.
     pub inputs: Vec<Input>,
     /// Sorted by path.
     pub writes: Vec<Write>,
@@ -96,36 +97,12 @@ pub fn observe(
         charge: report.charge,
         ..Observed::default()
     };
-    // Select the paths that can be inputs or outputs.
-    let mut accesses = BTreeMap::new();
-    for (path, mut access) in report.accesses {
-        // A module outside the project counts as an ordinary file that the step has read.
-        if !path.as_path().starts_with(&layout.project) && access.module.take().is_some() {
-            access.seen = Seen::Content;
-        }
-        if layout
-            .homes
-            .as_ref()
-            .is_some_and(|homes| path.as_path().starts_with(homes))
-        {
-            if access.seen == Seen::Content && matches!(access.before, Found::File { .. }) {
-                let reason = format!("it read {path}, which another step left in HOME or TMPDIR");
-                observed.doubts.push(Doubt::NotTraced(reason));
-            }
-        } else if layout.is_private(path.as_path()) {
-            if access.seen == Seen::Content {
-                observed.private_reads.push(path.as_path().into());
-            }
-        } else if layout.counts(path.as_path(), &access) {
-            accesses.insert(path, access);
-        }
-    }
+    let accesses = observed.select_accesses(report.accesses, layout);
 
-    // Compare each with its current state.
     let mut observer = Observer {
         layout,
         accesses: &accesses,
-        fresh: BTreeSet::new(),
+        must_start_empty: BTreeSet::new(),
         observed,
     };
     for (path, access) in &accesses {
@@ -134,7 +111,7 @@ pub fn observe(
         }
         match hashes.state(path.as_path()) {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
-            Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
+            Err(_) => observer.add_doubt(Doubt::ChangedWhileRunning, path),
         }
     }
 
@@ -142,6 +119,44 @@ pub fn observe(
     observed.inputs.sort();
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
     observed
+}
+
+impl Observed {
+    /// Returns the accesses that can be inputs or writes. Of the others, it notes the reads in
+    /// private directories, and doubts those in homes.
+    fn select_accesses(
+        &mut self,
+        accesses: BTreeMap<TracedPath, Access>,
+        layout: &Layout,
+    ) -> BTreeMap<TracedPath, Access> {
+        let mut selected = BTreeMap::new();
+        for (path, mut access) in accesses {
+            // A module outside the project counts as an ordinary file that the step has read.
+            if access.module.is_some() && !path.as_path().starts_with(&layout.project) {
+                access.module = None;
+                access.seen = Seen::Content;
+            }
+
+            if layout.is_in_homes(path.as_path()) {
+                if has_read_existing_file(&access) {
+                    let reason =
+                        format!("it read {path}, which another step left in HOME or TMPDIR");
+                    self.doubts.push(Doubt::NotTraced(reason));
+                }
+            } else if layout.is_private(path.as_path()) {
+                if access.seen == Seen::Content {
+                    self.private_reads.push(path.as_path().into());
+                }
+            } else if layout.can_be_input_or_write(path.as_path(), &access) {
+                selected.insert(path, access);
+            }
+        }
+        selected
+    }
+}
+
+fn has_read_existing_file(access: &Access) -> bool {
+    access.seen == Seen::Content && matches!(access.before, Found::File { .. })
 }
 
 /// Whether a file is the shared memory of SQLite's write-ahead log. Every reader changes it, and it
@@ -156,33 +171,44 @@ fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -
 }
 
 impl Layout {
-    fn is_private(&self, path: &Path) -> bool {
-        let is_in_project =
-            path.starts_with(self.fresh_directory.as_ref().unwrap_or(&self.project));
-        let hides = |own: &PathBuf| !(is_in_project && self.project.starts_with(own));
-        self.private
-            .iter()
-            .any(|own| path.starts_with(own) && hides(own))
+    fn is_in_homes(&self, path: &Path) -> bool {
+        self.homes
+            .as_ref()
+            .is_some_and(|homes| path.starts_with(homes))
     }
 
-    fn counts(&self, path: &Path, access: &Access) -> bool {
-        let inside = path.strip_prefix(&self.project).ok();
-        let is_state = self.state.as_ref().is_some_and(|state| {
-            path.starts_with(state) && !(inside.is_some() && self.project.starts_with(state))
-        });
+    fn is_private(&self, path: &Path) -> bool {
+        let project_root = self.fresh_directory.as_ref().unwrap_or(&self.project);
+        let is_in_project = path.starts_with(project_root);
+        self.private
+            .iter()
+            .any(|directory| self.covers(directory, path, is_in_project))
+    }
 
-        let is_read = access.seen == Seen::Content && matches!(access.before, Found::File { .. });
-        if is_state && !is_read {
+    /// Whether `path` belongs to one of Dagmar's directories. A copy of the project may lie inside
+    /// that directory, and the files of the copy do not belong to it.
+    fn covers(&self, directory: &Path, path: &Path, is_in_project: bool) -> bool {
+        path.starts_with(directory) && !(is_in_project && self.project.starts_with(directory))
+    }
+
+    fn can_be_input_or_write(&self, path: &Path, access: &Access) -> bool {
+        let path_in_project = path.strip_prefix(&self.project).ok();
+        let is_in_project = path_in_project.is_some();
+        let is_state = self
+            .state
+            .as_ref()
+            .is_some_and(|state| self.covers(state, path, is_in_project));
+        if is_state && !has_read_existing_file(access) {
             return false;
         }
-        if inside.unwrap_or(path).iter().any(is_noise) {
+        if path_in_project.unwrap_or(path).iter().any(is_noise) {
             return false;
         }
 
         // The directories above the step's own differ between attempts and always exist, so they
         // count only if the step has listed them.
         let is_above_private =
-            inside.is_none() && self.private.iter().any(|own| own.starts_with(path));
+            !is_in_project && self.private.iter().any(|own| own.starts_with(path));
         let is_above_own = is_above_private || self.project.starts_with(path);
         !is_above_own || access.listing.is_some()
     }
@@ -203,7 +229,7 @@ struct Current {
 }
 
 impl Current {
-    fn is(&self, found: &Found) -> bool {
+    fn matches(&self, found: &Found) -> bool {
         match (found, &self.state) {
             (Found::File { stamp, .. }, _) => {
                 self.metadata.as_ref().map(FileStamp::of) == Some(*stamp)
@@ -222,25 +248,30 @@ struct Observer<'a> {
     layout: &'a Layout,
     /// By absolute path.
     accesses: &'a BTreeMap<TracedPath, Access>,
-    /// Directories that the step may have wanted to start with no content.
-    fresh: BTreeSet<&'a Path>,
+    /// New directories that the step might have emptied, had they existed. Its result holds only
+    /// while they contain nothing but its own files.
+    must_start_empty: BTreeSet<&'a Path>,
     observed: Observed,
 }
 
 impl<'a> Observer<'a> {
     fn add(&mut self, path: &'a TracedPath, access: &Access, current: Current) {
         if access.before == Found::Special && access.seen == Seen::Content && !access.is_owned() {
-            self.doubt(Doubt::ReadSpecialFile, path);
+            self.add_doubt(Doubt::ReadSpecialFile, path);
         }
         self.add_listing(path, access, &current);
+        // `after` is set if the step may have changed the path.
         match &access.after {
             None => self.add_unmodified(path, access, current),
-            Some(after) if !current.is(after) => self.doubt(Doubt::ChangedWhileRunning, path),
+            Some(after) if !current.matches(after) => {
+                self.add_doubt(Doubt::ChangedWhileRunning, path)
+            }
             // The file is unchanged: the write failed, or the step only opened it for writing.
             Some(_)
-                if matches!(access.before, Found::File { .. }) && current.is(&access.before) =>
+                if matches!(access.before, Found::File { .. })
+                    && current.matches(&access.before) =>
             {
-                self.input(path, Observation::State(current.state));
+                self.add_input(path, Observation::State(current.state));
             }
             Some(_) => self.add_modified(path, access, current),
         }
@@ -248,82 +279,80 @@ impl<'a> Observer<'a> {
 
     fn add_unmodified(&mut self, path: &TracedPath, access: &Access, current: Current) {
         if let Some(module) = access.module {
-            self.input(path, Observation::Module(module));
+            self.add_input(path, Observation::Module(module));
         }
         let is_only_imported = access.module.is_some() && access.seen < Seen::Content;
+        // The module or the listing has been recorded, and is all that the step depends on.
         if is_only_imported || access.listing.is_some() {
             return;
         }
 
-        if current.is(&access.before) {
-            self.input(path, Observation::State(current.state));
+        if current.matches(&access.before) {
+            self.add_input(path, Observation::State(current.state));
         } else {
-            self.doubt(Doubt::ChangedWhileRunning, path);
+            self.add_doubt(Doubt::ChangedWhileRunning, path);
         }
     }
 
+    /// Records the write to a path, and the earlier state of the path if the step depended on it.
     fn add_modified(&mut self, path: &TracedPath, access: &Access, current: Current) {
-        let was_read = access.seen == Seen::Content || access.module.is_some();
         let was_edited_in_place = access.is_updated && !access.is_owned();
-        let keeps_old_content = was_read || was_edited_in_place;
-        // The step has looked for the path, and later only removed it: a flag, for example.
-        let was_consumed = access.seen == Seen::Metadata
-            && !access.is_replaced
-            && !access.is_updated
-            && current.state == FileState::Absent;
-        match &access.before {
-            Found::File {
-                stamp,
-                is_executable,
-            } if keeps_old_content || was_consumed => {
-                let old = access.hash_before.map(|hash| FileState::File {
-                    hash,
-                    size: stamp.size,
-                    is_executable: *is_executable,
-                });
-                if let Some(old) = &old {
-                    self.input(path, Observation::State(old.clone()));
-                }
+        let uses_old_content = access.was_read() || was_edited_in_place;
+        let was_written = access.is_replaced || access.is_updated;
+        let is_gone = current.state == FileState::Absent;
+        // The step has looked for the path, and later only removed it: a flag file, for example.
+        let was_consumed = access.seen == Seen::Metadata && !was_written && is_gone;
 
-                // Rewritten with the same content, so there is no write to restore.
-                if old.as_ref() == Some(&current.state) {
+        match &access.before {
+            Found::File { .. } if uses_old_content || was_consumed => match file_before(access) {
+                Some(old) if old == current.state => {
+                    // Rewritten with the same content, so there is no write to restore.
+                    self.add_input(path, Observation::State(old));
                     return;
                 }
-                let has_changed_input =
-                    keeps_old_content && access.hash_before != current.state.hash();
-                if old.is_none() || has_changed_input {
-                    self.doubt(Doubt::ModifiedInput, path);
+                Some(old) => {
+                    if uses_old_content && old.hash() != current.state.hash() {
+                        self.add_doubt(Doubt::ModifiedInput, path);
+                    }
+                    self.add_input(path, Observation::State(old));
                 }
-            }
+                None => self.add_doubt(Doubt::ModifiedInput, path),
+            },
             // The step has followed or moved the link.
-            Found::Link(target) if was_read => {
-                self.input(path, Observation::State(FileState::Link(target.clone())));
+            Found::Link(target) if access.was_read() => {
+                self.add_input(path, Observation::State(FileState::Link(target.clone())));
             }
             Found::Absent if was_consumed => {
-                self.input(path, Observation::State(FileState::Absent))
+                self.add_input(path, Observation::State(FileState::Absent));
             }
             Found::Absent => {
-                // After `>> log`, for example, earlier content would have become part of the
-                // result.
-                if access.is_updated {
-                    self.input(path, Observation::AbsentOrEmpty);
-                } else if access.seen > Seen::Nothing
-                    && let Some(own) = current.state.hash()
-                {
-                    self.input(path, Observation::AbsentOrOwn(own));
-                }
-                let is_temporary = access.is_replaced || access.is_updated;
-                if is_temporary && current.state == FileState::Absent {
+                self.add_earlier_absence(path, access, &current);
+                if was_written && is_gone {
+                    // A temporary file leaves no write to restore.
                     return;
                 }
             }
             _ => {}
         }
 
-        self.record_write(path, current);
+        self.add_write(path, current);
     }
 
-    fn record_write(&mut self, path: &TracedPath, current: Current) {
+    /// For a path that the step has created: records an input if an existing file would have made a
+    /// difference.
+    fn add_earlier_absence(&mut self, path: &TracedPath, access: &Access, current: &Current) {
+        if access.is_updated {
+            // After `>> log`, for example, earlier content would have become part of the result.
+            self.add_input(path, Observation::AbsentOrEmpty);
+        } else if access.seen > Seen::Nothing
+            && let Some(written) = current.state.hash()
+        {
+            // The step looked first, and might have used a file instead of writing its own.
+            self.add_input(path, Observation::AbsentOrOwn(written));
+        }
+    }
+
+    fn add_write(&mut self, path: &TracedPath, current: Current) {
         // A link into the attempt's private files would dangle when restored for another attempt.
         if let FileState::Link(target) = &current.state
             && self
@@ -332,7 +361,7 @@ impl<'a> Observer<'a> {
                 .iter()
                 .any(|own| Path::new(OsStr::from_bytes(target)).starts_with(own))
         {
-            self.doubt(Doubt::UnrestorableWrite, path);
+            self.add_doubt(Doubt::UnrestorableWrite, path);
         }
 
         let mode = current
@@ -345,76 +374,88 @@ impl<'a> Observer<'a> {
         });
     }
 
+    /// Records the entries of a directory as an input, if the step depends on them.
     fn add_listing(&mut self, path: &'a TracedPath, access: &Access, current: &Current) {
-        let directory = path.as_path();
-        let is_directory = current.state == FileState::Directory;
         let is_new = access.before == Found::Absent && access.is_replaced;
-
-        // Had this directory existed, the step might have emptied it.
-        let is_fresh = is_new
-            && is_directory
-            && (access.seen > Seen::Nothing
-                || access.is_removed
-                || directory
-                    .parent()
-                    .is_some_and(|parent| self.fresh.contains(parent)));
-        if is_fresh {
-            self.fresh.insert(directory);
+        if is_new && current.state != FileState::Directory {
+            return;
         }
-        let (filter, names) = match &access.listing {
-            _ if is_new && !is_directory => return,
-            Some((filter, names)) => (*filter, &names[..]),
-            None if is_fresh => (Default::default(), &[][..]),
-            None => return,
-        };
+        let must_start_empty = is_new && self.might_have_emptied(path.as_path(), access);
+        if must_start_empty {
+            self.must_start_empty.insert(path.as_path());
+        }
 
-        let now = list_directory(directory).unwrap_or_default();
-        let is_recreated = self.is_recreated(directory);
-        let may_be_absent = access.is_replaced || is_recreated;
+        if let Some((filter, names)) = &access.listing {
+            let compared = self.compare_listing(path, access, *filter, names);
+            if compared.is_changed_by_others {
+                self.add_doubt(Doubt::ChangedWhileRunning, path);
+            }
+            self.add_input(path, Observation::Listing(compared.listing));
+        } else if must_start_empty {
+            // Without a listing the step has not seen what others have added, so there is no doubt.
+            let compared = self.compare_listing(path, access, ListingFilter::All, &[]);
+            self.add_input(path, Observation::Listing(compared.listing));
+        }
+    }
+
+    /// Whether the step might have emptied a directory that it created, had it existed already, as
+    /// in `rm -rf out; mkdir out`. Paths are added in sorted order, so its parent is decided by
+    /// now.
+    fn might_have_emptied(&self, directory: &Path, access: &Access) -> bool {
+        access.seen > Seen::Nothing
+            || access.is_removed
+            || directory
+                .parent()
+                .is_some_and(|parent| self.must_start_empty.contains(parent))
+    }
+
+    /// Compares the entries that the step has `listed`, which are sorted, with the present ones,
+    /// and separates those that it depends on from its own.
+    fn compare_listing(
+        &self,
+        path: &TracedPath,
+        access: &Access,
+        filter: ListingFilter,
+        listed: &[EntryName],
+    ) -> ComparedListing {
+        let present = list_directory(path.as_path()).unwrap_or_default();
+        let is_recreated = self.is_recreated(path.as_path());
         let mut listing = Listing {
             filter,
-            may_be_absent,
+            may_be_absent: access.is_replaced || is_recreated,
             ..Listing::default()
         };
-        let mut kept = Vec::new();
-        let mut is_changed = false;
-        for name in names.iter().chain(&now).collect::<BTreeSet<&EntryName>>() {
-            if !listing.records(name) {
-                continue;
-            }
-            let was_listed = names.binary_search(name).is_ok();
-            let exists = now.binary_search(name).is_ok();
+        let mut is_changed_by_others = false;
+
+        let all_names: BTreeSet<&EntryName> = listed.iter().chain(&present).collect();
+        for name in all_names {
+            let was_listed = listed.binary_search(name).is_ok();
+            let exists = present.binary_search(name).is_ok();
             if !listing.counts(name) {
-                if was_listed {
-                    kept.push(name.clone());
+                // The entry cannot affect the step, but its name may tell the version of a package.
+                if was_listed && listing.records(name) {
+                    listing.names.push(name.clone());
                 }
                 continue;
             }
             match self.role_of(&path.join(name), exists) {
                 EntryRole::Own if exists => listing.ignored.push(name.clone()),
                 EntryRole::Own => {}
+                // The step has cleared the whole directory, whatever was in it.
                 EntryRole::Deleted if is_recreated => listing.ignored.push(name.clone()),
-                EntryRole::Deleted => kept.push(name.clone()),
+                EntryRole::Deleted => listing.names.push(name.clone()),
                 EntryRole::Foreign => {
-                    is_changed |= was_listed != exists;
+                    is_changed_by_others |= was_listed != exists;
                     if was_listed {
-                        kept.push(name.clone());
+                        listing.names.push(name.clone());
                     }
                 }
             }
         }
-
-        // Without a listing the step has not seen what others have added meanwhile.
-        if is_changed && access.listing.is_some() {
-            self.doubt(Doubt::ChangedWhileRunning, path);
+        ComparedListing {
+            listing,
+            is_changed_by_others,
         }
-        self.input(
-            path,
-            Observation::Listing(Listing {
-                names: kept,
-                ..listing
-            }),
-        );
     }
 
     fn role_of(&self, entry: &TracedPath, exists: bool) -> EntryRole {
@@ -436,22 +477,23 @@ impl<'a> Observer<'a> {
 
     /// Whether the step has removed this directory or one above it, and made it again.
     fn is_recreated(&self, directory: &Path) -> bool {
-        let removed = directory
+        // Removing a tree removes every directory in it, so stop at the first one that was kept.
+        let upwards = directory
             .ancestors()
             .map_while(|ancestor| self.accesses.get(&TracedPath::new(ancestor)));
-        removed
+        upwards
             .take_while(|access| access.is_removed)
             .any(|access| access.after == Some(Found::Directory))
     }
 
-    fn input(&mut self, path: &TracedPath, observed: Observation) {
+    fn add_input(&mut self, path: &TracedPath, observed: Observation) {
         self.observed.inputs.push(Input {
             path: self.relative(path),
             observed,
         });
     }
 
-    fn doubt(&mut self, doubt: fn(TracedPath) -> Doubt, path: &TracedPath) {
+    fn add_doubt(&mut self, doubt: fn(TracedPath) -> Doubt, path: &TracedPath) {
         self.observed.doubts.push(doubt(self.relative(path)));
     }
 
@@ -460,10 +502,34 @@ impl<'a> Observer<'a> {
     }
 }
 
+/// The file that the step first found at a path. None unless the tracer has hashed it in time.
+fn file_before(access: &Access) -> Option<FileState> {
+    let Found::File {
+        stamp,
+        is_executable,
+    } = &access.before
+    else {
+        return None;
+    };
+    Some(FileState::File {
+        hash: access.hash_before?,
+        size: stamp.size,
+        is_executable: *is_executable,
+    })
+}
+
+struct ComparedListing {
+    listing: Listing,
+    /// Whether another process has added or removed an entry.
+    is_changed_by_others: bool,
+}
+
 /// What an entry of a listed directory is to the step.
 enum EntryRole {
     /// An output, a temporary file, or one of Dagmar's.
     Own,
+    /// It existed before, and the step has removed it.
     Deleted,
+    /// The step has neither created nor removed it.
     Foreign,
 }

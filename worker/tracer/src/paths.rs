@@ -35,100 +35,149 @@ const INTERPRETERS_MAX: usize = 4;
 pub struct Paths {
     /// By absolute path without links.
     accesses: HashMap<OsString, Access>,
-    /// Files that were opened for reading and writing, and may be truncated before they are read.
-    unread: HashMap<OsString, Unread>,
+    /// By absolute path without links.
+    assumed_reads: HashMap<OsString, AssumedRead>,
     probes: HashMap<Tracee, Probe>,
 }
 
-/// The lookups of one path that a thread has made since its last other call.
+/// The path that a thread has just looked up, once or several times in a row. See
+/// [`Paths::remove`].
 struct Probe {
     path: PathBuf,
+    /// Whether the step knew nothing about the path before these lookups.
     is_first_sight: bool,
 }
 
-struct Unread {
+/// A file that was opened for reading and writing. `read` is not traced, so the file counts as
+/// read. That is taken back if the thread discards the content before its process has read another
+/// byte.
+struct AssumedRead {
     thread: Tracee,
+    /// The value of [`Tracee::bytes_read`] when the file was opened.
     bytes_read: u64,
-    seen: Seen,
+    seen_before: Seen,
+}
+
+/// What to do with a symbolic link at the end of a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LastLink {
+    Follow,
+    Keep,
+}
+
+/// Where a walk along a path has stopped.
+enum Walked {
+    ToEnd(PathBuf),
+    /// At a link in `directory`. `rest` is its target, followed by the remaining components.
+    ToLink {
+        directory: PathBuf,
+        rest: PathBuf,
+    },
+}
+
+struct Move {
+    from: PathBuf,
+    to: PathBuf,
 }
 
 impl Paths {
-    /// Resolves `path` as the kernel will, and records the links on the way. `base` has none.
-    /// Returns None for what is not a file of the step's world: /proc, /sys, devices and pipes.
+    /// Resolves `path` as the kernel will, and records the links on the way as read. A relative
+    /// path starts at `base`, which must not contain links.
+    ///
+    /// Returns None if the caller has nothing to record: the call will fail on the way, or the path
+    /// leads to /proc, /sys, a device or an anonymous pipe.
     pub fn resolve(
         &mut self,
         thread: Tracee,
         base: &Path,
         path: &Path,
-        follow: bool,
+        last_link: LastLink,
     ) -> Option<PathBuf> {
         // A trailing slash makes the kernel follow a final link, even for `lstat`.
-        let follow = follow || path.as_os_str().as_bytes().ends_with(b"/");
-        let mut resolved = base.to_owned();
-        let mut rest = path.to_owned();
-        let mut links = 0;
-        'links: loop {
-            let mut components = rest.components();
-            while let Some(component) = components.next() {
-                let name = match component {
-                    Component::Normal(name) => name,
-                    Component::RootDir => {
-                        resolved = "/".into();
-                        continue;
-                    }
-                    Component::ParentDir => {
-                        resolved.pop();
-                        continue;
-                    }
-                    Component::CurDir | Component::Prefix(_) => continue,
-                };
+        let last_link = if path.as_os_str().as_bytes().ends_with(b"/") {
+            LastLink::Follow
+        } else {
+            last_link
+        };
 
-                // Read by the tracer, `/proc/self` would name the tracer instead of the step.
-                let is_self =
-                    resolved == Path::new("/proc") && (name == "self" || name == "thread-self");
-                resolved.push(if is_self {
-                    thread.0.to_string().into()
-                } else {
-                    name.to_owned()
-                });
-                let is_last = components.as_path().as_os_str().is_empty();
-                if is_last && !follow {
-                    break;
+        let mut start = base.to_owned();
+        let mut unresolved = path.to_owned();
+        for _ in 0..=LINKS_MAX {
+            match self.walk(thread, start, &unresolved, last_link)? {
+                Walked::ToEnd(resolved) => return (!is_virtual(&resolved)).then_some(resolved),
+                Walked::ToLink { directory, rest } => {
+                    start = directory;
+                    unresolved = rest;
                 }
-
-                let target = if is_virtual(&resolved) {
-                    match fs::read_link(&resolved) {
-                        Ok(target) if resolved.starts_with("/proc") => real_target(target)?,
-                        Ok(target) => target,
-                        Err(_) => continue,
-                    }
-                } else {
-                    match self.found(&resolved) {
-                        Found::Link(target) => {
-                            self.see(&resolved, Seen::Content);
-                            OsStr::from_bytes(&target).into()
-                        }
-                        Found::Directory => continue,
-                        _ if is_last => break,
-                        _ => return self.fail_below(resolved, components.as_path()),
-                    }
-                };
-
-                links += 1;
-                if links > LINKS_MAX {
-                    return None;
-                }
-                resolved.pop();
-                rest = target.join(components.as_path());
-                continue 'links;
             }
-            return (!is_virtual(&resolved)).then_some(resolved);
         }
+        None
+    }
+
+    /// Walks along `path` until it ends or a link has to be followed. None if it leads to no file.
+    fn walk(
+        &mut self,
+        thread: Tracee,
+        start: PathBuf,
+        path: &Path,
+        last_link: LastLink,
+    ) -> Option<Walked> {
+        let mut resolved = start;
+        let mut components = path.components();
+        while let Some(component) = components.next() {
+            match component {
+                Component::Normal(name) => push_name(&mut resolved, name, thread),
+                Component::RootDir => {
+                    resolved = "/".into();
+                    continue;
+                }
+                Component::ParentDir => {
+                    resolved.pop();
+                    continue;
+                }
+                Component::CurDir | Component::Prefix(_) => continue,
+            }
+            let rest = components.as_path();
+            let is_last = rest.as_os_str().is_empty();
+            if is_last && last_link == LastLink::Keep {
+                break;
+            }
+
+            let target: PathBuf = if is_virtual(&resolved) {
+                // Nothing is recorded here, but a link such as `/dev/stdin` may lead to a real
+                // file.
+                match fs::read_link(&resolved) {
+                    Ok(target) if resolved.starts_with("/proc") => real_target(target)?,
+                    Ok(target) => target,
+                    Err(_) => continue,
+                }
+            } else {
+                match self.found(&resolved) {
+                    Found::Link(target) => {
+                        self.see(&resolved, Seen::Content);
+                        OsStr::from_bytes(&target).into()
+                    }
+                    Found::Directory => continue,
+                    _ if is_last => break,
+                    _ => {
+                        self.see_absent_below(resolved, rest);
+                        return None;
+                    }
+                }
+            };
+            resolved.pop();
+            return Some(Walked::ToLink {
+                directory: resolved,
+                rest: target.join(rest),
+            });
+        }
+        Some(Walked::ToEnd(resolved))
     }
 
     /// Records a call that fails because `parent` is not a directory. The whole path is recorded as
-    /// absent, since other content may appear in `parent` without affecting the step.
-    fn fail_below(&mut self, mut parent: PathBuf, rest: &Path) -> Option<PathBuf> {
+    /// absent, since other content may appear in `parent` without affecting the step. If `rest`
+    /// contains `..`, the whole path has no normal form, and `parent` is recorded instead.
+    fn see_absent_below(&mut self, mut parent: PathBuf, rest: &Path) {
         if rest
             .components()
             .all(|component| matches!(component, Component::Normal(_)))
@@ -136,7 +185,6 @@ impl Paths {
             parent.extend(rest);
         }
         self.see(&parent, Seen::Metadata);
-        None
     }
 
     /// What is at a path now. Directories and links are looked at once, unless the step changes
@@ -151,15 +199,18 @@ impl Paths {
         }
     }
 
+    /// The record of a path. The first call for a path notes what is there.
     pub fn access(&mut self, path: &Path) -> &mut Access {
         self.accesses
             .entry(path.into())
             .or_insert_with(|| Access::new(Found::at(path)))
     }
 
+    /// Records that the step has learned this much about what is at a path.
     pub fn see(&mut self, path: &Path, seen: Seen) {
         if seen == Seen::Content {
-            self.unread.remove(path.as_os_str());
+            // This read must not be taken back together with an earlier, assumed one.
+            self.assumed_reads.remove(path.as_os_str());
         }
         let access = self.access(path);
         if access.is_owned() {
@@ -174,7 +225,8 @@ impl Paths {
         if access.is_owned() {
             access.is_read_back = true;
         } else if access.module.is_some() && access.module != source {
-            // No one hash describes two versions. As a plain read, the file is found to have changed.
+            // The step has imported two versions, and `module` can hold only one. Count the file as
+            // read, so that the comparison after the step notices the change.
             access.seen = Seen::Content;
         } else {
             access.module = source;
@@ -227,22 +279,24 @@ impl Paths {
             Found::File { .. } if has(libc::O_TRUNC) => self.replace(thread, path),
             Found::File { .. } => {
                 self.update(path);
-                // Reads are not traced, so assume that the file is read. `discard` takes that back
-                // if the thread truncates the file without having read a byte.
                 if mode != libc::O_WRONLY {
-                    let seen = self.access(path).seen;
-                    self.see(path, Seen::Content);
-                    if let Some(bytes_read) = thread.bytes_read() {
-                        let unread = Unread {
-                            thread,
-                            bytes_read,
-                            seen,
-                        };
-                        self.unread.insert(path.into(), unread);
-                    }
+                    self.assume_read(thread, path);
                 }
             }
             _ => self.see(path, Seen::Content),
+        }
+    }
+
+    fn assume_read(&mut self, thread: Tracee, path: &Path) {
+        let seen_before = self.access(path).seen;
+        self.see(path, Seen::Content);
+        if let Some(bytes_read) = thread.bytes_read() {
+            let assumed = AssumedRead {
+                thread,
+                bytes_read,
+                seen_before,
+            };
+            self.assumed_reads.insert(path.into(), assumed);
         }
     }
 
@@ -256,7 +310,7 @@ impl Paths {
                     thread,
                     &thread.descriptor(libc::AT_FDCWD).ok()?,
                     &interpreter,
-                    true,
+                    LastLink::Follow,
                 )
             });
             let Some(next) = next else { return };
@@ -266,6 +320,7 @@ impl Paths {
 
     pub fn list(&mut self, path: &Path, filter: ListingFilter) {
         match &mut self.access(path).listing {
+            // The lesser filter selects more entries.
             Some((recorded, _)) => *recorded = filter.min(*recorded),
             listing => *listing = list_directory(path).ok().map(|names| (filter, names)),
         }
@@ -275,12 +330,12 @@ impl Paths {
     pub fn update(&mut self, path: &Path) {
         let access = self.access(path);
         if !access.is_owned() {
-            hash_before(path, access);
+            record_hash_before(path, access);
             access.is_updated = true;
         }
     }
 
-    /// The same for a call that fails if the path is missing.
+    /// Like [`Self::update`], for a call that fails if the path is missing.
     pub fn update_existing(&mut self, path: &Path) {
         match self.found(path) {
             Found::File { .. } => self.update(path),
@@ -288,11 +343,12 @@ impl Paths {
         }
     }
 
+    /// Records a change that keeps nothing of the old content.
     pub fn replace(&mut self, thread: Tracee, path: &Path) {
         self.discard(thread, path).is_replaced = true;
     }
 
-    /// The same for a call that fails if the path exists.
+    /// Like [`Self::replace`], for a call that fails if the path exists.
     pub fn create(&mut self, thread: Tracee, path: &Path) {
         match self.found(path) {
             Found::Absent => self.replace(thread, path),
@@ -300,7 +356,8 @@ impl Paths {
         }
     }
 
-    /// The step gets its directory whether or not that exists already.
+    /// An existing directory counts as created too: the step ends up with a directory either way,
+    /// so its earlier existence is not an input.
     pub fn make_directory(&mut self, thread: Tracee, path: &Path) {
         match self.found(path) {
             Found::Absent | Found::Directory => self.replace(thread, path),
@@ -308,40 +365,52 @@ impl Paths {
         }
     }
 
-    /// A lookup directly before the removal is a part of it, as in `rm -f`. After any other, the
-    /// step may have acted on what it found.
+    /// Records a removal. `rm -f` looks a path up directly before it removes it, and such a lookup
+    /// does not make the path an input. After an earlier lookup the step may have acted on what it
+    /// found, so the file is hashed while it still exists.
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
-        let probe = self
-            .probes
-            .remove(&thread)
-            .filter(|probe| probe.is_first_sight && probe.path == path);
+        let probe = self.probes.remove(&thread);
+        let was_only_probed = probe.is_some_and(|probe| probe.is_first_sight && probe.path == path);
         let access = self.access(path);
         if access.seen == Seen::Metadata && !access.is_owned() {
-            match probe {
-                Some(_) => access.seen = Seen::Nothing,
-                None => hash_before(path, access),
+            if was_only_probed {
+                access.seen = Seen::Nothing;
+            } else {
+                record_hash_before(path, access);
             }
         }
         self.discard(thread, path).is_removed = true;
     }
 
-    /// Moves `from` to `to`, with everything below it. An exchange also moves `to` to `from`.
-    pub fn rename(&mut self, thread: Tracee, [from, to]: [&Path; 2], is_exchange: bool) {
-        let mut moves = self.moves(from, to);
-        if is_exchange {
-            moves.extend(self.moves(to, from));
-        }
-        for (from, to) in moves {
+    /// Records that `from` moves to `to`, with everything below it.
+    pub fn rename(&mut self, thread: Tracee, from: &Path, to: &Path) {
+        let moves = self.read_moved_tree(from, to);
+        self.record_moves(thread, moves);
+    }
+
+    /// Records that two paths swap places. Both trees are read before the step owns either.
+    pub fn exchange(&mut self, thread: Tracee, first: &Path, second: &Path) {
+        let mut moves = self.read_moved_tree(first, second);
+        moves.extend(self.read_moved_tree(second, first));
+        self.record_moves(thread, moves);
+    }
+
+    fn record_moves(&mut self, thread: Tracee, moves: Vec<Move>) {
+        for Move { from, to } in moves {
             self.remove(thread, &from);
             self.replace(thread, &to);
         }
     }
 
-    /// Reads everything at and below `from`, and pairs each path with its new one.
-    fn moves(&mut self, from: &Path, to: &Path) -> Vec<(PathBuf, PathBuf)> {
-        let mut pending = vec![(from.to_owned(), to.to_owned())];
+    /// Records everything at and below `from` as read, since it becomes the content of `to`, and
+    /// pairs each path with its new one.
+    fn read_moved_tree(&mut self, from: &Path, to: &Path) -> Vec<Move> {
+        let mut pending = vec![Move {
+            from: from.to_owned(),
+            to: to.to_owned(),
+        }];
         let mut moves = Vec::new();
-        while let Some((from, to)) = pending.pop() {
+        while let Some(Move { from, to }) = pending.pop() {
             self.see(&from, Seen::Content);
             match self.found(&from) {
                 Found::Absent => continue,
@@ -349,31 +418,37 @@ impl Paths {
                     self.list(&from, ListingFilter::All);
                     for entry in list_directory(&from).unwrap_or_default() {
                         let name = entry.as_os_str();
-                        pending.push((from.join(name), to.join(name)));
+                        pending.push(Move {
+                            from: from.join(name),
+                            to: to.join(name),
+                        });
                     }
                 }
                 _ => {}
             }
-            moves.push((from, to));
+            moves.push(Move { from, to });
         }
         moves
     }
 
-    /// Prepares for the loss of what is at a path.
+    /// Called before the step replaces or removes a path. If the old content is an input, this is
+    /// the last chance to hash it.
     fn discard(&mut self, thread: Tracee, path: &Path) -> &mut Access {
-        let unread = self.unread.remove(path.as_os_str()).filter(|unread| {
-            unread.thread == thread && thread.bytes_read() == Some(unread.bytes_read)
-        });
-        let access = self.access(path);
-        if let Some(unread) = unread {
-            access.seen = unread.seen;
+        if let Some(assumed) = self.assumed_reads.remove(path.as_os_str())
+            && assumed.thread == thread
+            && thread.bytes_read() == Some(assumed.bytes_read)
+        {
+            self.access(path).seen = assumed.seen_before;
         }
+
+        let access = self.access(path);
         if !access.is_owned() && access.seen == Seen::Content {
-            hash_before(path, access);
+            record_hash_before(path, access);
         }
         access
     }
 
+    /// The accesses for a report, with the current state of each path that may have changed.
     pub fn accesses(&self) -> BTreeMap<TracedPath, Access> {
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
@@ -390,47 +465,67 @@ impl Paths {
     }
 
     /// Keeps what can affect the later items of a resident process, and forgets the rest, so that
-    /// reports do not grow with the number of items. `own` belongs to the item that has ended.
-    pub fn end_item(&mut self, thread: Tracee, own: &[PathBuf]) {
-        self.unread.clear();
+    /// reports do not grow with the number of items. `item_paths` are the files and directories
+    /// that belonged only to the item that has ended.
+    pub fn end_item(&mut self, thread: Tracee, item_paths: &[PathBuf]) {
+        self.assumed_reads.clear();
         self.probes.clear();
-        let resolved: Vec<PathBuf> = own
-            .iter()
-            .filter_map(|path| self.resolve(thread, "/".as_ref(), path, true))
-            .collect();
-        let above: HashSet<&OsStr> = resolved
-            .iter()
-            .flat_map(|path| path.ancestors())
-            .map(Path::as_os_str)
-            .collect();
-        let own: HashSet<&OsStr> = resolved.iter().map(|path| path.as_os_str()).collect();
-        let written = LazyCell::new(|| thread.files_open_for_writing());
-        self.accesses.retain(|path, access| {
-            let is_own = Path::new(path)
-                .ancestors()
-                .any(|ancestor| own.contains(ancestor.as_os_str()));
-            let only_leads_to_own = above.contains(&**path) && access.listing.is_none();
-            if is_own || only_leads_to_own || !access.is_used() {
-                return false;
-            }
+        self.forget_trees(thread, item_paths);
+
+        let open_files = LazyCell::new(|| thread.files_open_for_writing());
+        for (path, access) in &mut self.accesses {
             if access.is_mutated() {
                 let path = Path::new(path);
-                *access = inherit(access, Found::at(path), || written.contains(path));
+                *access = inherit(access, Found::at(path), || open_files.contains(path));
             }
-            access.is_used()
+        }
+        self.accesses.retain(|_, access| access.is_used());
+    }
+
+    /// Forgets everything at and below `roots`, and the directories above them that were not
+    /// listed.
+    fn forget_trees(&mut self, thread: Tracee, roots: &[PathBuf]) {
+        let mut resolved: Vec<PathBuf> = Vec::new();
+        for root in roots {
+            resolved.extend(self.resolve(thread, "/".as_ref(), root, LastLink::Follow));
+        }
+        let roots: HashSet<&OsStr> = resolved.iter().map(|root| root.as_os_str()).collect();
+        let above_roots: HashSet<&OsStr> = resolved
+            .iter()
+            .flat_map(|root| root.ancestors())
+            .map(Path::as_os_str)
+            .collect();
+
+        self.accesses.retain(|path, access| {
+            let is_in_tree = Path::new(path)
+                .ancestors()
+                .any(|ancestor| roots.contains(ancestor.as_os_str()));
+            let only_leads_to_tree =
+                above_roots.contains(path.as_os_str()) && access.listing.is_none();
+            !is_in_tree && !only_leads_to_tree
         });
     }
 }
 
-/// What later items inherit from one that may have changed a path, and has left it as `now`.
+/// Appends `name` as `thread` means it: read by the tracer, `/proc/self` would name the tracer.
+fn push_name(directory: &mut PathBuf, name: &OsStr, thread: Tracee) {
+    if directory.as_path() == Path::new("/proc") && (name == "self" || name == "thread-self") {
+        directory.push(thread.0.to_string());
+    } else {
+        directory.push(name);
+    }
+}
+
+/// The access with which later items start, for a path that the ended item may have changed and has
+/// left as `now`. The write belongs to that item alone, but the process may remember what it read.
 fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) -> Access {
     let is_file = matches!(now, Found::File { .. });
     let was_absent = access.before == Found::Absent;
-    let was_read = access.seen == Seen::Content || access.module.is_some();
-    let is_read_input = was_read && !was_absent;
+    let is_read_input = access.was_read() && !was_absent;
     let is_listed_directory = access.listing.is_some() && now == Found::Directory;
     if is_read_input || is_listed_directory {
-        // If the path has changed, the process holds something that no later run will find there.
+        // Keep the file or the entries as the process saw them. If they have changed since, later
+        // items depend on a state that no longer exists, and are not cached.
         let Access { seen, module, .. } = *access;
         let before = if access.listing.is_some() {
             now
@@ -445,13 +540,14 @@ fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) ->
             ..Access::new(before)
         }
     } else if is_file && is_still_open() {
-        // The tracer does not see writes to a descriptor.
+        // Later items can write to the open descriptor, which the tracer does not see.
         Access {
             is_updated: true,
             ..Access::new(now)
         }
     } else if is_file && access.is_read_back && access.seen > Seen::Nothing {
-        // Such as a download: the process would have used any file that it had found there.
+        // The item looked for the file, wrote it and read it, as with a cached download. It would
+        // have used any file that it had found there, so the file is an input of later items.
         Access {
             seen: Seen::Content,
             ..Access::new(now)
@@ -472,7 +568,9 @@ pub fn real_target(target: PathBuf) -> Option<PathBuf> {
         .then_some(target)
 }
 
-fn hash_before(path: &Path, access: &mut Access) {
+/// Hashes a file that the step is about to change, if it still is the one that the step first
+/// found.
+fn record_hash_before(path: &Path, access: &mut Access) {
     if let Found::File { stamp, .. } = access.before
         && access.hash_before.is_none()
         && stamp.size <= HASHED_BEFORE_BYTES_MAX

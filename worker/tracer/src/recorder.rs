@@ -17,19 +17,20 @@ use dagmar_storage::trace::{ListingFilter, TracedPath};
 use libc::c_int;
 
 use crate::calls::{self, Call, Follow, OpenFlags, PathArgument};
-use crate::network::{Address, Network};
-use crate::paths::{Paths, real_target};
+use crate::network::{Address, Network, is_system_socket};
+use crate::paths::{LastLink, Paths, real_target};
 use crate::report::{Found, Report, Seen};
 use crate::seccomp_filter;
 use crate::tracee::Tracee;
 
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
+const SHA256_HEX_DIGITS: usize = 64;
 
 pub struct Recorder {
-    /// None between two items.
+    /// None while a resident process is between two items.
     report_path: Option<PathBuf>,
     /// The files and directories that belong to the current item alone.
-    own: Vec<PathBuf>,
+    item_paths: Vec<PathBuf>,
     paths: Paths,
     network: Network,
     hints: HashMap<Tracee, Hint>,
@@ -63,7 +64,7 @@ impl Recorder {
         };
         Recorder {
             report_path: Some(report_path),
-            own: Vec::new(),
+            item_paths: Vec::new(),
             paths: Paths::default(),
             network: Network::default(),
             hints: HashMap::new(),
@@ -150,10 +151,12 @@ impl Recorder {
         if self.take_hint(thread, Hint::IgnoreNextCall) {
             return Ok(());
         }
+        // `Paths::remove` needs to know whether a lookup came directly before the removal.
         if !matches!(call, Call::LookUp(_) | Call::Remove(_)) {
             self.paths.end_probe(thread);
         }
 
+        // Only meaningful for `Bind` and `Accept`.
         let socket = arguments[0] as c_int;
         match call {
             Call::Open(path, flags) => self.open(stop, path, flags)?,
@@ -164,7 +167,8 @@ impl Recorder {
             Call::List(path) => self.list(stop, path)?,
             Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
             Call::Truncate(path) => self.on_path(stop, path, |paths, path| {
-                if arguments[1] == 0 && matches!(paths.found(path), Found::File { .. }) {
+                let length = arguments[1];
+                if length == 0 && matches!(paths.found(path), Found::File { .. }) {
                     paths.replace(thread, path);
                 } else {
                     paths.update_existing(path);
@@ -181,7 +185,7 @@ impl Recorder {
             }
             Call::Rename { from, to, flags } => {
                 let flags = flags.map_or(0, |index| arguments[index] as u32);
-                self.rename(stop, [from, to], flags)?;
+                self.rename(stop, from, to, flags)?;
             }
             Call::HardLink { from, to } => {
                 self.on_path(stop, from, |paths, path| {
@@ -258,6 +262,8 @@ impl Recorder {
     fn announce(&mut self, thread: Tracee, announcement: &[u8]) {
         let slash = announcement.iter().position(|byte| *byte == b'/');
         let (subject, rest) = announcement.split_at(slash.unwrap_or(announcement.len()));
+        // The slash after the subject is also the first byte of an absolute path.
+        let absolute_path = || PathBuf::from(OsStr::from_bytes(rest));
         let argument = rest.get(1..).unwrap_or_default();
         let text = || String::from_utf8_lossy(argument).into_owned();
         let mut hint = |hint| {
@@ -278,21 +284,25 @@ impl Recorder {
                 self.report.artifacts.insert(text());
             }
             b"module" => self.import(thread, argument),
-            b"begin" => self.report_path = Some(OsStr::from_bytes(rest).into()),
-            b"own" => self.own.push(OsStr::from_bytes(rest).into()),
+            b"begin" => self.report_path = Some(absolute_path()),
+            b"own" => self.item_paths.push(absolute_path()),
             b"end" => {
                 self.write_report();
-                self.paths.end_item(thread, &std::mem::take(&mut self.own));
+                self.paths
+                    .end_item(thread, &std::mem::take(&mut self.item_paths));
             }
             _ => {}
         }
     }
 
     fn import(&mut self, thread: Tracee, hash_and_path: &[u8]) {
-        let (hash, path) = hash_and_path.split_at(hash_and_path.len().min(64));
-        let path = self
-            .paths
-            .resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
+        let (hash, path) = hash_and_path.split_at(hash_and_path.len().min(SHA256_HEX_DIGITS));
+        let path = self.paths.resolve(
+            thread,
+            "/".as_ref(),
+            OsStr::from_bytes(path).as_ref(),
+            LastLink::Follow,
+        );
         if let Some(path) = path {
             self.paths
                 .import(&path, str::from_utf8(hash).ok().and_then(Digest::from_hex));
@@ -325,17 +335,27 @@ impl Recorder {
         } else {
             stop.thread.descriptor(descriptor)?
         };
-        let follow = argument.follow.applies(&stop.arguments);
-        Ok(real_target(base).and_then(|base| self.paths.resolve(stop.thread, &base, path, follow)))
+        let last_link = if argument.follow.applies(&stop.arguments) {
+            LastLink::Follow
+        } else {
+            LastLink::Keep
+        };
+        Ok(real_target(base)
+            .and_then(|base| self.paths.resolve(stop.thread, &base, path, last_link)))
     }
 
     fn resolve_socket(&mut self, thread: Tracee, path: &Path) -> io::Result<Option<PathBuf>> {
-        Ok(self
-            .paths
-            .resolve(thread, &thread.descriptor(libc::AT_FDCWD)?, path, true))
+        Ok(self.paths.resolve(
+            thread,
+            &thread.descriptor(libc::AT_FDCWD)?,
+            path,
+            LastLink::Follow,
+        ))
     }
 
-    /// A listing takes several calls, and only the first one, at offset 0, is announced.
+    /// A listing takes several `getdents` calls, and a hint covers only the first. So in a
+    /// directory that was listed with a filter, a call without a hint counts as a full listing only
+    /// if it starts at offset 0. Otherwise it continues the filtered one.
     fn list(&mut self, stop: Stop, argument: PathArgument) -> io::Result<()> {
         let hint = self.hints.remove(&stop.thread);
         let Some(path) = self.resolve(stop, argument, Path::new(""))? else {
@@ -351,19 +371,24 @@ impl Recorder {
         Ok(())
     }
 
-    fn rename(&mut self, stop: Stop, paths: [PathArgument; 2], flags: u32) -> io::Result<()> {
-        let [from, to] = paths.map(|argument| self.resolve(stop, argument, &stop.path(argument)?));
+    fn rename(
+        &mut self,
+        stop: Stop,
+        from: PathArgument,
+        to: PathArgument,
+        flags: u32,
+    ) -> io::Result<()> {
+        let [from, to] =
+            [from, to].map(|argument| self.resolve(stop, argument, &stop.path(argument)?));
         let (Some(from), Some(to)) = (from?, to?) else {
             return Ok(());
         };
         if flags & libc::RENAME_NOREPLACE != 0 && self.paths.found(&to) != Found::Absent {
             self.paths.see(&to, Seen::Metadata);
+        } else if flags & libc::RENAME_EXCHANGE != 0 {
+            self.paths.exchange(stop.thread, &from, &to);
         } else {
-            self.paths.rename(
-                stop.thread,
-                [&from, &to],
-                flags & libc::RENAME_EXCHANGE != 0,
-            );
+            self.paths.rename(stop.thread, &from, &to);
         }
         Ok(())
     }
@@ -373,7 +398,7 @@ impl Recorder {
             self.network.connect(thread, address);
             return Ok(());
         };
-        if address.is_system_socket() {
+        if is_system_socket(path) {
             return Ok(());
         }
         let Some(path) = self.resolve_socket(thread, path)? else {
@@ -381,10 +406,9 @@ impl Recorder {
         };
 
         if self.paths.found(&path) != Found::Special {
+            // No socket is there, so the call fails and amounts to a lookup.
             self.paths.see(&path, Seen::Metadata);
-        } else if !self.paths.access(&path).is_owned()
-            && !Address::Path(path.clone()).is_system_socket()
-        {
+        } else if !self.paths.access(&path).is_owned() && !is_system_socket(&path) {
             self.report.sockets.insert(TracedPath::new(path));
         }
         Ok(())

@@ -26,12 +26,15 @@ pub struct Report {
     pub connections: BTreeSet<String>,
     /// The Unix sockets of other programs to which the step has connected.
     pub sockets: BTreeSet<TracedPath>,
+    /// The parameters that the step has looked up. This and the next three fields come from its
+    /// announcements (see the crate documentation).
     pub values: BTreeSet<String>,
     pub saw_all_values: bool,
     pub artifacts: BTreeSet<String>,
     pub called: BTreeSet<String>,
     /// Why some calls were not observed.
     pub gap: Option<String>,
+    /// The memory that is reserved for a report that was read.
     pub charge: Charge,
 }
 
@@ -55,6 +58,7 @@ pub struct Access {
     pub after: Option<Found>,
     /// The entries at the time of the first listing.
     pub listing: Option<(ListingFilter, Vec<EntryName>)>,
+    /// The hash of the source, if the step has imported the file as a Python module.
     pub module: Option<Digest>,
 }
 
@@ -123,6 +127,11 @@ impl Access {
 
     pub fn is_mutated(&self) -> bool {
         self.is_owned() || self.is_updated
+    }
+
+    /// Whether the step has read or imported what was there before.
+    pub fn was_read(&self) -> bool {
+        self.seen == Seen::Content || self.module.is_some()
     }
 
     /// False for a directory that other paths only led through.

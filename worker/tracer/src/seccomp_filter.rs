@@ -30,7 +30,7 @@ pub fn install() -> io::Result<()> {
 
     // Kernels before 5.16 would otherwise slow the process with speculation mitigations.
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-    let install = || {
+    let set_filter = || {
         // SAFETY: `program` points to `instructions`, which outlives the call.
         unsafe {
             libc::syscall(
@@ -44,9 +44,9 @@ pub fn install() -> io::Result<()> {
 
     // Try without `no_new_privs` first, since it breaks setuid programs. The kernel allows that
     // only for a privileged process.
-    if install() != 0 {
+    if set_filter() != 0 {
         rustix::thread::set_no_new_privs(true)?;
-        if install() != 0 {
+        if set_filter() != 0 {
             return Err(io::Error::last_os_error());
         }
     }
@@ -54,29 +54,34 @@ pub fn install() -> io::Result<()> {
 }
 
 fn program() -> Vec<sock_filter> {
-    let [trace, allow] = [libc::SECCOMP_RET_TRACE, libc::SECCOMP_RET_ALLOW].map(finish);
+    let trace = verdict(libc::SECCOMP_RET_TRACE);
+    let allow = verdict(libc::SECCOMP_RET_ALLOW);
     let mut program = vec![
         // Stop at every call of another ABI, so that the recorder marks the report as incomplete.
         load(offset_of!(libc::seccomp_data, arch)),
-        jump(BPF_JEQ, ARCHITECTURE, [1, 0]),
+        skip_if(BPF_JEQ, ARCHITECTURE, 1),
         trace,
         load(offset_of!(libc::seccomp_data, nr)),
-        jump(BPF_JGE, X32_CALLS, [0, 1]),
+        skip_unless(BPF_JGE, X32_CALLS, 1),
         trace,
         // io_uring would open files unobserved. Refusing it makes programs use system calls.
-        jump(BPF_JEQ, libc::SYS_io_uring_setup as u32, [0, 1]),
-        finish(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
+        skip_unless(BPF_JEQ, libc::SYS_io_uring_setup as u32, 1),
+        verdict(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
     ];
     for (number, call) in calls::all() {
         let action = match call {
             // `send` is `sendto` with an address of length 0, and must cost nothing.
-            Call::Connect { length, .. } => {
-                let low_half = offset_of!(libc::seccomp_data, args) + 8 * length;
-                vec![load(low_half), jump(BPF_JEQ, 0, [0, 1]), allow, trace]
+            Call::Connect {
+                length: length_index,
+                ..
+            } => {
+                // An argument has 64 bits and BPF loads 32, which are enough for this length.
+                let low_half = offset_of!(libc::seccomp_data, args) + 8 * length_index;
+                vec![load(low_half), skip_unless(BPF_JEQ, 0, 1), allow, trace]
             }
             _ => vec![trace],
         };
-        program.push(jump(BPF_JEQ, number as u32, [0, action.len() as u8]));
+        program.push(skip_unless(BPF_JEQ, number as u32, action.len() as u8));
         program.extend(action);
     }
     program.push(allow);
@@ -92,17 +97,27 @@ fn load(offset: usize) -> sock_filter {
     }
 }
 
-/// Skips `jt` instructions if the comparison holds, and `jf` if not.
-fn jump(comparison: u32, value: u32, [jt, jf]: [u8; 2]) -> sock_filter {
+/// Skips the next `count` instructions if the loaded word compares to `value` in this way.
+fn skip_if(comparison: u32, value: u32, count: u8) -> sock_filter {
     sock_filter {
         code: (BPF_JMP | comparison | BPF_K) as u16,
-        jt,
-        jf,
+        jt: count,
+        jf: 0,
         k: value,
     }
 }
 
-fn finish(action: u32) -> sock_filter {
+/// The opposite of [`skip_if`].
+fn skip_unless(comparison: u32, value: u32, count: u8) -> sock_filter {
+    sock_filter {
+        code: (BPF_JMP | comparison | BPF_K) as u16,
+        jt: 0,
+        jf: count,
+        k: value,
+    }
+}
+
+fn verdict(action: u32) -> sock_filter {
     sock_filter {
         code: (BPF_RET | BPF_K) as u16,
         jt: 0,

@@ -77,6 +77,7 @@ impl Tracee {
     /// fail with EINTR. This makes them fail only if a handler runs, as they do without a tracer.
     #[cfg(target_arch = "x86_64")]
     pub fn hide_interruption(self) {
+        // With this result the kernel restarts the call, unless a signal handler runs.
         const ERESTARTNOHAND: i64 = 514;
         // SAFETY: the registers are integers, and both requests take a pointer to this type.
         unsafe {
@@ -88,14 +89,12 @@ impl Tracee {
             );
             let call = registers.orig_rax as i64;
             let result = registers.rax as i64;
+            // The number is negative if the thread was not in a system call.
+            let is_interrupted_call = call >= 0 && result == -i64::from(libc::EINTR);
 
             // Never restart `close`: it has released its descriptor already, and a second call
             // could close a file that another thread has opened since.
-            if read.is_ok()
-                && call >= 0
-                && call != libc::SYS_close
-                && result == -i64::from(libc::EINTR)
-            {
+            if read.is_ok() && is_interrupted_call && call != libc::SYS_close {
                 registers.rax = -ERESTARTNOHAND as u64;
                 let _ = self.request(
                     libc::PTRACE_SETREGS as c_long,
@@ -168,9 +167,9 @@ impl Tracee {
         while bytes.len() < libc::PATH_MAX as usize {
             let start = bytes.len();
             let position = address.wrapping_add(bytes.len() as u64);
-            let length = FIRST_READ_BYTES
-                .max(start as u64)
-                .min(PAGE_BYTES - position % PAGE_BYTES);
+            // Each read doubles what has been read, but stops at the end of the page.
+            let wanted = FIRST_READ_BYTES.max(start as u64);
+            let length = wanted.min(PAGE_BYTES - position % PAGE_BYTES);
             bytes.resize(start + length as usize, 0);
             self.read_memory(position, &mut bytes[start..])?;
             if let Some(end) = bytes[start..].iter().position(|byte| *byte == 0) {
@@ -201,10 +200,10 @@ impl Tracee {
             .into_iter()
             .flatten()
             .flatten();
-        // The permissions of such a link are the mode of its descriptor.
+        // A link in /proc/PID/fd has write permission if its descriptor is open for writing.
         let writable = links.filter(|link| {
             link.metadata()
-                .is_ok_and(|metadata| metadata.mode() & 0o200 != 0)
+                .is_ok_and(|metadata| metadata.mode() & libc::S_IWUSR != 0)
         });
         writable
             .filter_map(|link| fs::read_link(link.path()).ok())

@@ -15,7 +15,6 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use crate::recorder::Recorder;
 use crate::seccomp_filter;
-
 use crate::tracee::Tracee;
 
 /// The exit codes of a shell for these cases.
@@ -23,7 +22,8 @@ pub const CANNOT_EXECUTE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
 const PTRACE_EVENT_STOP: c_int = 128;
-/// These reach the command too, because they are sent to the process group.
+/// Signals that are sent to the whole process group. The command gets them too, so the tracer only
+/// has to survive them.
 const GROUP_SIGNALS: [c_int; 6] = [
     libc::SIGHUP,
     libc::SIGINT,
@@ -69,6 +69,8 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
     Ok(status)
 }
 
+/// Runs in the child. `attached` yields a byte if the tracer has attached, and closes without one
+/// if it could not.
 fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) -> ! {
     if attached.read_exact(&mut [0]).is_ok() {
         // The tracer notices a failure, since it sees no call.
@@ -96,36 +98,55 @@ fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) ->
     std::process::exit(code.into())
 }
 
-/// Handles stops until all processes have ended. Those that outlive the first one get as long as
-/// the supervisor would give them.
-fn follow(first: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
-    let mut ended: Option<(ExitStatus, Instant)> = None;
+/// How and when the command's own process ended.
+#[derive(Clone, Copy)]
+struct CommandExit {
+    status: ExitStatus,
+    at: Instant,
+}
+
+/// Handles stops until all processes have ended, and returns the status of `command`.
+///
+/// Processes that outlive the command die with the tracer, so it waits for them as long as the
+/// supervisor would: for [`LINGER_US`], or after SIGTERM until the supervisor kills it.
+fn follow(command: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
+    let mut command_exit: Option<CommandExit> = None;
     loop {
-        if let Some((status, at)) = ended
-            && at.elapsed() >= Duration::from_micros(LINGER_US)
+        if let Some(exit) = command_exit
+            && exit.at.elapsed() >= Duration::from_micros(LINGER_US)
             && !IS_TERMINATING.load(Ordering::Relaxed)
         {
-            return Ok(status);
+            return Ok(exit.status);
         }
 
-        let mut status = 0;
-        // SAFETY: `status` is a valid place for the result.
-        let thread = Tracee(unsafe { libc::waitpid(-1, &mut status, libc::__WALL) });
-        if thread.0 < 0 {
-            match (io::Error::last_os_error(), ended) {
-                (error, _) if error.kind() == ErrorKind::Interrupted => {}
-                (_, Some((status, _))) => return Ok(status),
-                (error, None) => return Err(error),
-            }
-        } else if libc::WIFSTOPPED(status) {
+        let (thread, status) = match wait_for_any_thread() {
+            Ok(change) => change,
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            // No process is left.
+            Err(error) => return command_exit.map(|exit| exit.status).ok_or(error),
+        };
+        if libc::WIFSTOPPED(status) {
             on_stop(thread, status, recorder);
-        } else if thread == first {
-            ended = Some((ExitStatus::from_raw(status), Instant::now()));
+        } else if thread == command {
+            command_exit = Some(CommandExit {
+                status: ExitStatus::from_raw(status),
+                at: Instant::now(),
+            });
             // `waitpid` has no timeout, so a timer interrupts it for the check at the top.
             start_ticking();
         } else {
             recorder.on_exit(thread);
         }
+    }
+}
+
+/// The next thread that stops or ends, with its wait status.
+fn wait_for_any_thread() -> io::Result<(Tracee, c_int)> {
+    let mut status = 0;
+    // SAFETY: `status` is a valid place for the result.
+    match unsafe { libc::waitpid(-1, &mut status, libc::__WALL) } {
+        ..0 => Err(io::Error::last_os_error()),
+        id => Ok((Tracee(id), status)),
     }
 }
 

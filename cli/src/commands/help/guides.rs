@@ -108,23 +108,33 @@ impl Guide {
         self.sections()[0].heading
     }
 
+    /// Finds the most relevant section. Ties go to the section that mentions the query most often,
+    /// and then to the first one.
     fn find(&self, query: &[String]) -> Option<Match<'_>> {
-        let sections = self.sections().into_iter().enumerate();
-        let ranked = sections.filter_map(|(number, Section { heading, text })| {
-            let count = occurrences(query, &text);
-            let relevance = match (number, occurrences(query, heading)) {
-                (0, 1..) => Relevance::Title,
-                (_, 1..) => Relevance::Heading,
-                _ if count > 0 => Relevance::Text,
-                _ => return None,
+        let mut candidates = Vec::new();
+        for (index, Section { heading, text }) in self.sections().into_iter().enumerate() {
+            let is_title = index == 0;
+            let is_in_heading = occurrences(query, heading) > 0;
+            let mentions = occurrences(query, &text);
+            let relevance = if is_in_heading && is_title {
+                Relevance::Title
+            } else if is_in_heading {
+                Relevance::Heading
+            } else if mentions > 0 {
+                Relevance::Text
+            } else {
+                continue;
             };
-            Some((relevance, count, Reverse(number), heading))
-        });
-        ranked.max().map(|(relevance, _, _, heading)| Match {
-            guide: self,
-            heading,
-            relevance,
-        })
+            let rank = (relevance, mentions, Reverse(index));
+            let found = Match {
+                guide: self,
+                heading,
+                relevance,
+            };
+            candidates.push((rank, found));
+        }
+        let (_, best) = candidates.into_iter().max_by_key(|(rank, _)| *rank)?;
+        Some(best)
     }
 
     /// Each heading with the text below it, starting with the title.
@@ -138,7 +148,9 @@ impl Guide {
         let mut is_code = false;
         for line in lines {
             // Inside a fenced code block, `##` is not a heading.
-            is_code ^= line.starts_with("```");
+            if line.starts_with("```") {
+                is_code = !is_code;
+            }
             if line.starts_with("##") && !is_code {
                 sections.push(Section {
                     heading: line.trim_start_matches(['#', ' ']),
@@ -152,6 +164,7 @@ impl Guide {
     }
 }
 
+/// Counts the phrase `query` in `text`. The query comes from [`stems`], and must not be empty.
 fn occurrences(query: &[String], text: &str) -> usize {
     stems(text)
         .windows(query.len())

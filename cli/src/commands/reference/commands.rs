@@ -35,14 +35,16 @@ pub fn cli() -> Page {
     for (group, names) in GROUPS {
         page.heading(2, group);
         for name in *names {
-            cli_section(&mut page, &dagmar, &[name]);
+            command_tree(&mut page, &dagmar, &[name]);
         }
     }
     page
 }
 
-fn cli_section(page: &mut Page, dagmar: &Command, path: &[&str]) {
+/// Describes a command and its subcommands. A daemon only gets a link to the page about daemons.
+fn command_tree(page: &mut Page, dagmar: &Command, path: &[&str]) {
     let command = find(dagmar, path);
+    // The title of the page has level 1, and a group of commands has level 2.
     let level = path.len() + 2;
     if DAEMONS.contains(&path) {
         let about = command
@@ -56,12 +58,13 @@ fn cli_section(page: &mut Page, dagmar: &Command, path: &[&str]) {
             sentence(&about)
         ));
     } else {
-        section(page, dagmar, path, level);
+        command_section(page, dagmar, path, level);
     }
 
+    // The subcommands of `coordinator` are only on the page about daemons.
     if path != ["coordinator"] {
         for name in subcommands(command) {
-            cli_section(page, dagmar, &[path, &[name]].concat());
+            command_tree(page, dagmar, &[path, &[name]].concat());
         }
     }
 }
@@ -71,10 +74,10 @@ pub fn daemons() -> Page {
     let mut page = Page::new("Daemon reference", SOURCE);
     page.paragraph(DAEMONS_INTRODUCTION);
     for path in DAEMONS {
-        section(&mut page, &dagmar, path, 2);
+        command_section(&mut page, &dagmar, path, 2);
         if path == ["coordinator"] {
             for name in subcommands(find(&dagmar, path)) {
-                section(&mut page, &dagmar, &[path, &[name]].concat(), 3);
+                command_section(&mut page, &dagmar, &[path, &[name]].concat(), 3);
             }
         }
     }
@@ -106,7 +109,7 @@ fn title(path: &[&str]) -> String {
     format!("dagmar {}", path.join(" "))
 }
 
-fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
+fn command_section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
     let command = find(dagmar, path);
     page.heading(level, &title(path));
     let about = command.get_long_about().or(command.get_about());
@@ -134,7 +137,7 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
 
 /// Lists the arguments of a command, except the global ones that its parent has.
 fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
-    let has_file = command
+    let has_config_file = command
         .get_arguments()
         .any(|argument| argument.get_id() == config::ARGUMENT);
     let arguments = command
@@ -142,7 +145,7 @@ fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
         .filter(|argument| !argument.is_hide_set() && !argument.is_hide_long_help_set())
         .filter(|argument| !inherited.iter().any(|global| is_same(global, argument)));
     let rows = arguments.map(|argument| {
-        let has_key = has_file && argument.get_id() != config::ARGUMENT;
+        let has_key = has_config_file && argument.get_id() != config::ARGUMENT;
         let key = if has_key { argument.get_long() } else { None };
         [
             names(argument),
@@ -153,7 +156,8 @@ fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
     page.table(["Option", "Key in the file", "Description"], rows);
 }
 
-/// A command can redefine a global option, as the worker does with `--token-file`.
+/// Compares the help too, because a command can redefine a global option under the same id, as the
+/// worker does with `--token-file`.
 fn is_same(a: &Arg, b: &Arg) -> bool {
     a.get_id() == b.get_id() && a.get_help() == b.get_help()
 }

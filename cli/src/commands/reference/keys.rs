@@ -100,8 +100,9 @@ fn section(page: &mut Page, table: &Keys) {
         keys.map(|key| row(table, key)),
     );
 
-    // All step types reserve the same keys.
-    if !table.planned.is_empty() && (table.base.is_none() || table.id == "task") {
+    // The step types, which share a base table, reserve the same keys. List them only for tasks.
+    let repeats_task_keys = table.base.is_some() && table.id != "task";
+    if !table.planned.is_empty() && !repeats_task_keys {
         page.paragraph(&format!(
             "Reserved, and not supported yet: {}.",
             code_list(table.planned)
@@ -111,11 +112,12 @@ fn section(page: &mut Page, table: &Keys) {
 
 fn row(table: &Keys, key: &Key) -> [String; 4] {
     let is_in_pipeline = |table: &Keys| pipeline_tables().any(|other| other.id == table.id);
-    let nested = |nested: &Keys| {
+    let link_to_table = |nested: &Keys| {
         let link = link(nested.title);
         if is_in_pipeline(nested) == is_in_pipeline(table) {
             link
         } else {
+            // Only the configuration refers to tables of the other page, never a pipeline.
             link.replace("](#", "](pipeline.md#")
         }
     };
@@ -140,7 +142,7 @@ fn row(table: &Keys, key: &Key) -> [String; 4] {
     );
     [
         code_list([key.name]),
-        key.value.describe(&nested),
+        key.value.describe(&link_to_table),
         escape(default),
         description,
     ]

@@ -121,6 +121,8 @@ fn entities(text: &str) -> String {
 /// Escapes `|` as an entity, because renderers disagree about a backslash in a code span.
 fn cell(markdown: &str) -> String {
     let line = markdown.split_whitespace().collect::<Vec<_>>().join(" ");
+    // As in `escape`, the parts at odd indices are code spans. An entity is not decoded between
+    // backticks, so a span with a `|` becomes a `<code>` element.
     let parts = line
         .split('`')
         .enumerate()

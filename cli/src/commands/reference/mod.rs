@@ -33,25 +33,25 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Whether a file of the repository has this text, after rewriting it if that is asked for.
-fn is_up_to_date(path: &str, text: &str) -> bool {
+/// Returns whether a file of the repository has this text. With [`WRITE_VARIABLE`] set, a file that
+/// differs is rewritten, and passes.
+fn check_or_rewrite(path: &str, text: &str) -> bool {
     let file = repository().join(path);
     if fs::read_to_string(&file).is_ok_and(|found| found == text) {
         return true;
     }
-
-    let is_writing = std::env::var_os(WRITE_VARIABLE).is_some();
-    if is_writing {
-        fs::write(&file, text).expect("write the file");
+    if std::env::var_os(WRITE_VARIABLE).is_none() {
+        return false;
     }
-    is_writing
+    fs::write(&file, text).expect("write the file");
+    true
 }
 
 #[test]
 fn the_python_options_are_up_to_date() {
     let path = "sdk/python/src/dagmar/authoring/task_keys.py";
     assert!(
-        is_up_to_date(path, &python_keys::module()),
+        check_or_rewrite(path, &python_keys::module()),
         "{path} is out of date; run `just generate`"
     );
 }
@@ -60,7 +60,7 @@ fn the_python_options_are_up_to_date() {
 fn the_pages_are_up_to_date() {
     let mut stale = Vec::new();
     for (name, page) in pages() {
-        if !is_up_to_date(&format!("docs/reference/{name}.md"), page.text()) {
+        if !check_or_rewrite(&format!("docs/reference/{name}.md"), page.text()) {
             stale.push(name);
         }
     }

@@ -50,7 +50,8 @@ pub fn module() -> String {
 }
 
 fn annotation(key: &Key) -> String {
-    // The table has no types for paths, for `false` in place of a value, or for any scalar.
+    // These keys accept values that `ValueType` cannot describe: a path object, `false` to turn a
+    // setting off, or a scalar of any type.
     let special = match key.name {
         "env" => "Mapping[str, Any]",
         "working_dir" => "str | PathLike[str]",

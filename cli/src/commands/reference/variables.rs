@@ -103,6 +103,7 @@ const INTERNAL: [&str; 4] = [
     super::WRITE_VARIABLE,
 ];
 
+/// The text of the file at `path`, or of all files below it.
 fn sources(path: &Path) -> String {
     match fs::read_dir(path) {
         Ok(entries) => entries
@@ -119,6 +120,7 @@ fn every_variable_that_the_cli_names_is_documented() {
     let code = directories
         .map(|directory| sources(&super::repository().join(directory)))
         .concat();
+    // A literal that ends with an underscore is only the prefix of variables.
     let is_variable = |literal: &&str| {
         let name = literal.strip_prefix("DAGMAR_").unwrap_or_default();
         name.ends_with(char::is_uppercase) && name.chars().all(|c| c.is_uppercase() || c == '_')

@@ -38,13 +38,14 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Values by name, as `-p` takes them.
-type Arguments = HashMap<String, String>;
+type ParameterTexts = HashMap<String, String>;
 
-/// For `--from RUN` without a file: the pipeline and the arguments of that run, if it is deployed.
+/// For `--from RUN` without a file: if that is a run of a deployed pipeline, returns the pipeline's
+/// name and the run's parameters.
 pub fn of_earlier_run(
     session: &Session,
     arguments: &RunArguments,
-) -> Result<Option<(String, Arguments)>, Error> {
+) -> Result<Option<(String, ParameterTexts)>, Error> {
     let has_source = arguments.file.is_some() || !arguments.command.is_empty();
     let is_local = session.service.shares_working_tree();
     if has_source || is_local || arguments.step.is_some() {
@@ -68,10 +69,11 @@ pub fn of_earlier_run(
     Ok(Some((deployment.pipeline.clone(), texts.collect())))
 }
 
+/// `parameters` are those inherited with `--from`. Values on the command line override them.
 pub fn execute(
     session: &Session,
     name: &str,
-    mut parameters: Arguments,
+    mut parameters: ParameterTexts,
     arguments: &RunArguments,
 ) -> CommandResult {
     let pipelines = session.pipelines("running a deployed pipeline")?;
@@ -88,6 +90,7 @@ pub fn execute(
         name: name.to_owned(),
         parameters,
         idempotency_key: arguments.idempotency_key.clone().unwrap_or_default(),
+        // The client generates the id.
         request_id: Vec::new(),
         run_id: arguments.run_id.clone().unwrap_or_default(),
         tag: arguments.tag.clone(),
@@ -146,6 +149,7 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
     let options = [
         ("--config", arguments.parameters.config.is_some()),
         ("--step", arguments.step.is_some()),
+        // `--from` is allowed in place of a name; see `of_earlier_run`.
         (
             "--from",
             arguments.from.is_some() && arguments.file.is_some(),

@@ -139,7 +139,7 @@ pub fn execute(
         return Ok(Exit::Success);
     }
 
-    // Also with `--once`, a signal must not interrupt a poll.
+    // Catch signals even with `--once`, so that none ends the process in the middle of a poll.
     let signals = signals::listen();
     if arguments.once {
         autoscaler.poll()?;
@@ -151,12 +151,13 @@ pub fn execute(
 
 fn scaling_group(arguments: &ScaleArguments) -> ScalingGroup {
     // Workers advertise their secrets as labels. `--secret` does not say whether one is a variable
-    // or a file, so offer both.
+    // or a file, so offer both. A name that is not valid in a label yields no label.
     let locations = [SecretLocation::Variable, SecretLocation::File];
-    let secrets = arguments
+    let secret_labels = arguments
         .secret
         .iter()
-        .flat_map(|name| locations.map(|location| location.label(name)));
+        .flat_map(|name| locations.map(|location| location.label(name)))
+        .flatten();
     ScalingGroup {
         name: arguments.pool.clone(),
         max_workers: arguments.max_workers,
@@ -165,7 +166,7 @@ fn scaling_group(arguments: &ScaleArguments) -> ScalingGroup {
             .label
             .iter()
             .cloned()
-            .chain(secrets.flatten())
+            .chain(secret_labels)
             .collect(),
         resources: arguments.resource.clone(),
         lifetime: arguments.lifetime,
@@ -208,16 +209,9 @@ fn worker_template(
         ));
     }
 
-    let current_exe = std::env::current_exe().map_err(|error| {
-        Error::new(
-            Code::Internal,
-            format!("cannot determine the path of the dagmar binary: {error}"),
-        )
-        .with_help("--program FILE")
-    });
     let program = match &arguments.program {
         Some(program) => program.clone(),
-        None => current_exe?.display().to_string(),
+        None => current_program()?,
     };
     Ok(WorkerTemplate {
         program,
@@ -232,4 +226,12 @@ fn worker_template(
         secrets: arguments.secret.clone(),
         resources: arguments.resource.clone(),
     })
+}
+
+fn current_program() -> Result<String, Error> {
+    let path = std::env::current_exe().map_err(|error| {
+        let message = format!("cannot determine the path of the dagmar binary: {error}");
+        Error::new(Code::Internal, message).with_help("--program FILE")
+    })?;
+    Ok(path.display().to_string())
 }

@@ -4,14 +4,16 @@
 //! the first observation do not count. Neither, after a while, does an untypical start: a burst of
 //! cache hits or kept items, or a wait for workers.
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use dagmar_common::time::{Span, WallTime};
 
-/// A shorter window, or one with fewer items, is no basis for an estimate.
+/// A shorter window is no basis for an estimate.
 const WINDOW_MIN: Span = Span(1_000_000);
+/// An estimate requires that this many items have finished since the first observation.
 const ITEMS_MIN: u32 = 2;
-/// Samples closer together than this fraction of the observed time are merged.
+/// Samples closer together than the observed time divided by this number are merged.
 const RESOLUTION: u64 = 64;
 
 #[derive(Clone, Copy, Debug)]
@@ -22,8 +24,10 @@ struct Sample {
 
 #[derive(Debug, Default)]
 pub struct Throughput {
+    /// The first observation, which may have left the window.
     first: Option<Sample>,
-    /// The observations at which the count had changed, from the start of the window.
+    /// The recent observations from which the rate is computed. Each has more finished items than
+    /// the one before it.
     window: VecDeque<Sample>,
 }
 
@@ -31,37 +35,51 @@ impl Throughput {
     /// Records the number of finished items, and how many steps are running concurrently.
     pub fn observe(&mut self, finished: u32, concurrency: u64, now: WallTime) {
         let sample = Sample { at: now, finished };
-        let first = match (self.first, self.window.back()) {
-            (_, Some(last)) if finished == last.finished => return,
-            (Some(first), Some(last)) if finished > last.finished => first,
-            // The first observation, or finished items are being retried.
-            _ => {
-                *self = Throughput {
-                    first: Some(sample),
-                    window: [sample].into(),
-                };
-                return;
-            }
+        let (Some(first), Some(&last)) = (self.first, self.window.back()) else {
+            self.restart(sample);
+            return;
         };
+        match finished.cmp(&last.finished) {
+            // Finished items are being retried.
+            Ordering::Less => self.restart(sample),
+            Ordering::Equal => {}
+            Ordering::Greater => {
+                self.extend_window(first, sample);
+                self.drop_old_samples(first, sample, concurrency);
+            }
+        }
+    }
 
-        let time = now.since(first.at).0;
-        let items = finished - first.finished;
-        // Replace the last sample if it is very recent, so that the window stays small in a long
-        // run.
-        let previous = self.window.iter().nth_back(1);
-        if previous.is_some_and(|previous| now.since(previous.at).0 < time / RESOLUTION) {
+    fn restart(&mut self, sample: Sample) {
+        self.first = Some(sample);
+        self.window = [sample].into();
+    }
+
+    /// Appends `newest`. It replaces the last sample if even the sample before that is very recent,
+    /// so that the window stays small in a long run.
+    fn extend_window(&mut self, first: Sample, newest: Sample) {
+        let spacing_min = newest.at.since(first.at).0 / RESOLUTION;
+        let second_last = self.window.iter().nth_back(1);
+        if second_last.is_some_and(|sample| newest.at.since(sample.at).0 < spacing_min) {
             self.window.pop_back();
         }
-        self.window.push_back(sample);
+        self.window.push_back(newest);
+    }
 
-        // Concurrent items finish in waves, and the rate within one wave is far too high.
-        let enough_items = u64::from(items / 2).max(2 * concurrency);
+    /// Shortens the window for as long as it still covers half of the time or half of the items
+    /// since `first`.
+    fn drop_old_samples(&mut self, first: Sample, newest: Sample, concurrency: u64) {
+        let enough_time = Span(newest.at.since(first.at).0 / 2);
+        let observed_items = newest.finished - first.finished;
+        // Concurrent items finish in waves, and the rate within one wave is far too high. So require
+        // the items of at least two waves.
+        let enough_items = u64::from(observed_items / 2).max(2 * concurrency);
+
         let can_start_window = |start: &Sample| {
-            let span = now.since(start.at);
-            let count = finished - start.finished;
-            span >= WINDOW_MIN && (span.0 >= time / 2 || u64::from(count) >= enough_items)
+            let span = newest.at.since(start.at);
+            let items = u64::from(newest.finished - start.finished);
+            span >= WINDOW_MIN && (span >= enough_time || items >= enough_items)
         };
-
         while self.window.get(1).is_some_and(can_start_window) {
             self.window.pop_front();
         }
@@ -72,17 +90,18 @@ impl Throughput {
         let start = self.window.front()?;
         let last = self.window.back()?;
         let span = last.at.since(start.at);
-        let items = last.finished - start.finished;
+        let window_items = last.finished - start.finished;
+        let observed_items = last.finished - self.first?.finished;
         let idle = now.since(last.at).0;
         let is_stalled = idle > 2 * span.0;
-        if span < WINDOW_MIN || last.finished - self.first?.finished < ITEMS_MIN || is_stalled {
+        if span < WINDOW_MIN || observed_items < ITEMS_MIN || is_stalled {
             return None;
         }
 
         let needed = span
             .0
             .saturating_mul(remaining.into())
-            .checked_div(items.into())?;
+            .checked_div(window_items.into())?;
         // Count down between completions. An estimate that has run out is not shown.
         (needed > idle).then(|| Span(needed - idle))
     }

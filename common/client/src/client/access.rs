@@ -12,17 +12,17 @@ impl Client {
         request: v1::CreateTokenRequest,
     ) -> Result<v1::CreateTokenResponse, Error> {
         let mut service = AccessServiceClient::new(self.connection());
-        self.call(|_| async move { service.create_token(request).await })
+        self.wait_for(service.create_token(request))
     }
 
     pub fn set_role(&self, request: v1::SetRoleRequest) -> Result<v1::SetRoleResponse, Error> {
         let mut service = AccessServiceClient::new(self.connection());
-        self.call(|_| async move { service.set_role(request).await })
+        self.wait_for(service.set_role(request))
     }
 
     pub fn revoke(&self, request: v1::RevokeRequest) -> Result<v1::RevokeResponse, Error> {
         let mut service = AccessServiceClient::new(self.connection());
-        self.call(|_| async move { service.revoke(request).await })
+        self.wait_for(service.revoke(request))
     }
 
     pub fn remove_member(
@@ -30,7 +30,7 @@ impl Client {
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::RemoveMemberResponse, Error> {
         let mut service = AccessServiceClient::new(self.connection());
-        self.call(|_| async move { service.remove_member(request).await })
+        self.wait_for(service.remove_member(request))
     }
 
     /// The members that the caller administers, with their tokens.
@@ -38,8 +38,6 @@ impl Client {
         let mut service = AccessServiceClient::new(self.connection())
             .max_decoding_message_size(super::RESPONSE_BYTES_MAX);
         let request = v1::ListIdentitiesRequest {};
-        Ok(self
-            .call(|_| async move { service.list_identities(request).await })?
-            .members)
+        Ok(self.wait_for(service.list_identities(request))?.members)
     }
 }

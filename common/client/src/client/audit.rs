@@ -6,11 +6,12 @@ use dagmar_proto::v1::audit_service_client::AuditServiceClient;
 
 use crate::Client;
 
-/// A full page of records with the longest details.
+/// Enough for a full page of records with the longest details.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl Client {
-    /// Lists audit records, newest first. The page may be larger than a coordinator's limit.
+    /// Lists audit records, newest first. A coordinator limits the size of its pages, so this joins
+    /// as many as it takes to return `request.page_size` records.
     pub fn audit_records(
         &self,
         mut request: v1::ListAuditRecordsRequest,
@@ -19,8 +20,7 @@ impl Client {
         loop {
             let mut service = AuditServiceClient::new(self.connection())
                 .max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let next = request.clone();
-            let page = self.call(|_| async move { service.list_audit_records(next).await })?;
+            let page = self.wait_for(service.list_audit_records(request.clone()))?;
             request.page_size = request.page_size.saturating_sub(page.records.len() as u32);
             request.page_token = page.next_page_token;
             all.records.extend(page.records);

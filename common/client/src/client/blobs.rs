@@ -15,7 +15,7 @@ use crate::Client;
 /// The coordinator may have to query a bucket, which can be unavailable for a minute.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Far below the 4 MiB that a message may have.
+/// Keeps a request far below the 4 MiB that a message may have.
 pub(super) const DIGESTS_PER_REQUEST: usize = 10_000;
 
 impl Client {
@@ -36,8 +36,7 @@ impl Client {
             digests: digest_bytes(blobs.iter().copied()),
         };
         let mut service = BlobServiceClient::new(self.connection());
-        let get = |_| async move { service.get_blobs(request).await };
-        let mut chunks = self.call_with_timeout(LOOKUP_TIMEOUT, get)?;
+        let mut chunks = self.wait_with_timeout(LOOKUP_TIMEOUT, service.get_blobs(request))?;
         let mut writer = store.writer()?;
         while let Some(chunk) = self.next_message(&mut chunks)? {
             let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;

@@ -13,7 +13,7 @@ impl Client {
     pub fn members(&self) -> Result<Vec<v1::Coordinator>, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::ListMembersRequest {};
-        let response = self.call(|_| async move { service.list_members(request).await })?;
+        let response = self.wait_for(service.list_members(request))?;
         Ok(response.members)
     }
 
@@ -21,16 +21,14 @@ impl Client {
     pub fn health(&self) -> Result<Vec<v1::HealthCheck>, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::GetHealthRequest { local_only: false };
-        Ok(self
-            .call(|_| async move { service.get_health(request).await })?
-            .checks)
+        Ok(self.wait_for(service.get_health(request))?.checks)
     }
 
     /// Passes the bytes of a backup to `visit`.
     pub fn backup(&self, visit: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::GetBackupRequest {};
-        let mut chunks = self.call(|_| async move { service.get_backup(request).await })?;
+        let mut chunks = self.wait_for(service.get_backup(request))?;
         while let Some(chunk) = self.next_message(&mut chunks)? {
             visit(&chunk.data).map_err(|error| {
                 Error::new(Code::Storage, "cannot write the backup").with_detail(error.to_string())
@@ -42,14 +40,14 @@ impl Client {
     pub fn transfer_leadership(&self, replica_id: u64) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::TransferLeadershipRequest { replica_id };
-        self.call(|_| async move { service.transfer_leadership(request).await })
+        self.wait_for(service.transfer_leadership(request))
             .map(|_| ())
     }
 
     pub fn remove_coordinator(&self, replica_id: u64) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::RemoveCoordinatorRequest { replica_id };
-        self.call(|_| async move { service.remove_coordinator(request).await })
+        self.wait_for(service.remove_coordinator(request))
             .map(|_| ())
     }
 }

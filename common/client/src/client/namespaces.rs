@@ -11,7 +11,7 @@ impl Client {
     /// The namespaces in which the caller has a role, with `default` first.
     pub fn namespaces(&self) -> Result<Vec<v1::NamespaceSummary>, Error> {
         let mut service = NamespaceServiceClient::new(self.connection());
-        self.call(|_| async move { service.list_namespaces(v1::ListNamespacesRequest {}).await })
+        self.wait_for(service.list_namespaces(v1::ListNamespacesRequest {}))
             .map(|response| response.namespaces)
     }
 
@@ -25,8 +25,7 @@ impl Client {
             name: namespace.to_string(),
             settings: Some(settings),
         };
-        self.call(|_| async move { service.create_namespace(request).await })
-            .map(drop)
+        self.wait_for(service.create_namespace(request)).map(drop)
     }
 
     pub fn update_namespace(
@@ -39,8 +38,7 @@ impl Client {
             name: namespace.to_string(),
             settings: Some(settings),
         };
-        self.call(|_| async move { service.update_namespace(request).await })
-            .map(drop)
+        self.wait_for(service.update_namespace(request)).map(drop)
     }
 
     pub fn remove_namespace(&self, namespace: &Namespace) -> Result<(), Error> {
@@ -48,7 +46,6 @@ impl Client {
         let request = v1::RemoveNamespaceRequest {
             name: namespace.to_string(),
         };
-        self.call(|_| async move { service.remove_namespace(request).await })
-            .map(drop)
+        self.wait_for(service.remove_namespace(request)).map(drop)
     }
 }

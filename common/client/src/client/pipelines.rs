@@ -27,7 +27,7 @@ impl Client {
         call: impl AsyncFn(Rpc, R) -> Result<tonic::Response<M>, tonic::Status>,
     ) -> Result<M, Error> {
         self.call_with_retries(RETRIES_MAX, || {
-            self.call_with_timeout(timeout, |_| call(self.pipeline_rpc(), request.clone()))
+            self.wait_with_timeout(timeout, call(self.pipeline_rpc(), request.clone()))
         })
     }
 }
@@ -119,7 +119,7 @@ impl PipelineService for Client {
             name: name.to_owned(),
         };
         let mut rpc = self.pipeline_rpc();
-        self.call(|_| async move { rpc.remove_pipeline(request).await })
+        self.wait_for(rpc.remove_pipeline(request))
     }
 
     fn create_backfill(

@@ -14,13 +14,12 @@ impl PoolService for Client {
             name: name.to_owned(),
             size: Some(size),
         };
-        self.call(|_| async move { service.set_pool(request).await })
-            .map(|_| ())
+        self.wait_for(service.set_pool(request)).map(|_| ())
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
         let mut service = PoolServiceClient::new(self.connection());
-        self.call(|_| async move { service.list_pools(v1::ListPoolsRequest {}).await })
+        self.wait_for(service.list_pools(v1::ListPoolsRequest {}))
             .map(|response| response.pools)
     }
 
@@ -29,7 +28,6 @@ impl PoolService for Client {
         let request = v1::RemovePoolRequest {
             name: name.to_owned(),
         };
-        self.call(|_| async move { service.remove_pool(request).await })
-            .map(|_| ())
+        self.wait_for(service.remove_pool(request)).map(|_| ())
     }
 }

@@ -64,11 +64,12 @@ impl Iterator for ReconnectBackoff {
     }
 }
 
-/// A consumer of a stream, which tracks its position so that a new stream can resume there.
+/// A *follower*: it consumes a stream, and tracks its position so that a new stream can resume there.
 pub trait ResumableStream: Send + 'static {
     type Message: Send + 'static;
     type Item: Send + 'static;
-    /// Whether to notify the user of outages. One of several followers is enough.
+    /// Whether to notify the user of outages. A command may follow both the changes and the output
+    /// of a run, and should report each outage once.
     const REPORTS_OUTAGES: bool;
 
     fn open(&mut self, service: Service) -> impl Future<Output = OpenResult<Self::Message>>;
@@ -79,6 +80,7 @@ pub trait ResumableStream: Send + 'static {
     /// Whether the stream is complete if it ends now.
     fn is_complete(&self) -> bool;
 
+    /// The last item for the reader, if any, after the stream has failed for good.
     fn on_error(&self, error: Error) -> Option<Self::Item>;
 }
 
@@ -131,7 +133,7 @@ impl Client {
         let client = self.clone();
         let spawned = std::thread::Builder::new()
             .name("follow".to_owned())
-            .spawn(move || client.pump(&mut follower, stream, &sender));
+            .spawn(move || client.forward_with_reconnects(&mut follower, stream, &sender));
         match spawned {
             Ok(_) => Ok(receiver),
             Err(error) => Err(Error::new(
@@ -157,6 +159,7 @@ impl Client {
         } else {
             "a coordinator is unreachable; the run continues on the others"
         });
+        // Only `RECONNECT_TIMEOUT` limits these retries.
         let stream =
             self.call_with_retries(usize::MAX, || self.call(|service| follower.open(service)))?;
         if is_single_node {
@@ -171,43 +174,18 @@ impl Client {
         }
     }
 
-    fn pump<F: ResumableStream>(
+    fn forward_with_reconnects<F: ResumableStream>(
         &self,
         follower: &mut F,
         mut stream: Streaming<F::Message>,
         sender: &Sender<F::Item>,
     ) {
         loop {
-            let (error, is_disconnected) = match self.runtime.block_on(stream.message()) {
-                Ok(Some(message)) => {
-                    if let Some(item) = follower.on_message(message)
-                        && sender.send(item).is_err()
-                    {
-                        return;
-                    }
-                    continue;
-                }
-                Ok(None) if follower.is_complete() => return,
-                Ok(None) => (
-                    Error::new(Code::Unreachable, "the stream ended early"),
-                    true,
-                ),
-                Err(status) => {
-                    let error = self.target.to_error(&status);
-                    // A coordinator that shuts down gracefully reports `Interrupted`, which `error`
-                    // no longer shows.
-                    let is_disconnected = is_transport_error(&status)
-                        || from_status(&status).code == Code::Interrupted;
-                    (error, is_disconnected)
-                }
+            let reopened = match self.forward_until_end(follower, &mut stream, sender) {
+                StreamEnd::Complete | StreamEnd::ReaderGone => return,
+                StreamEnd::Disconnected(error) => self.reopen(follower, error),
+                StreamEnd::Failed(error) => Err(error),
             };
-
-            let reopened = if is_disconnected {
-                self.reopen(follower, error)
-            } else {
-                Err(error)
-            };
-
             match reopened {
                 Ok(next) => stream = next,
                 Err(error) => {
@@ -220,6 +198,46 @@ impl Client {
             }
         }
     }
+
+    fn forward_until_end<F: ResumableStream>(
+        &self,
+        follower: &mut F,
+        stream: &mut Streaming<F::Message>,
+        sender: &Sender<F::Item>,
+    ) -> StreamEnd {
+        loop {
+            let message = match self.runtime.block_on(stream.message()) {
+                Ok(Some(message)) => message,
+                Ok(None) if follower.is_complete() => return StreamEnd::Complete,
+                Ok(None) => {
+                    let error = Error::new(Code::Unreachable, "the stream ended early");
+                    return StreamEnd::Disconnected(error);
+                }
+                Err(status) if is_disconnection(&status) => {
+                    return StreamEnd::Disconnected(self.target.to_error(&status));
+                }
+                Err(status) => return StreamEnd::Failed(self.target.to_error(&status)),
+            };
+            if let Some(item) = follower.on_message(message)
+                && sender.send(item).is_err()
+            {
+                return StreamEnd::ReaderGone;
+            }
+        }
+    }
+}
+
+/// Why one gRPC stream is no longer forwarded.
+enum StreamEnd {
+    Complete,
+    ReaderGone,
+    Disconnected(Error),
+    Failed(Error),
+}
+
+/// Whether the server has gone. A coordinator that shuts down gracefully reports `Interrupted`.
+fn is_disconnection(status: &Status) -> bool {
+    is_transport_error(status) || from_status(status).code == Code::Interrupted
 }
 
 /// A follower of the changes of a run.
@@ -227,20 +245,28 @@ pub struct ChangeStream {
     run: RunId,
     detail: WatchDetail,
     /// The highest log index of a delivered change; `None` means changes from now on.
-    last: Option<LogIndex>,
+    last_index: Option<LogIndex>,
     /// The changes already delivered for that index.
-    delivered: Vec<(Arc<str>, NodeStatus, u32)>,
+    delivered: Vec<ChangeKey>,
     has_ended: bool,
+}
+
+/// Tells apart the changes that one log entry causes.
+#[derive(PartialEq)]
+struct ChangeKey {
+    path: Arc<str>,
+    status: NodeStatus,
+    attempt: u32,
 }
 
 impl ChangeStream {
     /// Follows from the start of the run, or from now on.
     pub fn new(run: &RunId, detail: WatchDetail, from_start: bool) -> ChangeStream {
-        let last = from_start.then_some(LogIndex(0));
+        let last_index = from_start.then_some(LogIndex(0));
         ChangeStream {
             run: run.clone(),
             detail,
-            last,
+            last_index,
             delivered: Vec::new(),
             has_ended: false,
         }
@@ -256,8 +282,9 @@ impl ResumableStream for ChangeStream {
         let request = v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
             all_changes: self.detail == WatchDetail::AllChanges,
-            // Other changes of the last entry may not have arrived yet.
-            after_index: self.last.map(|last| last.0),
+            // Despite its name, `after_index` is inclusive: one log entry can cause several changes,
+            // and only some may have arrived. `on_message` drops those that have.
+            after_index: self.last_index.map(|last| last.0),
         };
         service.watch_run(request).await
     }
@@ -266,12 +293,16 @@ impl ResumableStream for ChangeStream {
         let change = RunChange::try_from(message).ok()?;
         self.has_ended |= matches!(change, RunChange::Ended { .. });
         if let RunChange::Step(step) = &change {
-            let key = (step.path.clone(), step.status, step.attempt);
-            if self.last == Some(step.index) && self.delivered.contains(&key) {
+            let key = ChangeKey {
+                path: step.path.clone(),
+                status: step.status,
+                attempt: step.attempt,
+            };
+            if self.last_index == Some(step.index) && self.delivered.contains(&key) {
                 return None;
             }
-            if self.last < Some(step.index) {
-                self.last = Some(step.index);
+            if self.last_index.is_none_or(|last| last < step.index) {
+                self.last_index = Some(step.index);
                 self.delivered.clear();
             }
             self.delivered.push(key);
@@ -297,9 +328,13 @@ pub struct OutputStream {
     to_skip: BTreeMap<AttemptKey, DeliveredOutput>,
 }
 
-type AttemptKey = (Arc<str>, u32);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AttemptKey {
+    path: Arc<str>,
+    attempt: u32,
+}
 
-/// The delivered output of one attempt: bytes, and end markers. There can be several of those,
+/// The delivered output of one attempt: bytes, and end markers. There can be several markers,
 /// since a lost attempt and its replacement have the same number.
 #[derive(Clone, Copy, Debug, Default)]
 struct DeliveredOutput {
@@ -321,7 +356,10 @@ impl OutputStream {
 
     /// The part of a fragment that is new.
     fn deduplicate(&mut self, mut fragment: LogFragment) -> Option<LogFragment> {
-        let attempt = (fragment.path.clone(), fragment.attempt);
+        let attempt = AttemptKey {
+            path: fragment.path.clone(),
+            attempt: fragment.attempt,
+        };
         let to_skip = self.to_skip.entry(attempt.clone()).or_default();
         let repeated = to_skip.bytes.min(fragment.bytes.len());
         to_skip.bytes -= repeated;

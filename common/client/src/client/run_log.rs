@@ -46,19 +46,19 @@ impl Client {
 
         let record = RunRecord::try_from(record).map_err(malformed_error)?;
         let mut graph = Vec::new();
-        let mut first = None;
+        let mut first_batch = None;
         while let Some(part) = parts.next().transpose()? {
             match part {
                 Part::Graph(chunk) => graph.extend_from_slice(&chunk),
                 other => {
-                    first = Some(other);
+                    first_batch = Some(other);
                     break;
                 }
             }
         }
 
         // Finding the end of the graph has consumed the first batch of entries. Put it back.
-        let parts = first.map(Ok).into_iter().chain(parts);
+        let parts = first_batch.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
             Ok(Part::Entries(batch)) => {
                 let decode =
@@ -83,21 +83,21 @@ impl Client {
     ) -> Result<Timeline, Error> {
         let mut timeline = Timeline::default();
         loop {
-            let skip = query.offset + timeline.rows.len();
+            let offset = query.offset + timeline.rows.len();
             let limit = query.limit - timeline.rows.len();
             let page_query = TimelineQuery {
-                offset: skip,
+                offset,
                 limit,
                 ..query.clone()
             };
             let request = timeline_request(run, &page_query);
             let mut service = self.diagram_service();
-            let response = self.call(|_| async move { service.get_timeline(request).await })?;
+            let response = self.wait_for(service.get_timeline(request))?;
             let page = timeline_from_wire(response).map_err(malformed_error)?;
-            let is_last = page.rows.is_empty();
+            let is_past_end = page.rows.is_empty();
             timeline.total = page.total;
             timeline.rows.extend(page.rows);
-            if is_last || timeline.rows.len() >= query.limit.min(page.total as usize) {
+            if is_past_end || timeline.rows.len() >= query.limit.min(page.total as usize) {
                 return Ok(timeline);
             }
         }

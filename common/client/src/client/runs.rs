@@ -1,8 +1,9 @@
 //! Calls about runs: `RunService` and `RunAccess` over gRPC.
 //!
-//! Each method converts its arguments, picks a time limit, and converts the response. `call` sends
-//! once; `call_idempotent` and `analyze` repeat while the coordinator is unreachable. Arguments
-//! that name a user are not sent, because the server records the authenticated caller.
+//! Each method converts its arguments, picks a time limit, and converts the response. `call` and
+//! `wait_for` send once; `call_idempotent` and `call_slow_query` repeat while the coordinator is
+//! unreachable. Arguments that name a user are not sent, because the server records the
+//! authenticated caller.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +32,22 @@ use dagmar_proto::v1;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use super::reconnect::{ChangeStream, OutputStream};
-use super::{Client, REMOVAL_TIMEOUT, RESPONSE_BYTES_MAX, SUBMIT_TIMEOUT, Server, malformed_error};
+use super::{Client, REMOVAL_TIMEOUT, SUBMIT_TIMEOUT, Server, malformed_error};
+
+/// Finding runs is retried just once, which is enough to move to another coordinator.
+const LOOKUP_RETRIES_MAX: usize = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Finalizers {
+    Run,
+    Skip,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetryMode {
+    Start,
+    PlanOnly,
+}
 
 impl Client {
     fn send_cancel(
@@ -39,13 +55,13 @@ impl Client {
         run: &RunId,
         request: RequestId,
         reason: &Cancellation,
-        skip_finalizers: bool,
+        finalizers: Finalizers,
     ) -> Result<(), Error> {
         let request = v1::CancelRunRequest {
             request_id: request_id_bytes(request),
             run_id: run.as_str().to_owned(),
             reason: reason.comment.clone(),
-            skip_finalizers,
+            skip_finalizers: finalizers == Finalizers::Skip,
         };
         // Safe to retry: the coordinator recognizes the request id.
         self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
@@ -54,10 +70,10 @@ impl Client {
         .map(drop)
     }
 
-    fn call_retry(
+    fn send_retry(
         &self,
         request: RetryRequest,
-        dry_run: bool,
+        mode: RetryMode,
     ) -> Result<v1::RetryRunResponse, Error> {
         let RetryRequest {
             request,
@@ -87,7 +103,7 @@ impl Client {
                 RetrySource::Recorded | RetrySource::Original | RetrySource::Latest(_) => None,
             },
             keep_successful,
-            dry_run,
+            dry_run: mode == RetryMode::PlanOnly,
             mark_succeeded: mark.map(|mark| v1::MarkSucceeded {
                 steps: mark
                     .steps
@@ -146,7 +162,7 @@ impl RunService for Client {
 
     fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<StartedRun, Error> {
         let run = request.run.clone();
-        let v1::RetryRunResponse { plan, warnings } = self.call_retry(request, false)?;
+        let v1::RetryRunResponse { plan, warnings } = self.send_retry(request, RetryMode::Start)?;
         Ok(StartedRun {
             run,
             plan,
@@ -156,32 +172,29 @@ impl RunService for Client {
     }
 
     fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
-        let (run_non_idempotent, changes, recorded_inputs) = match request.code {
-            ReproducedCode::Recorded {
-                runs_non_idempotent,
-            } => (runs_non_idempotent, None, Vec::new()),
-            ReproducedCode::Changed {
-                submission,
-                recorded_inputs,
-            } => (
-                false,
-                Some(self.upload_if_large(submit_request(*submission))?),
-                recorded_inputs,
-            ),
-        };
-
-        let request = v1::ReproduceRunRequest {
-            run_non_idempotent,
-            changes,
-            recorded_inputs,
-            overwrite: request.overwrite,
+        let mut message = v1::ReproduceRunRequest {
             request_id: request_id_bytes(request.request),
             original_run_id: request.original.to_string(),
             run_id: request.run.to_string(),
             run_id_generated: request.is_id_generated,
+            overwrite: request.overwrite,
+            ..v1::ReproduceRunRequest::default()
         };
+        match request.code {
+            ReproducedCode::Recorded {
+                runs_non_idempotent,
+            } => message.run_non_idempotent = runs_non_idempotent,
+            ReproducedCode::Changed {
+                submission,
+                recorded_inputs,
+            } => {
+                message.changes = Some(self.upload_if_large(submit_request(*submission))?);
+                message.recorded_inputs = recorded_inputs;
+            }
+        }
+
         let v1::ReproduceRunResponse { run_id, warnings } =
-            self.call_idempotent(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
                 rpc.reproduce_run(request).await
             })?;
         Ok(StartedRun {
@@ -194,7 +207,7 @@ impl RunService for Client {
         let request = v1::GetReproductionReportRequest {
             run_id: run.to_string(),
         };
-        self.analyze(request, async |mut rpc, request| {
+        self.call_slow_query(request, async |mut rpc, request| {
             rpc.get_reproduction_report(request).await
         })
     }
@@ -218,7 +231,10 @@ impl RunService for Client {
     }
 
     fn plan_retry(&self, request: RetryRequest) -> Result<v1::RunPlan, Error> {
-        Ok(self.call_retry(request, true)?.plan.unwrap_or_default())
+        Ok(self
+            .send_retry(request, RetryMode::PlanOnly)?
+            .plan
+            .unwrap_or_default())
     }
 
     fn caller(&self) -> Result<Submitter, Error> {
@@ -231,7 +247,7 @@ impl RunService for Client {
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
-        let response = self.call_with_retries(1, || {
+        let response = self.call_with_retries(LOOKUP_RETRIES_MAX, || {
             let request = v1::ResolveRunRequest {
                 reference: reference.to_owned(),
             };
@@ -249,20 +265,20 @@ impl RunService for Client {
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
-        let stream = self.analyze(request, async |mut rpc, request| {
+        let stream = self.call_slow_query(request, async |mut rpc, request| {
             rpc.get_run_log(request).await
         })?;
         Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
     }
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
-        self.analyze(request, async |mut rpc, request| {
+        self.call_slow_query(request, async |mut rpc, request| {
             rpc.diff_runs(request).await
         })
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
-        let stream = self.analyze(request, async |mut rpc, request| {
+        let stream = self.call_slow_query(request, async |mut rpc, request| {
             rpc.list_artifacts(request).await
         })?;
         Ok(Box::new(self.messages(stream)))
@@ -272,7 +288,7 @@ impl RunService for Client {
         let request = v1::GetArtifactRequest {
             selector: Some(selector),
         };
-        let response = self.analyze(request, async |mut rpc, request| {
+        let response = self.call_slow_query(request, async |mut rpc, request| {
             rpc.get_artifact(request).await
         })?;
         response
@@ -281,7 +297,7 @@ impl RunService for Client {
     }
 
     fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
-        let stream = self.analyze(request, async |mut rpc, request| {
+        let stream = self.call_slow_query(request, async |mut rpc, request| {
             rpc.read_artifact(request).await
         })?;
         Ok(Box::new(self.messages(stream)))
@@ -292,16 +308,13 @@ impl RunService for Client {
     }
 
     fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
-        self.analyze(request, async |_, request| {
-            let rpc = v1::step_service_client::StepServiceClient::new(self.connection());
-            rpc.max_decoding_message_size(RESPONSE_BYTES_MAX)
-                .get_step(request)
-                .await
+        self.call_slow_query(request, async |_, request| {
+            self.step_service().get_step(request).await
         })
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        self.analyze(request, async |mut rpc, request| {
+        self.call_slow_query(request, async |mut rpc, request| {
             rpc.get_lineage(request).await
         })
     }
@@ -339,7 +352,7 @@ impl RunService for Client {
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         let request = v1::ListRunsRequest::from(query);
-        let page = self.call_with_retries(1, || {
+        let page = self.call_with_retries(LOOKUP_RETRIES_MAX, || {
             let request = request.clone();
             self.call(async |mut rpc| rpc.list_runs(request).await)
         })?;
@@ -367,7 +380,7 @@ impl RunAccess for Client {
     }
 
     fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
-        // The run may have started between its submission and this call.
+        // On a cluster, steps may have run between the submission and this call. Replay them.
         let from_start = matches!(self.target.server, Server::Coordinator(..));
         self.follow(ChangeStream::new(run, detail, from_start))
     }
@@ -381,29 +394,29 @@ impl RunAccess for Client {
     }
 
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
-        self.call(async |_| self.diagram_service().get_diagram(request.clone()).await)
+        self.wait_for(self.diagram_service().get_diagram(request.clone()))
     }
 
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error> {
-        self.call(async |_| self.step_service().list_failures(request.clone()).await)
+        self.wait_for(self.step_service().list_failures(request.clone()))
     }
 
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
-        self.call(async |_| self.step_service().list_items(request.clone()).await)
+        self.wait_for(self.step_service().list_items(request.clone()))
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
-        let stream = self.analyze(request.clone(), async |mut rpc, request| {
+        let stream = self.call_slow_query(request.clone(), async |mut rpc, request| {
             rpc.get_metrics(request).await
         })?;
         Ok(Box::new(self.messages(stream)))
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
-        self.send_cancel(run, request, reason, false)
+        self.send_cancel(run, request, reason, Finalizers::Run)
     }
 
     fn cancel_without_finalizers(
@@ -412,7 +425,7 @@ impl RunAccess for Client {
         request: RequestId,
         reason: &Cancellation,
     ) -> Result<(), Error> {
-        self.send_cancel(run, request, reason, true)
+        self.send_cancel(run, request, reason, Finalizers::Skip)
     }
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
@@ -445,9 +458,9 @@ impl RunAccess for Client {
         selection: RetrySelection,
         _by: Option<&str>,
     ) -> Result<(), Error> {
-        self.call_retry(
+        self.send_retry(
             RetryRequest::recorded(run.clone(), request, selection),
-            false,
+            RetryMode::Start,
         )
         .map(drop)
     }

@@ -20,11 +20,11 @@ impl Client {
             digests: digest_bytes(blobs.iter().copied()),
         };
         let mut service = BlobServiceClient::new(self.connection());
-        let get = |_| async move { service.get_blobs(request).await };
-        let mut chunks = self.call_with_timeout(ANALYSIS_TIMEOUT, get)?;
+        let mut chunks = self.wait_with_timeout(ANALYSIS_TIMEOUT, service.get_blobs(request))?;
 
         let to_error = |error| Error::storage("write to", dir, &error);
         let mut files = Vec::new();
+        // Blobs arrive in the order of the request. A stream that ends early fails the hash check.
         for blob in blobs {
             let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;
             // No time limit: the coordinator verifies a large blob before it sends the first chunk.

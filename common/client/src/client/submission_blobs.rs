@@ -1,4 +1,4 @@
-//! Sends the bulk of a large submission ahead as a blob, since a message has room for little.
+//! Sends the bulk of a large submission ahead as a blob, since messages are limited in size.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -23,18 +23,21 @@ impl Client {
             return Ok(submission);
         }
 
-        let content = v1::SubmitRunRequest {
+        let bulk = v1::SubmitRunRequest {
             graph: std::mem::take(&mut submission.graph),
             pipeline: std::mem::take(&mut submission.pipeline),
             parameters: std::mem::take(&mut submission.parameters),
             transferred: submission.transferred.take(),
             ..v1::SubmitRunRequest::default()
         };
-        let bytes = content.encode_to_vec();
-        drop(content);
+        let bytes = bulk.encode_to_vec();
+        drop(bulk);
 
         let digest = Digest::of(&bytes);
-        self.upload_in_rounds(&|_| {}, &mut |sink| sink.put_bytes(digest, bytes.clone()))?;
+        let ignore_progress = |_: u64| {};
+        self.upload_in_rounds(&ignore_progress, &mut |sink| {
+            sink.put_bytes(digest, bytes.clone())
+        })?;
         Ok(v1::SubmitRunRequest {
             blob: digest.0.to_vec(),
             ..submission

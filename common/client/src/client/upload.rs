@@ -42,6 +42,8 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const ROUNDS_MAX: u32 = 3;
 
 impl Client {
+    /// Uploads what `write` produces, and repeats that if the coordinator has meanwhile deleted a
+    /// blob that `write` relied on.
     pub(super) fn upload_in_rounds(
         &self,
         on_progress: OnProgress<'_>,
@@ -59,7 +61,8 @@ impl Client {
                 break;
             }
         }
-        // The submission is refused if blobs are still missing.
+        // Blobs may be missing even after the last round. The coordinator then refuses the
+        // submission that refers to them, so no error is needed here.
         Ok(())
     }
 
@@ -71,8 +74,7 @@ impl Client {
                 let request = v1::FindMissingBlobsRequest {
                     digests: digest_bytes(blobs.to_vec()),
                 };
-                let find = |_| async move { service.find_missing_blobs(request).await };
-                self.call_with_timeout(LOOKUP_TIMEOUT, find)
+                self.wait_with_timeout(LOOKUP_TIMEOUT, service.find_missing_blobs(request))
             })?;
             missing.extend(digests(&response.digests).map_err(malformed_error)?);
         }
@@ -86,11 +88,12 @@ struct Upload<'a> {
     on_progress: OnProgress<'a>,
     /// The first error of a sender.
     failure: OnceLock<Error>,
+    /// Whether the coordinator has reported deletions, so that blobs found present may be gone.
     has_recent_deletions: AtomicBool,
 }
 
 impl Upload<'_> {
-    /// Returns all blobs that `write` has relied on.
+    /// Runs one round. Returns the blobs that `write` relies on: those that it wrote or asked about.
     fn run(&self, write: WriteBlobs<'_>) -> Result<Vec<Digest>, Error> {
         // No buffer: the reader waits for a free sender, which bounds memory and open files.
         let (queue, batches) = crossbeam_channel::bounded::<Vec<Blob>>(0);
@@ -110,7 +113,7 @@ impl Upload<'_> {
             sink.flush()?;
             Ok::<_, Error>(sink.queried.into_iter().chain(sink.queued).collect())
         })?;
-        self.check()?;
+        self.check_senders()?;
         Ok(blobs)
     }
 
@@ -126,7 +129,7 @@ impl Upload<'_> {
         }
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check_senders(&self) -> Result<(), Error> {
         self.failure
             .get()
             .map_or(Ok(()), |error| Err(error.clone()))
@@ -135,25 +138,28 @@ impl Upload<'_> {
     fn send(&self, batch: Vec<Blob>) -> Result<(), Error> {
         let digests: Vec<Digest> = batch.iter().map(|blob| blob.digest).collect();
         let missing = self.client.find_missing(&digests)?;
-        let (batch, present): (Vec<_>, Vec<_>) = batch
+        let (to_send, present): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .partition(|blob| missing.contains(&blob.digest));
         (self.on_progress)(present.iter().map(|blob| blob.size).sum());
         let sent = self
             .client
-            .call_with_retries(RETRIES_MAX, || match &batch[..] {
+            .call_with_retries(RETRIES_MAX, || match &to_send[..] {
                 [] => Ok(()),
-                [blob] if blob.size > BATCH_BYTES => self.resume(blob),
-                blobs => self.put(blobs),
+                [blob] if blob.size > BATCH_BYTES => self.put_resumable(blob),
+                blobs => self.put_whole(blobs),
             });
         // A wrong hash may mean that a file was edited after it was hashed. If so, name that file.
         sent.map_err(|error| match error.code {
-            Code::Damaged => batch.iter().find_map(Blob::change).unwrap_or(error),
+            Code::Damaged => to_send
+                .iter()
+                .find_map(Blob::error_if_changed)
+                .unwrap_or(error),
             _ => error,
         })
     }
 
-    fn put(&self, blobs: &[Blob]) -> Result<(), Error> {
+    fn put_whole(&self, blobs: &[Blob]) -> Result<(), Error> {
         let chunks = blobs
             .iter()
             .flat_map(|blob| self.parts(blob, 0))
@@ -165,26 +171,25 @@ impl Upload<'_> {
                     is_last: part.is_last,
                 })
             });
-        self.stream(chunks, async |mut service, chunks| {
+        self.send_stream(chunks, async |mut service, chunks| {
             service.put_blobs(chunks).await
         })
     }
 
-    fn resume(&self, blob: &Blob) -> Result<(), Error> {
+    fn put_resumable(&self, blob: &Blob) -> Result<(), Error> {
         let mut service = BlobServiceClient::new(self.client.connection());
         let request = v1::GetUploadOffsetRequest {
             digest: blob.digest.0.to_vec(),
         };
-        let get = |_| async move { service.get_upload_offset(request).await };
         let offset = self
             .client
-            .call_with_timeout(LOOKUP_TIMEOUT, get)?
+            .wait_with_timeout(LOOKUP_TIMEOUT, service.get_upload_offset(request))?
             .offset
             .min(blob.size);
         (self.on_progress)(offset);
         let send_from = |offset| {
             let parts = self.parts(blob, offset);
-            self.stream(parts, async |mut service, parts| {
+            self.send_stream(parts, async |mut service, parts| {
                 service.put_blob_parts(parts).await
             })
         };
@@ -192,8 +197,8 @@ impl Upload<'_> {
         match send_from(offset) {
             // The earlier part was corrupt, and has been discarded.
             Err(error) if error.code == Code::Damaged && offset > 0 => send_from(0),
-            // Another upload has the partial blob.
-            Err(error) if error.code == Code::Busy => self.put(std::slice::from_ref(blob)),
+            // Another upload is writing the partial blob, so send a copy that does not use it.
+            Err(error) if error.code == Code::Busy => self.put_whole(std::slice::from_ref(blob)),
             sent => sent,
         }
     }
@@ -217,7 +222,8 @@ impl Upload<'_> {
             })
     }
 
-    fn stream<M>(
+    /// Makes a client-streaming call, and feeds it `messages` as fast as the network takes them.
+    fn send_stream<M>(
         &self,
         messages: impl Iterator<Item = Result<M, Error>>,
         call: impl AsyncFnOnce(
@@ -248,7 +254,7 @@ impl Upload<'_> {
             BlobServiceClient::new(self.client.connection()),
             receiver.into(),
         );
-        let response = self.client.call_with_timeout(STREAM_TIMEOUT, |_| async {
+        let response = self.client.wait_with_timeout(STREAM_TIMEOUT, async {
             tokio::select! {
                 response = call => response,
                 never = produce => never,
@@ -273,7 +279,7 @@ struct Blob {
 
 enum Content {
     Bytes(Vec<u8>),
-    /// The file may have grown beyond the blob.
+    /// The blob is the first `size` bytes of the file, which may have grown since it was hashed.
     File(File, PathBuf),
 }
 
@@ -294,7 +300,7 @@ impl Blob {
     }
 
     /// The error for a file that no longer has this content.
-    fn change(&self) -> Option<Error> {
+    fn error_if_changed(&self) -> Option<Error> {
         let Content::File(file, path) = &self.content else {
             return None;
         };
@@ -309,7 +315,9 @@ struct Batcher<'a> {
     upload: &'a Upload<'a>,
     queue: crossbeam_channel::Sender<Vec<Blob>>,
     batch: Vec<Blob>,
+    /// Every blob that has been added to a batch, so that none is sent twice.
     queued: HashSet<Digest>,
+    /// The blobs that the writer has asked about. It relies on them even if it never writes them.
     queried: Vec<Digest>,
 }
 
@@ -334,7 +342,7 @@ impl Batcher<'_> {
             // This fails only if the senders have panicked, which the end of their scope reports.
             let _ = self.queue.send(std::mem::take(&mut self.batch));
         }
-        self.upload.check()
+        self.upload.check_senders()
     }
 }
 
@@ -353,6 +361,7 @@ impl BlobSink for Batcher<'_> {
     }
 
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
+        // Hashing stores nothing, but reports of zero bytes show that the upload is alive.
         let (digest, size) = hash_file(&file, path, |_| (self.upload.on_progress)(0))?;
         self.put_hashed(digest, size, file, path)?;
         Ok((digest, size))

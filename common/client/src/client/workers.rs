@@ -12,12 +12,13 @@ impl WorkerRegistry for Client {
     fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::ListWorkersRequest {};
-        self.call(|_| async move { service.list_workers(request).await })
+        self.wait_for(service.list_workers(request))
             .map(|response| response.workers)
     }
 
     fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
-        self.queue_by(false)
+        let group_by_time_limit = false;
+        self.queue_by(group_by_time_limit)
     }
 }
 
@@ -28,13 +29,13 @@ impl Client {
         let request = v1::GetQueueRequest {
             group_by_time_limit,
         };
-        self.call(|_| async move { service.get_queue(request).await })
+        self.wait_for(service.get_queue(request))
             .map(|response| response.groups)
     }
 
     pub fn status(&self) -> Result<v1::GetStatusResponse, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
-        self.call(|_| async move { service.get_status(v1::GetStatusRequest {}).await })
+        self.wait_for(service.get_status(v1::GetStatusRequest {}))
     }
 
     pub fn drain_worker(&self, worker_id: &[u8], undrain: bool) -> Result<(), Error> {
@@ -43,8 +44,7 @@ impl Client {
             worker_id: worker_id.to_vec(),
             undrain,
         };
-        self.call(|_| async move { service.drain_worker(request).await })
-            .map(|_| ())
+        self.wait_for(service.drain_worker(request)).map(|_| ())
     }
 
     pub fn remove_worker(&self, worker_id: &[u8]) -> Result<(), Error> {
@@ -52,7 +52,6 @@ impl Client {
         let request = v1::RemoveWorkerRequest {
             worker_id: worker_id.to_vec(),
         };
-        self.call(|_| async move { service.remove_worker(request).await })
-            .map(|_| ())
+        self.wait_for(service.remove_worker(request)).map(|_| ())
     }
 }

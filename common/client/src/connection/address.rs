@@ -61,22 +61,10 @@ impl Address {
     }
 
     fn parse_authority(text: &str, scheme: Scheme, default_port: u16) -> Option<Address> {
-        let bare = text.trim_end_matches('/');
-        let (host, port) = match bare.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((host, "")) => (host, None),
-            // Anything after the bracket must parse as a port.
-            Some((host, port)) => (host, Some(port.strip_prefix(':').unwrap_or(port))),
-            // In `::1`, the last colon does not start a port.
-            None if bare.parse::<std::net::Ipv6Addr>().is_ok() => (bare, None),
-            None => match bare.rsplit_once(':') {
-                Some((host, port)) => (host, Some(port)),
-                None => (bare, None),
-            },
-        };
-
-        let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+        let (host, port) = split_host_and_port(text.trim_end_matches('/'));
+        let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
         let port = port.map_or(Some(default_port), |port| port.parse().ok())?;
-        (!host.is_empty() && host.bytes().all(is_host)).then(|| Address {
+        (!host.is_empty() && host.bytes().all(is_host_byte)).then(|| Address {
             host: host.to_owned(),
             port,
             scheme,
@@ -89,6 +77,27 @@ impl Address {
             Ok(ip) => ip.is_loopback(),
             Err(_) => self.host == "localhost",
         }
+    }
+}
+
+/// Splits `HOST:PORT` or `[IPV6]:PORT`, where the port is optional. Validates neither part.
+fn split_host_and_port(text: &str) -> (&str, Option<&str>) {
+    if let Some(bracketed) = text.strip_prefix('[')
+        && let Some((host, after_bracket)) = bracketed.split_once(']')
+    {
+        if after_bracket.is_empty() {
+            return (host, None);
+        }
+        let port = after_bracket.strip_prefix(':').unwrap_or(after_bracket);
+        return (host, Some(port));
+    }
+    // In `::1`, the last colon does not start a port.
+    if text.parse::<std::net::Ipv6Addr>().is_ok() {
+        return (text, None);
+    }
+    match text.rsplit_once(':') {
+        Some((host, port)) => (host, Some(port)),
+        None => (text, None),
     }
 }
 

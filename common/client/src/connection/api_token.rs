@@ -37,15 +37,15 @@ impl ApiToken {
     /// to a URL by mistake.
     pub fn parse(text: &str) -> Option<ApiToken> {
         let text = text.trim();
-        let [API_TOKEN_PREFIX, role, _, until, _] = text.splitn(5, '.').collect::<Vec<_>>()[..]
-        else {
+        let parts: Vec<&str> = text.splitn(5, '.').collect();
+        let [API_TOKEN_PREFIX, role, _id, expiry, _signature] = parts[..] else {
             return None;
         };
         Some(ApiToken {
             text: text.to_owned(),
             header: bearer_header(text)?,
             role: Role::parse(role)?,
-            expires_at: WallTime(until.parse().ok()?),
+            expires_at: WallTime(expiry.parse().ok()?),
         })
     }
 

@@ -44,6 +44,13 @@ pub struct CertificateClaims {
     pub not_after: WallTime,
 }
 
+/// A coordinator's answer to a signing request: the member's certificate, and that of the CA.
+#[derive(Clone, Copy)]
+pub(super) struct SignedPem<'a> {
+    pub certificate: &'a str,
+    pub authority: &'a str,
+}
+
 impl MemberCertificate {
     pub fn read(path: &Path) -> Result<MemberCertificate, Error> {
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
@@ -76,13 +83,16 @@ impl MemberCertificate {
     }
 
     /// Writes a signed certificate and its key to a private file.
-    pub fn write(
+    pub(super) fn write(
         path: &Path,
         addresses: &AddressList,
-        signed: [&str; 2],
+        signed: SignedPem<'_>,
         key: &str,
     ) -> Result<(), Error> {
-        let [certificate, authority] = signed;
+        let SignedPem {
+            certificate,
+            authority,
+        } = signed;
         let text = format!(
             "{ADDRESS_PREFIX}{}\n{certificate}{authority}{key}",
             addresses.to_comma_separated()
@@ -100,6 +110,7 @@ impl MemberCertificate {
             .chain
             .last()
             .and_then(|authority| CertificateClaims::from_der(authority));
+        // Only a cluster's own CA has a `dagmar://` name in its certificate.
         authority.is_none_or(|authority| authority.member.is_none())
     }
 
@@ -109,11 +120,11 @@ impl MemberCertificate {
     }
 
     /// Replaces the file with a renewed certificate for the same key.
-    pub fn replace(
+    pub(super) fn replace(
         &self,
         path: &Path,
         addresses: &AddressList,
-        signed: [&str; 2],
+        signed: SignedPem<'_>,
     ) -> Result<(), Error> {
         MemberCertificate::write(path, addresses, signed, &self.key_pair()?.serialize_pem())
     }
@@ -192,7 +203,7 @@ impl CertificateClaims {
     }
 
     /// Rejects a certificate that has expired by this machine's clock. The start of its validity is
-    /// not checked: it has been signed, so that time has passed.
+    /// not checked: a start in the future can only mean that this clock is behind.
     pub fn check_expiry(&self, now: WallTime) -> Result<(), Error> {
         if now > self.not_after {
             let message = format!("the certificate expired at {}", self.not_after.rfc3339());

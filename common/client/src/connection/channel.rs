@@ -86,7 +86,7 @@ impl Service<Request<Body>> for Connection {
         let url = self.url.clone();
         Box::pin(async move {
             let response = response.await?;
-            // Otherwise the proxy's error page would be decoded as a message.
+            // Turn a proxy's error page into a gRPC status, or tonic would decode it as a message.
             let error = url.and_then(|url| https::proxy_error(&url, response.status()));
             Ok(error.map_or(response, |error| to_status(&error).into_http()))
         })

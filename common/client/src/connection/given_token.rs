@@ -66,7 +66,7 @@ impl GivenToken {
         })
     }
 
-    /// None if it is another kind of token.
+    /// None if the text may be a local token. An API token is an error.
     pub fn join_token(&self) -> Result<Option<JoinToken>, Error> {
         self.refuse_api_token()?;
         JoinToken::parse(&self.text).transpose()

@@ -14,12 +14,14 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_client::AccessServiceClient;
 use rcgen::KeyPair;
 
-use super::certificate::{MemberCertificate, signing_request};
+use super::certificate::{MemberCertificate, SignedPem, signing_request};
 use super::tls;
 use super::{AddressList, Connection, connect_anonymously};
 
 const PREFIX: &str = "dagmar1.";
 const PARTS: usize = 6;
+const AUTHORITY_HASH_INDEX: usize = 1;
+const ROLE_INDEX: usize = 2;
 
 /// A token for joining a cluster. It contains the hash of the cluster's CA, so that it is never
 /// sent to another cluster.
@@ -44,7 +46,7 @@ impl JoinToken {
         }
         Some(Ok(JoinToken {
             text: text.to_owned(),
-            authority_hash: parts[1].to_owned(),
+            authority_hash: parts[AUTHORITY_HASH_INDEX].to_owned(),
         }))
     }
 
@@ -54,7 +56,7 @@ impl JoinToken {
 
     /// The role that the token claims to grant.
     pub fn role(&self) -> Option<Role> {
-        Role::parse(self.text.split('.').nth(2)?)
+        Role::parse(self.text.split('.').nth(ROLE_INDEX)?)
     }
 
     /// Whether the certificate belongs to the token's cluster.
@@ -64,7 +66,8 @@ impl JoinToken {
     }
 }
 
-/// A new member's key. Retries must use the same one, because a token use is bound to a key.
+/// A new member's key. A retry of [`join`] must use the same key: a token has limited uses, and the
+/// coordinator counts a request with another key as another use.
 pub struct MemberKey(KeyPair);
 
 impl MemberKey {
@@ -95,7 +98,10 @@ pub async fn join(
         .await
         .map_err(|status| from_status(&status))?
         .into_inner();
-    let chain = [&*signed.certificate, &*signed.ca_certificate];
+    let chain = SignedPem {
+        certificate: &signed.certificate,
+        authority: &signed.ca_certificate,
+    };
     MemberCertificate::write(path, addresses, chain, &key.0.serialize_pem())
 }
 
@@ -117,11 +123,11 @@ pub async fn renew_if_due(
         .await
         .map_err(|status| from_status(&status))?
         .into_inner();
-    current.replace(
-        path,
-        addresses,
-        [&signed.certificate, &signed.ca_certificate],
-    )
+    let chain = SignedPem {
+        certificate: &signed.certificate,
+        authority: &signed.ca_certificate,
+    };
+    current.replace(path, addresses, chain)
 }
 
 #[cfg(test)]

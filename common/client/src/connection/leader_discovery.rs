@@ -12,6 +12,7 @@ pub async fn connect_to_leader(
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
     let connection = connect(addresses, credentials).await?;
+    // `connect` has moved the address that responded to the front.
     let first = addresses.first();
     if let Some(to_leader) =
         connect_to_leader_via(&first, connection.clone(), addresses, credentials).await
@@ -19,7 +20,8 @@ pub async fn connect_to_leader(
         return Ok(to_leader);
     }
 
-    // This coordinator may be alone, cut off from the others, or removed.
+    // The first coordinator named no leader. It may be cut off from the others, or removed from the
+    // cluster, so ask the others.
     for other in addresses.all().into_iter().filter(|other| *other != first) {
         let Ok(other_connection) = connect_at(&other, addresses, credentials).await else {
             continue;
@@ -34,7 +36,7 @@ pub async fn connect_to_leader(
 }
 
 /// Connects to the leader according to the coordinator at `address`. If the leader is unreachable,
-/// that coordinator forwards calls to it.
+/// returns `connection`, whose coordinator forwards calls. None if no usable leader is named.
 async fn connect_to_leader_via(
     address: &Address,
     connection: Connection,
@@ -59,10 +61,11 @@ async fn connect_at(
     addresses: &AddressList,
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
-    let single = AddressList::from(address.clone());
-    let connection = connect(&single, credentials).await?;
-    // The connection shares this list. Extend it only now, so that no other address won the race.
-    single.extend(addresses.all());
+    let candidates = AddressList::from(address.clone());
+    let connection = connect(&candidates, credentials).await?;
+    // The connection keeps this list for reconnecting. `connect` tries every address in the list, so
+    // the others can only be added afterwards.
+    candidates.extend(addresses.all());
     Ok(connection)
 }
 
@@ -72,7 +75,8 @@ pub async fn discover_members(
     credentials: &Credentials,
     connection: Connection,
 ) -> Option<Address> {
-    // The token is only for its URL, and the coordinators behind it may be unreachable from here.
+    // This token may only be sent to its `https://` URL. Besides, the coordinators behind that URL
+    // may be unreachable from here.
     if matches!(credentials, Credentials::ApiToken(_)) {
         return None;
     }

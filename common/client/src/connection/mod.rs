@@ -167,7 +167,9 @@ async fn open_any(
                 addresses.prefer(&address);
                 return Ok(stream);
             }
-            Err(error) => drop(failures.insert(rank, error)),
+            Err(error) => {
+                failures.insert(rank, error);
+            }
         }
     }
 

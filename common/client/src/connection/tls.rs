@@ -220,12 +220,12 @@ impl ServerCertVerifier for Verifier {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
                 .build()
                 .map_err(|error| TlsError::General(error.to_string()))?;
-        let verify = |name: &ServerName<'_>| {
+        let verify_for = |name: &ServerName<'_>| {
             let verify_at =
                 |time| verifier.verify_server_cert(certificate, intermediates, name, ocsp, time);
             match verify_at(now) {
-                // The certificate has been signed, so "not yet valid" means that our clock is
-                // behind.
+                // A certificate is valid once it is issued, so "not yet valid" means that our clock
+                // is behind. Verify it as of the start of its validity instead.
                 Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
                     not_before,
                     ..
@@ -235,15 +235,14 @@ impl ServerCertVerifier for Verifier {
         };
 
         // A certificate from an external CA may name the host instead of `SERVER_NAME`.
-        match (verify(name), &self.host) {
-            (
-                Err(TlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
-                    ..
-                })),
-                Some(host),
-            ) => verify(host),
-            (verified, _) => verified,
+        let verified = verify_for(name);
+        if let Err(TlsError::InvalidCertificate(cause)) = &verified
+            && matches!(cause, CertificateError::NotValidForNameContext { .. })
+            && let Some(host) = &self.host
+        {
+            return verify_for(host);
         }
+        verified
     }
 
     fn verify_tls12_signature(

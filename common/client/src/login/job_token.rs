@@ -17,22 +17,24 @@ pub async fn find(file: Option<&Path>, cluster: &AddressList) -> Result<Option<S
         .map(read_text)
         .transpose()?
         .or_else(|| variable("DAGMAR_ID_TOKEN"));
-    if given.is_some() || variable("GITHUB_ACTIONS").is_none() {
-        return Ok(given.map(|token| token.trim().to_owned()));
+    if let Some(token) = given {
+        return Ok(Some(token.trim().to_owned()));
+    }
+    if variable("GITHUB_ACTIONS").is_none() {
+        return Ok(None);
     }
 
-    // If the cluster chose the audience, it could get this job's token for any other service.
-    from_github(&cluster.first().to_string())
-        .await
-        .map(Some)
-        .map_err(|cause| {
-            Error::new(
-                Code::Forbidden,
-                "cannot get an ID token from GitHub Actions",
-            )
-            .with_detail(cause.to_string())
-            .with_help("add `permissions: {id-token: write}` to the job")
-        })
+    // The audience is the address that we connected to, and never a name that the cluster asks for.
+    // Otherwise a malicious cluster could obtain this job's token for another service.
+    let audience = cluster.first().to_string();
+    from_github(&audience).await.map(Some).map_err(|cause| {
+        Error::new(
+            Code::Forbidden,
+            "cannot get an ID token from GitHub Actions",
+        )
+        .with_detail(cause.to_string())
+        .with_help("add `permissions: {id-token: write}` to the job")
+    })
 }
 
 async fn from_github(audience: &str) -> Result<String, Box<dyn std::error::Error>> {

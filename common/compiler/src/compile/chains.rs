@@ -38,20 +38,21 @@ pub(super) fn plan<'t>(
     let order = cycle::topological_order(&links);
     cycle::report(steps, &links, &order, report);
 
-    // A `start_at` on a cycle has a predecessor too, but the cycle was already reported.
-    let free_start = start.filter(|start| order.contains(start));
-    report_reached_heads(steps, free_start, &links, report);
+    // `order` omits the steps on or after a cycle. If `start_at` is one of them, the link that leads
+    // to it needs no error besides that for the cycle.
+    let acyclic_start = start.filter(|start| order.contains(start));
+    report_reached_heads(steps, acyclic_start, &links, report);
     finalizers::check(steps, &links, report);
     let chains = assign_chains(steps, &heads, &links, &order, report);
     // After an invalid `start_at`, its whole chain would look unreachable. Skip those warnings.
     let unreachable = if spec.start_at.is_none() || start.is_some() {
-        report_unreachable(steps, &chains, &links, &order, report)
+        find_and_report_unreachable(steps, &chains, &links, &order, report)
     } else {
         vec![false; links.node_count()]
     };
 
-    let are_exclusive = |a: NodeNo, b: NodeNo| chains[a.0 as usize] == chains[b.0 as usize];
-    output_conflicts::check(steps, &links, &order, are_exclusive, report);
+    let are_in_same_chain = |a: NodeNo, b: NodeNo| chains[a.0 as usize] == chains[b.0 as usize];
+    output_conflicts::check(steps, &links, &order, are_in_same_chain, report);
     let edges = links
         .all()
         .iter()
@@ -172,9 +173,10 @@ fn report_reached_heads(
 /// The chain of a step, or the reason why it has none.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Chain {
+    /// The chain with this head.
     Of(NodeNo),
     /// Has no predecessors, or only unreachable ones.
-    Dead,
+    Unreached,
     /// On a cycle or downstream of one; the cycle was already reported.
     Unknown,
 }
@@ -190,8 +192,9 @@ fn assign_chains(
     // `order` omits the nodes on or after a cycle, so only those stay `Unknown`.
     let mut chains = vec![Chain::Unknown; links.node_count()];
     for node in order {
-        chains[node.0 as usize] = Chain::Dead;
+        chains[node.0 as usize] = Chain::Unreached;
     }
+    // For each step, the link through which its chain first reached it.
     let mut entry_links: Vec<Option<Link>> = vec![None; links.node_count()];
     for node in order {
         let index = node.0 as usize;
@@ -208,16 +211,18 @@ fn assign_chains(
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;
             };
-            if heads[target] || chain == Chain::Dead || chains[target] == chain {
+            // A link to a head is reported elsewhere, and an unreached step has no chain to pass on.
+            if heads[target] || chain == Chain::Unreached || chains[target] == chain {
                 continue;
             }
 
             match (chains[target], entry_links[target]) {
-                (Chain::Dead, _) => {
+                (Chain::Unreached, _) => {
                     chains[target] = chain;
                     entry_links[target] = Some(*link);
                 }
                 (Chain::Of(_), Some(first)) => report_two_chains(steps, step, first, *link, report),
+                // The target is on or after a cycle.
                 _ => {}
             }
         }
@@ -257,14 +262,15 @@ fn report_two_chains(
 }
 
 /// Finds the nodes that can never run, and warns about each.
-fn report_unreachable(
+fn find_and_report_unreachable(
     steps: &[StepSpec<'_>],
     chains: &[Chain],
     links: &Links,
     order: &[NodeNo],
     report: &mut Report<'_>,
 ) -> Vec<bool> {
-    // For each step, the unreachable step that blocks it, if any.
+    // For each step, its first unreachable predecessor. `order` is topological, so the predecessors
+    // and the head of a step are decided before the step itself.
     let mut blocked_by: Vec<Option<NodeNo>> = vec![None; links.node_count()];
     let mut unreachable = vec![false; links.node_count()];
     for node in order {
@@ -276,12 +282,13 @@ fn report_unreachable(
             Chain::Of(head) if head != *node => unreachable[head.0 as usize],
             _ => false,
         };
-        // These steps need their dependencies to end, not to succeed, so they can run even if a
-        // dependency never does.
-        let waits_only = step.is_finalizer() || step.states().next().is_some();
-        let needs_unreachable = step.needs.is_some() && blocked_by[index].is_some() && !waits_only;
+        // A finalizer, or a step whose `when` reads states, does not need its dependencies to
+        // succeed. It can run even if one of them never runs.
+        let accepts_any_state = step.is_finalizer() || step.states().next().is_some();
+        let needs_unreachable =
+            step.needs.is_some() && blocked_by[index].is_some() && !accepts_any_state;
         unreachable[index] =
-            chains[index] == Chain::Dead || needs_unreachable || is_head_unreachable;
+            chains[index] == Chain::Unreached || needs_unreachable || is_head_unreachable;
         if !unreachable[index] {
             continue;
         }

@@ -48,12 +48,12 @@ pub(super) fn report(
     order: &[NodeNo],
     report: &mut Report<'_>,
 ) {
-    let mut state = vec![State::New; links.node_count()];
+    let mut state = vec![State::Unvisited; links.node_count()];
     for node in order {
         state[node.0 as usize] = State::Done;
     }
     for index in 0..links.node_count() {
-        if state[index] == State::New {
+        if state[index] == State::Unvisited {
             find_cycles(node_at(index), links, &mut state, &mut |cycle| {
                 report_cycle(steps, links, cycle, report);
             });
@@ -63,9 +63,9 @@ pub(super) fn report(
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    New,
+    Unvisited,
     /// On the path of the current search.
-    Open,
+    OnPath,
     Done,
     /// Part of a cycle that was already reported.
     OnCycle,
@@ -78,37 +78,38 @@ fn find_cycles(
     state: &mut [State],
     on_cycle: &mut dyn FnMut(&[NodeNo]),
 ) {
-    let mut stack = vec![start];
+    let mut path = vec![start];
+    // For each node in `path`, the index of the outgoing link to follow next.
     let mut next_link = vec![0_usize];
-    state[start.0 as usize] = State::Open;
-    while let (Some(node), Some(index)) = (stack.last().copied(), next_link.last_mut()) {
-        let Some(link) = links.outgoing(node).get(*index) else {
-            if state[node.0 as usize] == State::Open {
+    state[start.0 as usize] = State::OnPath;
+    while let (Some(node), Some(link_index)) = (path.last().copied(), next_link.last_mut()) {
+        let Some(link) = links.outgoing(node).get(*link_index) else {
+            if state[node.0 as usize] == State::OnPath {
                 state[node.0 as usize] = State::Done;
             }
-            stack.pop();
+            path.pop();
             next_link.pop();
             continue;
         };
 
-        *index += 1;
+        *link_index += 1;
         match state[link.to.0 as usize] {
-            State::New => {
-                state[link.to.0 as usize] = State::Open;
-                stack.push(link.to);
+            State::Unvisited => {
+                state[link.to.0 as usize] = State::OnPath;
+                path.push(link.to);
                 next_link.push(0);
             }
             // A link back into the current path closes a cycle.
-            State::Open => {
-                let from = stack
+            State::OnPath => {
+                let cycle_start = path
                     .iter()
                     .rposition(|node| *node == link.to)
                     .unwrap_or_default();
-                let cycle = &stack[from..];
+                let cycle = &path[cycle_start..];
                 // One wrong reference can close many overlapping cycles. Report only the first.
                 if cycle
                     .iter()
-                    .all(|node| state[node.0 as usize] == State::Open)
+                    .all(|node| state[node.0 as usize] == State::OnPath)
                 {
                     on_cycle(cycle);
                     for node in cycle {

@@ -23,21 +23,24 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         let from_name = sanitize(from.name.value);
         let to_name = sanitize(to.name.value);
         let keyword = edge_keyword(link.kind);
-        let (message, help) = match (from.is_finalizer(), to.is_finalizer()) {
-            (_, true) if is_chain_link(link) => (
+        let (message, help) = if is_chain_link(link) && to.is_finalizer() {
+            (
                 format!("the finalizer `{to_name}` cannot be the `{keyword}` of `{from_name}`"),
                 "remove this key: finalizers run automatically, and an `on_failure` would hide the \
                  failure",
-            ),
-            (true, _) if is_chain_link(link) && !to.kind.is_terminal() => (
+            )
+        } else if is_chain_link(link) && from.is_finalizer() && !to.kind.is_terminal() {
+            (
                 format!("`{keyword}` of the finalizer `{from_name}` must be `success` or `fail`"),
                 "to run a step after a finalizer, give it `when: always()` and `needs`",
-            ),
-            (true, false) if !is_chain_link(link) => (
+            )
+        } else if !is_chain_link(link) && from.is_finalizer() && !to.is_finalizer() {
+            (
                 format!("`{to_name}` cannot depend on the finalizer `{from_name}`"),
                 "a finalizer runs after all other steps, so only another finalizer can depend on it",
-            ),
-            _ => continue,
+            )
+        } else {
+            continue;
         };
 
         report

@@ -23,23 +23,23 @@ pub(super) fn declare(graph: &mut Graph) {
         let [key, start, end] = partitioning.parameter_names();
         let period = partitioning.period.as_str();
         let time = ParameterKind::DateTime;
-        let kind = if partitioning.period == Period::Hour {
+        let key_kind = if partitioning.period == Period::Hour {
             time
         } else {
             ParameterKind::Date
         };
 
         parameters.extend([
-            implicit(key, kind, format!("The {period} that the run is for.")),
+            implicit(key, key_kind, format!("The {period} that the run is for.")),
             implicit(start, time, format!("The start of the {period}.")),
             implicit(end, time, format!("The start of the next {period}.")),
         ]);
     } else if triggers.objects.is_some() {
         let description = "The URL of the object that started the run.".to_owned();
         // A run that another trigger starts has no object.
-        let has_others = triggers.schedule.is_some() || !triggers.success.is_empty();
+        let has_other_triggers = triggers.schedule.is_some() || !triggers.success.is_empty();
         parameters.push(Parameter {
-            default: has_others.then(|| Value::text("")),
+            default: has_other_triggers.then(|| Value::text("")),
             ..implicit(
                 OBJECT_PARAMETER.to_owned(),
                 ParameterKind::Text,

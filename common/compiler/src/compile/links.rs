@@ -28,6 +28,20 @@ pub(super) struct Link {
 }
 
 impl Links {
+    fn group_by_source(mut links: Vec<Link>, node_count: usize) -> Links {
+        // The sort is stable, so the links of a node keep their order.
+        links.sort_by_key(|link| link.from);
+        let mut ends = Vec::with_capacity(node_count);
+        let mut end = 0;
+        for node in (0..node_count).map(node_at) {
+            while links.get(end).is_some_and(|link| link.from == node) {
+                end += 1;
+            }
+            ends.push(end);
+        }
+        Links { ends, links }
+    }
+
     pub fn outgoing(&self, node: NodeNo) -> &[Link] {
         let index = node.0 as usize;
         let start = if index == 0 { 0 } else { self.ends[index - 1] };
@@ -51,44 +65,41 @@ pub(super) fn resolve<'t>(
 ) -> Links {
     let mut links = Vec::new();
     for (index, step) in spec.steps.iter().enumerate() {
-        let from = node_at(index);
-        for (kind, key, reference) in [
-            (EdgeKind::Next, "next", step.next),
-            (EdgeKind::OnFailure, "on_failure", step.on_failure),
-        ] {
-            let Some(reference) = reference else { continue };
-            match names.find(reference.value) {
-                Some(to) => links.push(Link {
-                    from,
-                    kind,
-                    to,
-                    span: reference.span,
-                }),
-                None => {
-                    let referrer = format!("`{key}` of `{}` refers to", sanitize(step.name.value));
-                    names.report_unknown(&referrer, reference, report);
-                }
+        let node = node_at(index);
+        resolve_successors(step, node, names, &mut links, report);
+        resolve_needs(spec, step, node, names, &mut links, report);
+        resolve_states(spec, step, node, names, &mut links, report);
+    }
+    // Resolving may have added implied terminals, so the number of nodes is known only now.
+    Links::group_by_source(links, names.count())
+}
+
+/// Adds the links for `next` and `on_failure`.
+fn resolve_successors<'t>(
+    step: &StepSpec<'t>,
+    node: NodeNo,
+    names: &mut SymbolTable<'t>,
+    links: &mut Vec<Link>,
+    report: &mut Report<'_>,
+) {
+    for (kind, key, reference) in [
+        (EdgeKind::Next, "next", step.next),
+        (EdgeKind::OnFailure, "on_failure", step.on_failure),
+    ] {
+        let Some(reference) = reference else { continue };
+        match names.find_or_imply(reference.value) {
+            Some(to) => links.push(Link {
+                from: node,
+                kind,
+                to,
+                span: reference.span,
+            }),
+            None => {
+                let referrer = format!("`{key}` of `{}` refers to", sanitize(step.name.value));
+                names.report_unknown(&referrer, reference, report);
             }
         }
-        resolve_needs(spec, step, node_at(index), names, &mut links, report);
-        resolve_states(spec, step, node_at(index), names, &mut links, report);
     }
-
-    // All implied terminals are known now. The sort is stable, so the links of a node keep their
-    // order.
-    links.sort_by_key(|link| link.from);
-    let mut ends = Vec::with_capacity(names.count());
-    let mut end = 0;
-    for node in 0..names.count() {
-        while links
-            .get(end)
-            .is_some_and(|link| link.from == node_at(node))
-        {
-            end += 1;
-        }
-        ends.push(end);
-    }
-    Links { ends, links }
 }
 
 fn resolve_needs<'t>(
@@ -100,19 +111,11 @@ fn resolve_needs<'t>(
     report: &mut Report<'_>,
 ) {
     let Some(needs) = &step.needs else { return };
-    // A set per step keeps a fan-in of 200,000 links linear.
+    // A step can have 200,000 needs, so searching the list for duplicates would be too slow.
     let mut seen = std::collections::HashMap::with_capacity(needs.names.len());
     for need in &needs.names {
         let name = sanitize(step.name.value);
         let span = need.span;
-        // Do not look these names up: `find` would create the terminal as a side effect.
-        let is_terminal_word = matches!(need.value, "success" | "fail");
-        let from = if is_terminal_word {
-            None
-        } else {
-            names.find(need.value)
-        };
-
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
             report
@@ -121,7 +124,12 @@ fn resolve_needs<'t>(
             continue;
         }
 
-        match from {
+        if matches!(need.value, "success" | "fail") {
+            report_needed_terminal(&name, *need, report);
+            continue;
+        }
+
+        match names.declared(need.value) {
             Some(from) if from == node => {
                 let message = format!("step `{name}` needs itself");
                 report.error(DiagnosticCode::Needs, span, message);
@@ -143,7 +151,6 @@ fn resolve_needs<'t>(
                     span,
                 });
             }
-            None if is_terminal_word => report_needed_terminal(&name, *need, report),
             None => names.report_unknown(&format!("step `{name}` needs"), *need, report),
         }
     }
@@ -175,6 +182,7 @@ fn resolve_states<'t>(
             }
             Some(from) => {
                 // The link exists already if a finalizer also lists the step in `needs`.
+                // `resolve_needs` has just run for this node, so its links are the last in the list.
                 let mut own_links = links.iter().rev().take_while(|link| link.to == node);
                 if !own_links.any(|link| link.from == from && link.kind == EdgeKind::State) {
                     links.push(Link {

@@ -9,18 +9,31 @@ use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
 /// Warns about maps over a parameter whose declared type is neither a list nor a directory.
-pub(super) fn check<'s>(
+pub(super) fn check(
+    root: &SectionSpec<'_>,
+    parameters: &[ParameterSpec<'_>],
+    report: &mut Report<'_>,
+) {
+    let by_name: HashMap<_, _> = parameters
+        .iter()
+        .map(|parameter| (parameter.name.value, parameter))
+        .collect();
+    let mut shadowed = Vec::new();
+    check_section(root, &by_name, &mut shadowed, report);
+}
+
+/// `shadowed` is a stack of the names that enclosing maps define, which hide parameters.
+fn check_section<'s>(
     section: &'s SectionSpec<'_>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
-    bound: &mut Vec<&'s str>,
+    shadowed: &mut Vec<&'s str>,
     report: &mut Report<'_>,
 ) {
     for step in &section.steps {
         let StepKind::Composite(composite) = &step.kind else {
             continue;
         };
-        // `bound` is a stack of the names that enclosing maps define, which shadow parameters.
-        let depth = bound.len();
+        let outer_len = shadowed.len();
         if let ModeSpec::Map {
             items,
             sources,
@@ -29,29 +42,29 @@ pub(super) fn check<'s>(
         } = &composite.mode
         {
             for name in sources.iter() {
-                check_list(*name, parameters, bound, report);
+                check_list(*name, parameters, shadowed, report);
             }
-            bound.extend(items.item_names());
-            bound.extend(index_as.as_deref());
+            shadowed.extend(items.item_names());
+            shadowed.extend(index_as.as_deref());
         }
 
         for branch in &composite.branches {
             if let BodySpec::Section(section) = &branch.body {
-                check(section, parameters, bound, report);
+                check_section(section, parameters, shadowed, report);
             }
         }
-        bound.truncate(depth);
+        shadowed.truncate(outer_len);
     }
 }
 
 fn check_list(
     name: Spanned<&str>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
-    bound: &[&str],
+    shadowed: &[&str],
     report: &mut Report<'_>,
 ) {
     // Inside another map, the name may refer to that map's item.
-    if bound.contains(&name.value) {
+    if shadowed.contains(&name.value) {
         return;
     }
     let Some(declared) = parameters.get(name.value) else {

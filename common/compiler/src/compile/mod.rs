@@ -35,7 +35,7 @@ use crate::spec::{
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
 pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph {
-    let (result, returned) = spec
+    let (result, result_reference) = spec
         .result
         .map(|result| (result.value, result.reference))
         .unzip();
@@ -51,11 +51,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         tasks: TaskInterner::default(),
         references: Vec::new(),
     };
-    let by_name = spec
-        .parameters
-        .iter()
-        .map(|parameter| (parameter.name.value, parameter));
-    map_inputs::check(&spec.root, &by_name.collect(), &mut Vec::new(), report);
+    map_inputs::check(&spec.root, &spec.parameters, report);
     for parameter in spec.parameters {
         lowering.graph.parameters.push(Parameter {
             name: parameter.name.value.to_owned(),
@@ -68,7 +64,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     }
 
     implicit_parameters::declare(&mut lowering.graph);
-    lowering.section(spec.root, report);
+    lowering.add_section(spec.root, report);
     // Only now are the parameters of nested pipelines known.
     for parameter in &mut lowering.graph.parameters {
         parameter.is_bound = lowering.graph.settings.binds(&parameter.name);
@@ -84,7 +80,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     let mut graph = lowering.graph.finish();
     python_values::annotate(&mut graph, report);
     references::check(&graph, &lowering.references, report);
-    if let Some(name) = returned.flatten() {
+    if let Some(name) = result_reference.flatten() {
         references::check_result(&graph, &name, report);
     }
     graph
@@ -98,7 +94,7 @@ struct Lowering {
 
 impl Lowering {
     /// Sections are numbered in pre-order, so each comes after its parent.
-    fn section(&mut self, spec: SectionSpec<'_>, report: &mut Report<'_>) -> SectionNo {
+    fn add_section(&mut self, spec: SectionSpec<'_>, report: &mut Report<'_>) -> SectionNo {
         let number = SectionNo(self.graph.sections.len() as u32);
         // Reserve the slot now, because nested sections are added before this one is finished.
         self.graph.sections.push(Section::default());
@@ -112,29 +108,20 @@ impl Lowering {
 
         let mut names = SymbolTable::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
-        let conditions = spec.steps.iter().enumerate().filter_map(|(index, step)| {
-            let mut condition = lower_condition(number, node_at(index), step, &names)?;
-            if plan.unreachable[index] {
-                // A condition on states would override the edges. Without them, the join skips the
-                // step.
-                condition.referenced_steps.clear();
-            }
-            Some(condition)
-        });
-        self.graph.conditions.extend(conditions);
+        self.add_conditions(number, &spec.steps, &names, &plan.unreachable);
+
         // Add the nodes in the order in which the symbol table numbered them, since the edges use
         // those numbers: declared steps first, then implied terminals.
         let implied = names.implied();
         let mut section = SectionBuilder::default();
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
-            let kind = self.kind(step.kind, report);
+            let kind = self.lower_kind(step.kind, report);
             let node = section.node(step.name.value, kind, is_head);
             if !step.references.is_empty() {
-                let names = step.references;
                 self.references.push(StepReferences {
                     section: number,
                     node,
-                    names,
+                    names: step.references,
                 });
             }
 
@@ -148,7 +135,8 @@ impl Lowering {
         }
 
         for (name, kind) in implied {
-            section.node(name, kind, false);
+            let is_head = false;
+            section.node(name, kind, is_head);
         }
         for (from, kind, to) in plan.edges {
             section.edge(from, kind, to);
@@ -157,11 +145,32 @@ impl Lowering {
         number
     }
 
-    fn kind(&mut self, kind: StepKind<'_>, report: &mut Report<'_>) -> NodeKind {
+    fn add_conditions(
+        &mut self,
+        section: SectionNo,
+        steps: &[StepSpec<'_>],
+        names: &SymbolTable<'_>,
+        unreachable: &[bool],
+    ) {
+        for (index, step) in steps.iter().enumerate() {
+            let Some(mut condition) = lower_condition(section, node_at(index), step, names) else {
+                continue;
+            };
+            if unreachable[index] {
+                // At run time, a condition that refers to states decides in place of the step's
+                // edges, and could start an unreachable step. Without the references, the edges
+                // decide, and the step is skipped.
+                condition.referenced_steps.clear();
+            }
+            self.graph.conditions.push(condition);
+        }
+    }
+
+    fn lower_kind(&mut self, kind: StepKind<'_>, report: &mut Report<'_>) -> NodeKind {
         match kind {
-            StepKind::Task(task) => NodeKind::Task(self.task(*task)),
+            StepKind::Task(task) => NodeKind::Task(self.add_task(*task)),
             StepKind::Composite(composite) => {
-                NodeKind::Composite(self.composite(*composite, report))
+                NodeKind::Composite(self.add_composite(*composite, report))
             }
             StepKind::Wait(wait) => {
                 self.graph.waits.push(*wait);
@@ -174,7 +183,7 @@ impl Lowering {
         }
     }
 
-    fn task(&mut self, task: Task) -> TaskNo {
+    fn add_task(&mut self, task: Task) -> TaskNo {
         self.tasks.intern(&mut self.graph.tasks, task)
     }
 
@@ -196,7 +205,7 @@ impl Lowering {
     }
 
     /// Composites are numbered in pre-order.
-    fn composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
+    fn add_composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
         let number = CompositeNo(self.graph.composites.len() as u32);
         // Reserve the slot, because the branches may add composites of their own.
@@ -208,7 +217,7 @@ impl Lowering {
         let mut branches = Vec::with_capacity(spec.branches.len());
         for branch in spec.branches {
             let body = match branch.body {
-                BodySpec::Section(section) => self.section(section, report),
+                BodySpec::Section(section) => self.add_section(section, report),
                 BodySpec::File(graph) => self.graft(*graph),
             };
             branches.push(Branch {
@@ -293,6 +302,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             max_parallel,
             ..
         } => {
+            // The branches of a map are its body and then, optionally, its reducer.
             let reducer = branches.get(1).map(|branch| branch.body);
             CompositeMode::Map {
                 body,
@@ -317,27 +327,24 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             cache_defaults,
             packages_file,
             conversion,
-        } => {
-            let sections = Vec::new();
-            CompositeMode::Dynamic {
-                parameter,
-                arguments,
-                data_folder,
-                secrets,
-                executor,
-                cache_defaults,
-                project_defaults: ProjectDefaults {
-                    base_dir: String::new(),
-                    packages_file,
-                },
-                value_defaults: ValueDefaults {
-                    conversion,
-                    python_values: Vec::new(),
-                },
-                pass_env: None,
-                sections,
-            }
-        }
+        } => CompositeMode::Dynamic {
+            parameter,
+            arguments,
+            data_folder,
+            secrets,
+            executor,
+            cache_defaults,
+            project_defaults: ProjectDefaults {
+                base_dir: String::new(),
+                packages_file,
+            },
+            value_defaults: ValueDefaults {
+                conversion,
+                python_values: Vec::new(),
+            },
+            pass_env: None,
+            sections: Vec::new(),
+        },
         ModeSpec::Conditional {
             parameter,
             has_default,

@@ -13,28 +13,16 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
 
-/// Compares the steps that return the same name. `order` is a topological order. Mutually exclusive
-/// steps do not conflict.
+/// Compares the steps that return the same name. `order` is a topological order. Steps of the same
+/// chain do not conflict: either one follows the other, or only one of them runs.
 pub(super) fn check(
     steps: &[StepSpec<'_>],
     links: &Links,
     order: &[NodeNo],
-    are_exclusive: impl Fn(NodeNo, NodeNo) -> bool,
+    are_in_same_chain: impl Fn(NodeNo, NodeNo) -> bool,
     report: &mut Report<'_>,
 ) {
-    let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
-    for (index, step) in steps.iter().enumerate() {
-        // A step with a condition may be one arm of an either/or, which is not a conflict.
-        if step.condition.is_some() {
-            continue;
-        }
-        let mut names = BTreeSet::new();
-        collect_returned(&step.kind, &mut names);
-        for name in names {
-            writers.entry(name).or_default().insert(node_at(index));
-        }
-    }
-
+    let mut writers = unconditional_writers(steps);
     writers.retain(|_, nodes| nodes.len() > 1);
     if writers.is_empty() {
         return;
@@ -48,18 +36,36 @@ pub(super) fn check(
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
         nodes.sort_by_key(|node| positions[node.0 as usize]);
         let conflicts = |pair: &&[NodeNo]| {
-            !are_exclusive(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
+            !are_in_same_chain(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
         };
         // Compare only neighbours in topological order: if each writer leads to the next, all of
         // them are ordered.
         let Some(pair) = nodes.windows(2).find(conflicts) else {
             continue;
         };
+        // The message names the two steps in the order of their declaration.
         let earlier = pair[0].min(pair[1]);
         let later = pair[0].max(pair[1]);
         let name_of = |node: NodeNo| steps[node.0 as usize].name;
         warn(name, name_of(earlier), name_of(later), report);
     }
+}
+
+/// For each returned name, the steps without a condition that return it.
+fn unconditional_writers<'s>(steps: &'s [StepSpec<'_>]) -> BTreeMap<&'s str, BTreeSet<NodeNo>> {
+    let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
+    for (index, step) in steps.iter().enumerate() {
+        // A step with a condition may be one arm of an either/or, which is not a conflict.
+        if step.condition.is_some() {
+            continue;
+        }
+        let mut names = BTreeSet::new();
+        collect_returned(&step.kind, &mut names);
+        for name in names {
+            writers.entry(name).or_default().insert(node_at(index));
+        }
+    }
+    writers
 }
 
 /// Warns about two branches of a parallel step that return the same name.

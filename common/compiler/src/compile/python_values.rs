@@ -7,6 +7,7 @@
 //! 2. Which outputs a later map iterates over. These must be encoded item by item, so that the map
 //!    can split them.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -36,11 +37,12 @@ struct ReturnEntry {
     index: usize,
 }
 
-/// Where a value comes from. The default is text.
+/// Where a value comes from. The default is a value that is given as text, such as a parameter.
 #[derive(Clone, Debug, Default)]
 struct Origin {
     is_python: bool,
-    /// The entries of `returns` whose encoding is not declared.
+    /// The entries of `returns` that may have produced the value, and that declare no type. They get
+    /// the type `list` if a map iterates over the value.
     producers: Vec<ReturnEntry>,
     /// How deeply maps have nested the values of `producers` in lists.
     depth: u32,
@@ -48,12 +50,18 @@ struct Origin {
 
 type Origins = BTreeMap<Arc<str>, Origin>;
 
+/// The steps together see more than [`PYTHON_VISIBLE_VALUES_MAX`] values.
+struct TooManyValues;
+
+/// Walks the graph in the order of execution, and tracks the origins of the values that steps see.
 struct Flow<'g> {
     graph: &'g Graph,
     /// What the steps of each section write.
     outputs: Vec<Origins>,
-    /// The analysis reuses the [`Scope`] of a run, with an index into this list as each value.
+    /// To follow the same rules of visibility as a run, the analysis uses a [`Scope`]. A scope holds
+    /// only JSON values, so each origin is kept here, and the scope holds its index as a number.
     origins: Vec<Origin>,
+    /// What is left of [`PYTHON_VISIBLE_VALUES_MAX`].
     remaining_names: usize,
     findings: Findings,
 }
@@ -62,6 +70,7 @@ struct Flow<'g> {
 struct Findings {
     /// For each step that runs Python, the names of the values that it must not convert from text.
     steps: BTreeMap<Place, Vec<String>>,
+    /// The same for each dynamic composite, whose steps are compiled only at run time.
     generated_sections: Vec<(CompositeNo, Vec<String>)>,
     /// The returned values that a map iterates over.
     iterated: BTreeSet<ReturnEntry>,
@@ -75,7 +84,7 @@ pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
         return;
     }
 
-    let Some(findings) = Flow::analyze(graph, &report.value_defaults.python_values) else {
+    let Ok(findings) = Flow::analyze(graph, &report.value_defaults.python_values) else {
         let message = format!(
             "the Python functions together see more than {PYTHON_VISIBLE_VALUES_MAX} outputs of \
              earlier steps"
@@ -90,8 +99,8 @@ pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
 }
 
 impl<'g> Flow<'g> {
-    /// None if the graph exceeds the limit.
-    fn analyze(graph: &'g Graph, inherited: &[String]) -> Option<Findings> {
+    /// `inherited` names the Python values that a generated pipeline gets from its parent.
+    fn analyze(graph: &'g Graph, inherited: &[String]) -> Result<Findings, TooManyValues> {
         let mut flow = Flow {
             graph,
             outputs: vec![Origins::new(); graph.sections.len()],
@@ -100,42 +109,40 @@ impl<'g> Flow<'g> {
             findings: Findings::default(),
         };
 
-        // Go backwards: a section comes after its parent, whose outputs include the section's.
-        for number in (0..graph.sections.len() as u32).rev().map(SectionNo) {
-            let nodes = in_order(graph.section(number)).into_iter();
-            let outputs = nodes
-                .flat_map(|node| {
-                    flow.written_by(Place {
-                        section: number,
-                        node,
-                    })
-                })
-                .collect();
-            flow.outputs[number.0 as usize] = outputs;
-        }
+        flow.collect_section_outputs();
+        let root_scope = flow.root_scope(inherited);
+        flow.visit_section(SectionNo(0), &Arc::new(root_scope))?;
+        Ok(flow.findings)
+    }
 
-        // Then go forwards from the root, tracking which values each step can see.
-        let python = Origin {
-            is_python: true,
-            ..Origin::default()
-        };
-        let declared = graph
-            .parameters
-            .iter()
-            .map(|parameter| (&parameter.name, Origin::default()));
-        let initial = declared
-            .chain(inherited.iter().map(|name| (name, python.clone())))
-            .map(|(name, origin)| (name.as_str().into(), origin))
-            .collect();
-        let overlay = flow.add(ValueView::default(), 0, initial);
-        flow.visit_section(
-            SectionNo(0),
-            &Arc::new(Scope {
-                overlay,
-                base: None,
-            }),
-        )?;
-        Some(flow.findings)
+    fn collect_section_outputs(&mut self) {
+        // A section's outputs include those of its nested sections. These have higher numbers, so go
+        // backwards.
+        for section in (0..self.graph.sections.len() as u32).rev().map(SectionNo) {
+            let nodes = in_order(self.graph.section(section)).into_iter();
+            let outputs = nodes
+                .flat_map(|node| self.written_by(Place { section, node }))
+                .collect();
+            self.outputs[section.0 as usize] = outputs;
+        }
+    }
+
+    fn root_scope(&mut self, inherited: &[String]) -> Scope {
+        let mut initial = Origins::new();
+        for parameter in &self.graph.parameters {
+            initial.insert(parameter.name.as_str().into(), Origin::default());
+        }
+        for name in inherited {
+            let origin = Origin {
+                is_python: true,
+                ..Origin::default()
+            };
+            initial.insert(name.as_str().into(), origin);
+        }
+        Scope {
+            overlay: self.new_view(initial),
+            base: None,
+        }
     }
 
     fn written_by(&self, place: Place) -> Origins {
@@ -156,9 +163,11 @@ impl<'g> Flow<'g> {
             let entry = merged.entry(name.clone()).or_default();
             entry.is_python |= origin.is_python;
             let depth = origin.depth + u32::from(composite.is_map());
-            // A reducer encodes a list item by item anyway.
-            if composite.reducer().is_none() && (entry.producers.is_empty() || entry.depth == depth)
-            {
+            // A later map gets the result of the reducer, which encodes a list item by item anyway.
+            let is_reduced = composite.reducer().is_some();
+            // An origin has one depth. If branches disagree, the first with producers decides it.
+            let fits_depth = entry.producers.is_empty() || entry.depth == depth;
+            if !is_reduced && fits_depth {
                 entry.producers.extend(&origin.producers);
                 entry.depth = depth;
             }
@@ -166,9 +175,10 @@ impl<'g> Flow<'g> {
         merged
     }
 
-    fn visit_section(&mut self, number: SectionNo, base: &Arc<Scope>) -> Option<()> {
+    fn visit_section(&mut self, number: SectionNo, base: &Arc<Scope>) -> Result<(), TooManyValues> {
         let graph = self.graph;
         let section = self.graph.section(number);
+        // For each node, the values that its predecessors have passed on so far.
         let mut views = vec![ValueView::default(); section.len() as usize];
         let mut final_view = None;
         for node in in_order(section) {
@@ -185,7 +195,7 @@ impl<'g> Flow<'g> {
             {
                 let all = final_view.get_or_insert_with(|| {
                     let outputs = self.outputs[number.0 as usize].clone();
-                    self.add(ValueView::default(), 0, outputs)
+                    self.new_view(outputs)
                 });
                 view = all.clone();
             }
@@ -201,15 +211,20 @@ impl<'g> Flow<'g> {
             }
 
             let written = self.written_by(place);
-            let view = self.add(view, section.rank(node), written);
+            let view = self.extend_view(view, section.rank(node), written);
             for target in section.edges(node).targets {
                 views[target.0 as usize] = views[target.0 as usize].join(&view);
             }
         }
-        Some(())
+        Ok(())
     }
 
-    fn visit_task(&mut self, place: Place, task: &Task, scope: &Scope) -> Option<()> {
+    fn visit_task(
+        &mut self,
+        place: Place,
+        task: &Task,
+        scope: &Scope,
+    ) -> Result<(), TooManyValues> {
         let converts_text = matches!(
             &task.function,
             Function::Process(TaskCommand::Python(function))
@@ -217,27 +232,28 @@ impl<'g> Flow<'g> {
         );
         let names = match &task.arguments {
             _ if !converts_text => Vec::new(),
-            Some(arguments) => python_names(self.of_arguments(arguments, scope)),
+            Some(arguments) => python_names(self.argument_origins(arguments, scope)),
             None => self.python_names_in(scope)?,
         };
 
         if task.conversion().is_some() {
             self.findings.steps.insert(place, names);
         }
-        Some(())
+        Ok(())
     }
 
-    fn visit_composite(&mut self, number: CompositeNo, scope: Scope) -> Option<()> {
+    fn visit_composite(&mut self, number: CompositeNo, scope: Scope) -> Result<(), TooManyValues> {
         let composite = self.graph.composite(number);
         let names = composite.frame_names().into_iter();
         let mut given: Origins = names.map(|name| (name.into(), Origin::default())).collect();
         match &composite.mode {
-            CompositeMode::Map { items, .. } => given.extend(self.of_items(items, &scope)),
+            CompositeMode::Map { items, .. } => given.extend(self.visit_map_items(items, &scope)),
             CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
-                given.extend(self.of_arguments(arguments, &scope));
+                given.extend(self.argument_origins(arguments, &scope));
             }
             CompositeMode::Loop { body, .. } => {
-                // A name that the first iteration gets from outside keeps that origin.
+                // An iteration also sees the outputs of the previous one. But a name that the first
+                // iteration gets from outside keeps that origin.
                 let earlier = self.outputs[body.0 as usize]
                     .iter()
                     .filter(|(name, _)| scope.get(name).is_none());
@@ -246,7 +262,7 @@ impl<'g> Flow<'g> {
             CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => {}
         }
 
-        let overlay = self.add(ValueView::default(), 0, given);
+        let overlay = self.new_view(given);
         let frame = Arc::new(Scope {
             overlay,
             base: Some(Arc::new(scope)),
@@ -259,20 +275,22 @@ impl<'g> Flow<'g> {
         for body in composite.sections() {
             self.visit_section(body, &frame)?;
         }
-        Some(())
+        Ok(())
     }
 
-    fn of_arguments(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
-        let origin = |argument: &StepArgument| argument.source().map(|name| self.find(scope, name));
+    fn argument_origins(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
+        let origin =
+            |argument: &StepArgument| argument.source().map(|name| self.origin_of(scope, name));
         arguments
             .iter()
             .map(|argument| (argument.name().into(), origin(argument).unwrap_or_default()))
             .collect()
     }
 
-    fn of_items(&mut self, items: &MapItems, scope: &Scope) -> Origins {
+    /// Returns the origins of the names that a map defines for its body.
+    fn visit_map_items(&mut self, items: &MapItems, scope: &Scope) -> Origins {
         let mut given = Origins::new();
-        let mut whole = match &items.source {
+        let mut item = match &items.source {
             ItemSource::Parameter(name) => self.iterate(scope, name),
             ItemSource::Matrix(dimensions) => {
                 for dimension in dimensions {
@@ -290,17 +308,17 @@ impl<'g> Flow<'g> {
         // A batch is a list of items, so the keys of a matrix have no single value in it.
         if items.batch.is_some() {
             given.clear();
-            whole.depth += 1;
+            item.depth += 1;
         }
         if let Some(name) = items.iterate_as.as_deref() {
-            given.insert(name.into(), whole);
+            given.insert(name.into(), item);
         }
         given
     }
 
     /// Notes that a map iterates over a value, and returns the origin of its items.
     fn iterate(&mut self, scope: &Scope, name: &str) -> Origin {
-        let mut origin = self.find(scope, name);
+        let mut origin = self.origin_of(scope, name);
         // If an earlier map collected the list, iterating only removes that level again. Otherwise
         // the producer's own value is split, and must be encoded as a list.
         match origin.depth.checked_sub(1) {
@@ -310,16 +328,25 @@ impl<'g> Flow<'g> {
         origin
     }
 
-    fn python_names_in(&mut self, scope: &Scope) -> Option<Vec<String>> {
+    fn python_names_in(&mut self, scope: &Scope) -> Result<Vec<String>, TooManyValues> {
         let visible = scope.flatten();
         // Each step can see the outputs of all earlier ones, so the total can grow quadratically.
-        self.remaining_names = self.remaining_names.checked_sub(visible.len())?;
-        let is_python = |index: &Value| self.origin(index).is_some_and(|origin| origin.is_python);
+        self.remaining_names = self
+            .remaining_names
+            .checked_sub(visible.len())
+            .ok_or(TooManyValues)?;
+        let is_python =
+            |index: &Value| self.origin_at(index).is_some_and(|origin| origin.is_python);
         let names = visible.iter().filter(|(_, index)| is_python(index));
-        Some(identifiers(names.map(|(name, _)| name)))
+        Ok(identifiers(names.map(|(name, _)| name)))
     }
 
-    fn add(&mut self, mut view: ValueView, rank: Rank, origins: Origins) -> ValueView {
+    /// A view of values at the lowest rank, so that any step can overwrite them.
+    fn new_view(&mut self, origins: Origins) -> ValueView {
+        self.extend_view(ValueView::default(), Rank::MIN, origins)
+    }
+
+    fn extend_view(&mut self, mut view: ValueView, rank: Rank, origins: Origins) -> ValueView {
         for (name, origin) in origins {
             let index = Value::from_raw_json(self.origins.len().to_string());
             self.origins.push(origin);
@@ -328,15 +355,15 @@ impl<'g> Flow<'g> {
         view
     }
 
-    fn find(&self, scope: &Scope, name: &str) -> Origin {
+    fn origin_of(&self, scope: &Scope, name: &str) -> Origin {
         scope
             .get(name)
-            .and_then(|index| self.origin(index))
+            .and_then(|index| self.origin_at(index))
             .cloned()
             .unwrap_or_default()
     }
 
-    fn origin(&self, index: &Value) -> Option<&Origin> {
+    fn origin_at(&self, index: &Value) -> Option<&Origin> {
         self.origins.get(index.raw_json().parse::<usize>().ok()?)
     }
 }
@@ -350,16 +377,13 @@ impl Findings {
             }
         }
 
-        // Steps that have shared a task may now differ. The first one keeps its entry.
-        let mut originals = HashMap::new();
-        let mut interned = HashMap::new();
+        let mut editor = TaskEditor::default();
         for (place, names) in self.steps {
             let section = &mut graph.sections[place.section.0 as usize];
             let NodeKind::Task(old) = section.kind(place.node) else {
                 continue;
             };
-            let entry = old.0 as usize;
-            let mut task: Task = originals.get(&entry).unwrap_or(&graph.tasks[entry]).clone();
+            let mut task = editor.original(&graph.tasks, old).clone();
             if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
                 function.python_values = names;
             }
@@ -370,19 +394,44 @@ impl Findings {
                 }
             }
 
-            let new = *interned.entry(task).or_insert_with_key(|task| {
-                if originals.contains_key(&entry) {
-                    graph.tasks.push(task.clone());
-                    return TaskNo(graph.tasks.len() as u32 - 1);
-                }
-                originals.insert(
-                    entry,
-                    std::mem::replace(&mut graph.tasks[entry], task.clone()),
-                );
-                old
-            });
+            let new = editor.store(&mut graph.tasks, old, task);
             section.set_kind(place.node, NodeKind::Task(new));
         }
+    }
+}
+
+/// Edits the tasks of single steps. Steps with equal tasks share one entry of `Graph::tasks`, but may
+/// need different edits. The first edited version replaces that entry, and others are appended.
+#[derive(Default)]
+struct TaskEditor {
+    /// What the replaced entries held, by their index.
+    originals: HashMap<usize, Task>,
+    /// The versions stored so far, so that equal ones share an entry again.
+    stored: HashMap<Task, TaskNo>,
+}
+
+impl TaskEditor {
+    fn original<'a>(&'a self, tasks: &'a [Task], number: TaskNo) -> &'a Task {
+        let index = number.0 as usize;
+        self.originals.get(&index).unwrap_or(&tasks[index])
+    }
+
+    /// Stores an edited version of the task `old`, and returns its number.
+    fn store(&mut self, tasks: &mut Vec<Task>, old: TaskNo, edited: Task) -> TaskNo {
+        if let Some(number) = self.stored.get(&edited) {
+            return *number;
+        }
+
+        let index = old.0 as usize;
+        let number = if let Entry::Vacant(original) = self.originals.entry(index) {
+            original.insert(std::mem::replace(&mut tasks[index], edited.clone()));
+            old
+        } else {
+            tasks.push(edited.clone());
+            TaskNo(tasks.len() as u32 - 1)
+        };
+        self.stored.insert(edited, number);
+        number
     }
 }
 

@@ -40,6 +40,12 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
         .map(|parameter| parameter.name.as_str())
         .collect();
     let returned = returned_names(graph);
+    // A pipeline that declares no parameters of its own can be started with any.
+    let accepts_any_parameter = graph
+        .parameters
+        .iter()
+        .all(|parameter| parameter.is_implicit);
+
     for step in steps {
         let Providers {
             frame_names,
@@ -61,19 +67,14 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             let suggestion = if is_returned {
                 Some("add the step that returns it to `needs`".to_owned())
             } else if report.is_full() {
+                // The diagnostic will only be counted, so skip the search for a suggestion.
                 None
             } else {
                 did_you_mean(name, known)
             };
 
             let name = sanitize(name);
-            // A pipeline that declares no parameters accepts any.
-            if has_upstream
-                || graph
-                    .parameters
-                    .iter()
-                    .all(|parameter| parameter.is_implicit)
-            {
+            if has_upstream || accepts_any_parameter {
                 let message = format!("`{name}` is not a declared parameter or upstream output");
                 let help = "declare it under `parameters`, or under `returns` in the step that \
                             writes it";
@@ -116,6 +117,7 @@ pub(super) fn check_result(graph: &Graph, name: &Spanned<String>, report: &mut R
         .help(help);
 }
 
+/// The names in all `returns`, and those under which maps list the failures that they allow.
 fn returned_names(graph: &Graph) -> BTreeSet<&str> {
     let returns = graph.tasks.iter().flat_map(|task| &task.returns);
     let allowances = graph
@@ -129,6 +131,7 @@ fn returned_names(graph: &Graph) -> BTreeSet<&str> {
         .collect()
 }
 
+/// Walks from a step outwards, through the composites that enclose it.
 fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {
     let mut providers = Providers::default();
     loop {

@@ -1,4 +1,4 @@
-//! The symbol table of a section: declared steps and implicit terminals.
+//! The symbol table of a section: declared steps and implied terminals.
 //!
 //! A terminal is a `success` or `fail` step. A pipeline may write `next: success` without declaring
 //! that step; the table then creates it, numbered after the declared steps.
@@ -29,7 +29,7 @@ pub(super) struct SymbolTable<'t> {
 /// A terminal of the section: declared, implied by a reference, or absent.
 #[derive(Clone, Copy)]
 enum Terminal<'t> {
-    Declared(&'t str),
+    Declared(Spanned<&'t str>),
     Implied(NodeNo),
     Unused,
 }
@@ -37,25 +37,23 @@ enum Terminal<'t> {
 impl<'t> SymbolTable<'t> {
     /// Collects the names and checks the terminals.
     pub fn of(steps: &[StepSpec<'t>], report: &mut Report<'_>) -> Self {
-        let mut names = SymbolTable {
+        let mut table = SymbolTable {
             nodes: HashMap::with_capacity(steps.len()),
             names: steps.iter().map(|step| step.name.value).collect(),
             success: Terminal::Unused,
             fail: Terminal::Unused,
             implied: Vec::new(),
         };
-        let mut declared: [Option<Spanned<&str>>; 2] = [None; 2];
         for (index, step) in steps.iter().enumerate() {
-            names.nodes.insert(step.name.value, node_at(index));
+            table.nodes.insert(step.name.value, node_at(index));
             check_reserved(step, report);
-            let slot = match step.kind {
-                StepKind::Success => 0,
-                StepKind::Fail => 1,
+            let (terminal, keyword) = match step.kind {
+                StepKind::Success => (&mut table.success, "success"),
+                StepKind::Fail => (&mut table.fail, "fail"),
                 _ => continue,
             };
 
-            let keyword = ["success", "fail"][slot];
-            if let Some(first) = declared[slot] {
+            if let Terminal::Declared(first) = *terminal {
                 let message = format!("a section can have only one step of `type: {keyword}`");
                 report
                     .error(DiagnosticCode::Terminal, step.name.span, message)
@@ -63,24 +61,17 @@ impl<'t> SymbolTable<'t> {
                     .help("remove one of them and point its references to the other");
                 continue;
             }
-
-            declared[slot] = Some(step.name);
-            let terminal = if slot == 0 {
-                &mut names.success
-            } else {
-                &mut names.fail
-            };
-            *terminal = Terminal::Declared(step.name.value);
+            *terminal = Terminal::Declared(step.name);
         }
-        names
+        table
     }
 
     /// Finds the node with this name. A terminal that was not declared is created at its first use.
-    pub fn find(&mut self, name: &str) -> Option<NodeNo> {
+    pub fn find_or_imply(&mut self, name: &str) -> Option<NodeNo> {
         if let Some(node) = self.nodes.get(name) {
             return Some(*node);
         }
-        let next = node_at(self.names.len() + self.implied.len());
+        let next = node_at(self.count());
         let (terminal, keyword, kind) = match name {
             "success" => (&mut self.success, "success", NodeKind::Success),
             "fail" => (&mut self.fail, "fail", NodeKind::Fail),
@@ -120,8 +111,8 @@ impl<'t> SymbolTable<'t> {
 
         let message = format!("{referrer} unknown step `{}`", sanitize(name));
         let declared = match (name, self.success, self.fail) {
-            ("success", Terminal::Declared(name), _) => Some(name),
-            ("fail", _, Terminal::Declared(name)) => Some(name),
+            ("success", Terminal::Declared(step), _) => Some(step.value),
+            ("fail", _, Terminal::Declared(step)) => Some(step.value),
             _ => None,
         };
 

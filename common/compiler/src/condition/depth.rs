@@ -3,7 +3,8 @@
 //! CEL parses, evaluates and drops its trees by recursion, and a stack overflow cannot be caught.
 //! The parser limits only brackets and `?:`, not chains such as `a[0][0]…` or `1+1+…`. So the
 //! length of the text bounds the parser's recursion, and the parser gets a stack for the worst text
-//! of that length. Only trees that pass [`check`] leave that stack.
+//! of that length. A tree that fails [`check`] is dropped on that stack too, so callers only ever
+//! hold shallow trees.
 
 use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr, IdedExpr};
 
@@ -16,7 +17,8 @@ pub(super) const DEPTH_MAX: u16 = 100;
 /// Three times what the worst-case input needs in a debug build. Only touched pages cost memory.
 const STACK_BYTES: usize = 64 << 20;
 
-/// On a stack of this size, conditions are evaluated without allocating a second stack.
+/// The stack size for a thread that evaluates many conditions. It leaves `STACK_BYTES` free beyond
+/// the thread's own needs, so that no evaluation has to allocate a second stack.
 pub const CONDITION_STACK_BYTES: usize = STACK_BYTES + (8 << 20);
 
 /// Runs `work` with enough stack for any expression, regardless of the calling thread.

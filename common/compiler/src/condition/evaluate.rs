@@ -15,11 +15,13 @@ use dagmar_common::scope::Scope;
 use dagmar_common::value::Value as JsonValue;
 
 use super::operators::Limit;
-use super::{ConditionError, PARAMETERS, Parsed, STEPS, depth, operators, parse};
+use super::{ConditionError, PARAMETERS, Parsed, References, STEPS, depth, operators, parse};
 
 const PROGRAM_CACHE_SIZE: usize = 1_024;
 /// The maximum number of names in a message.
 const LISTED_NAMES_MAX: usize = 8;
+/// An error keeps one more name than its message lists, to tell whether the list needs a final `…`.
+const AVAILABLE_NAMES_MAX: usize = LISTED_NAMES_MAX + 1;
 
 /// Why an expression has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,13 +32,13 @@ pub enum EvaluationError {
     Limit(Limit),
     #[error("expected true or false, found {found}")]
     NotBoolean { found: String },
-    /// `available` is cut off one name after those that the message lists.
     #[error("unknown parameter `{name}`; {}", describe_available(.available))]
     UnknownParameter {
         name: String,
         available: Vec<Arc<str>>,
     },
-    /// CEL's own errors hold values, which may be too deep to print or drop on the caller's stack.
+    /// Keeps only the message, because CEL's own errors hold values that may be too deep to print or
+    /// drop on the caller's stack.
     #[error("{message}")]
     Execution { message: String },
 }
@@ -66,8 +68,9 @@ impl UsedParameters {
         let find = |name: &String| Some((name.as_str().into(), scope.get(name)?.clone()));
         let mut selected: Vec<_> = names.iter().filter_map(find).collect();
         if selected.len() < names.len() {
-            // The message about an unknown parameter lists the names of others.
-            let listed = scope.flatten().into_keys().take(LISTED_NAMES_MAX + 1);
+            // A parameter is missing, and the error for that lists the available ones. Add their
+            // names, with `null` in place of values that the expression never reads.
+            let listed = scope.flatten().into_keys().take(AVAILABLE_NAMES_MAX);
             let unused = listed.filter(|name| !names.iter().any(|used| *used == **name));
             selected.extend(unused.map(|name| (name, JsonValue::from_raw_json("null"))));
         }
@@ -92,8 +95,10 @@ impl Default for ConditionEvaluator {
 }
 
 impl ConditionEvaluator {
-    /// Whether a step is skipped without evaluating its expression, because that reads a step in
-    /// the state `upstream_failed` without testing it for that. A finalizer is never blocked.
+    /// Whether a step is skipped without evaluating its expression. That happens if the expression
+    /// reads a step whose state is `upstream_failed`, but never compares it with that state. So
+    /// `steps.a.state != 'failed'` does not start a step after a dependency of `a` has failed.
+    /// A finalizer is never blocked.
     pub fn is_blocked(&mut self, when: &str, states: &[(String, StepState)]) -> bool {
         let Ok(Parsed { references, .. }) = self.program(when) else {
             return false;
@@ -147,40 +152,9 @@ fn evaluate(
     functions: &Arc<Env>,
 ) -> Result<bool, EvaluationError> {
     let references = &parsed.references;
-    // Convert only the parameters that the expression reads, since values can be large.
-    let mut parameters: HashMap<Key, Value> = HashMap::new();
-    let mut add = |name: &str, value: &JsonValue| {
-        let value = to_cel_value(&with_views(value).to_json());
-        parameters.insert(Key::from(name.to_owned()), value);
-    };
-    if references.uses_all_parameters {
-        for (name, value) in bindings.parameters.flatten().iter() {
-            add(name, value);
-        }
-    }
-
-    for name in &references.parameters {
-        if let Some(value) = bindings.parameters.get(name) {
-            add(name, value);
-        }
-    }
-
-    let mut states: HashMap<Key, Value> = HashMap::new();
-    for (name, state) in bindings.states {
-        let is_tested = references.tested_for_upstream_failure.contains(name);
-        let visible = match *state {
-            // Only a finalizer gets here; see `ConditionEvaluator::is_blocked`.
-            StepState::UpstreamFailed if !is_tested => StepState::Skipped,
-            other => other,
-        };
-        let state = Value::from(visible.name());
-        let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
-        states.insert(Key::from(name.clone()), Value::Map(fields.into()));
-    }
-
     let mut context = Context::with_env(functions.clone());
-    context.add_variable_from_value(PARAMETERS, Value::Map(parameters.into()));
-    context.add_variable_from_value(STEPS, Value::Map(states.into()));
+    context.add_variable_from_value(PARAMETERS, params_variable(references, bindings.parameters));
+    context.add_variable_from_value(STEPS, steps_variable(references, bindings.states));
     let meter = add_functions(&mut context, bindings.has_failure).map_err(|error| {
         EvaluationError::Execution {
             message: error.to_string(),
@@ -201,10 +175,10 @@ fn evaluate(
             let available = bindings.parameters.flatten().into_keys();
             Err(EvaluationError::UnknownParameter {
                 name: name.to_string(),
-                available: available.take(LISTED_NAMES_MAX + 1).collect(),
+                available: available.take(AVAILABLE_NAMES_MAX).collect(),
             })
         }
-        // The functions in `operators` return user-facing messages.
+        // The functions in `operators`, whose names start with `@`, return user-facing messages.
         Err(ExecutionError::FunctionError { function, message }) if function.starts_with('@') => {
             Err(EvaluationError::Execution { message })
         }
@@ -212,6 +186,45 @@ fn evaluate(
             message: error.to_string(),
         }),
     }
+}
+
+/// The value of `params`. It has only what the expression reads, since values can be large.
+fn params_variable(references: &References, scope: &Scope) -> Value {
+    let mut parameters: HashMap<Key, Value> = HashMap::new();
+    let mut add = |name: &str, value: &JsonValue| {
+        let value = to_cel_value(&with_views(value).to_json());
+        parameters.insert(Key::from(name.to_owned()), value);
+    };
+    if references.uses_all_parameters {
+        for (name, value) in scope.flatten().iter() {
+            add(name, value);
+        }
+    }
+
+    for name in &references.parameters {
+        if let Some(value) = scope.get(name) {
+            add(name, value);
+        }
+    }
+    Value::Map(parameters.into())
+}
+
+/// The value of `steps`.
+fn steps_variable(references: &References, states: &[(String, StepState)]) -> Value {
+    let mut steps: HashMap<Key, Value> = HashMap::new();
+    for (name, state) in states {
+        let is_tested = references.tested_for_upstream_failure.contains(name);
+        let visible = match *state {
+            // An expression that does not test for `upstream_failed` sees `skipped` instead. This
+            // affects only finalizers: `ConditionEvaluator::is_blocked` stops all other steps.
+            StepState::UpstreamFailed if !is_tested => StepState::Skipped,
+            other => other,
+        };
+        let state = Value::from(visible.name());
+        let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
+        steps.insert(Key::from(name.clone()), Value::Map(fields.into()));
+    }
+    Value::Map(steps.into())
 }
 
 /// Registers `failure()`, `always()` and the metered operators.

@@ -149,7 +149,8 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, ConditionError> {
 }
 
 fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
-    // The parser has no type for this error. Only the wording of our message depends on the text.
+    // The parser reports its recursion limit only as text. If that text changes, the expression is
+    // still rejected, but as a syntax error.
     if errors
         .errors
         .iter()
@@ -158,6 +159,7 @@ fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
         return ConditionError::TooDeep;
     }
 
+    // Lines count from 1, so an error on a lower line has no position.
     let positions = errors.errors.iter().map(|error| error.pos);
     let first = positions.filter(|(line, _)| *line > 0).min();
     let (line, column) = first.unwrap_or((1, 1));
@@ -175,10 +177,12 @@ struct LoopVariable<'a> {
     range: Operands<'a>,
 }
 
-/// What a comparison reads directly, in a list or through a loop variable.
+/// What occurs in the operands of a comparison: directly, in a list, or through a loop variable.
 #[derive(Default)]
 struct Operands<'a> {
+    /// The names in `steps.NAME.state`.
     steps: BTreeSet<&'a str>,
+    /// Whether the string `upstream_failed` occurs. If so, `steps` count as tested for that state.
     has_upstream_failed: bool,
 }
 
@@ -187,11 +191,11 @@ impl<'a> ReferenceCollector<'a> {
         match &expression.expr {
             Expr::Unspecified | Expr::Literal(_) => Ok(()),
             Expr::Ident(name) => self.visit_identifier(name),
-            Expr::Select(select) => match member(expression) {
+            Expr::Select(select) => match root_member(expression) {
                 Some((base, name)) => self.visit_member(base, name),
                 None => self.walk_select(select),
             },
-            Expr::Call(call) => match member(expression) {
+            Expr::Call(call) => match root_member(expression) {
                 Some((base, name)) => self.visit_member(base, name),
                 None => self.walk_call(call),
             },
@@ -206,7 +210,7 @@ impl<'a> ReferenceCollector<'a> {
         // `select.test` marks `has(x.state)`, which tests for the field instead of reading it.
         if select.field == "state"
             && !select.test
-            && let Some((STEPS, name)) = member(&select.operand)
+            && let Some((STEPS, name)) = root_member(&select.operand)
         {
             self.references.steps.insert(name.to_owned());
             return Ok(());
@@ -362,8 +366,8 @@ impl<'a> ReferenceCollector<'a> {
     }
 }
 
-/// The base and the name of `base.name` and `base["name"]`.
-fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
+/// Splits `base.name` or `base["name"]` into base and name, if the base is `params` or `steps`.
+fn root_member(expression: &IdedExpr) -> Option<(&str, &str)> {
     let base = |expression: &'_ IdedExpr| match &expression.expr {
         Expr::Ident(name) if name == PARAMETERS => Some(PARAMETERS),
         Expr::Ident(name) if name == STEPS => Some(STEPS),
@@ -387,7 +391,7 @@ fn step_of_state(expression: &IdedExpr) -> Option<&str> {
     let Expr::Select(select) = &expression.expr else {
         return None;
     };
-    let (base, name) = member(&select.operand)?;
+    let (base, name) = root_member(&select.operand)?;
     (base == STEPS && select.field == "state").then_some(name)
 }
 

@@ -33,9 +33,9 @@ const OPERATORS: [(&str, &str, Function); 4] = [
 const EACH: &str = "@each";
 /// The budget of one evaluation: items visited by loops, plus the lengths of concatenated lists and
 /// strings.
-const STEPS_MAX: usize = 1_000_000;
+const OPERATIONS_MAX: usize = 1_000_000;
 /// The function that wraps each value copied into a list or a map. Without it, each `.map(x, [x,
-/// x])` would double the memory of an evaluation at the cost of one step.
+/// x])` would double the memory of an evaluation at the cost of one operation.
 const COPY: &str = "@copy";
 /// The bytes that one evaluation may copy into lists and maps.
 const COPIED_BYTES_MAX: usize = 64 << 20;
@@ -43,7 +43,7 @@ const COPIED_BYTES_MAX: usize = 64 << 20;
 const VALUE_BYTES: usize = 32;
 /// The function that replaces `matches`.
 const MATCHES: &str = "@matches";
-/// One compiled regular expression.
+/// The size limit of one compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl fmt::Display for Limit {
             Limit::Operations => {
                 write!(
                     f,
-                    "the expression exceeds the limit of {STEPS_MAX} operations"
+                    "the expression exceeds the limit of {OPERATIONS_MAX} operations"
                 )
             }
             Limit::Copies => {
@@ -95,7 +95,7 @@ impl Meter {
     }
 
     fn count_operations(&self, count: usize) -> Result<(), ExecutionError> {
-        if self.operations.fetch_add(count, Ordering::Relaxed) + count > STEPS_MAX {
+        if self.operations.fetch_add(count, Ordering::Relaxed) + count > OPERATIONS_MAX {
             return Err(self.exceed(Limit::Operations));
         }
         Ok(())
@@ -108,6 +108,8 @@ impl Meter {
         Ok(())
     }
 
+    /// Records the first exceeded limit, and returns an error that aborts the current operation. The
+    /// function that the error names is arbitrary, since users see [`Self::exceeded_limit`] instead.
     fn exceed(&self, limit: Limit) -> ExecutionError {
         ExecutionError::function_error(EACH, self.exceeded.get_or_init(|| limit))
     }
@@ -147,7 +149,7 @@ fn count_copies(meter: Arc<Meter>) -> RawFunction {
             .args
             .pop()
             .ok_or(ExecutionError::invalid_argument_count(1, 0))?;
-        meter.count_copy(size(value.as_ref()))?;
+        meter.count_copy(estimated_bytes(value.as_ref()))?;
         Ok(value)
     })
 }
@@ -169,13 +171,16 @@ fn matches(text: &Value, pattern: &Value, meter: &Meter) -> Result<Value, Execut
     }
 }
 
-fn size(value: &dyn Val) -> usize {
+fn estimated_bytes(value: &dyn Val) -> usize {
     let content = if let Some(list) = value.downcast_ref::<CelList>() {
-        list.inner().iter().map(|item| size(item.as_ref())).sum()
+        list.inner()
+            .iter()
+            .map(|item| estimated_bytes(item.as_ref()))
+            .sum()
     } else if let Some(map) = value.downcast_ref::<CelMap>() {
         map.inner()
             .iter()
-            .map(|(key, value)| size(key.inner()) + size(value.as_ref()))
+            .map(|(key, value)| estimated_bytes(key.inner()) + estimated_bytes(value.as_ref()))
             .sum()
     } else if let Some(text) = value.downcast_ref::<CelString>() {
         text.inner().len()
@@ -185,7 +190,7 @@ fn size(value: &dyn Val) -> usize {
         value
             .downcast_ref::<CelOptional>()
             .and_then(CelOptional::option)
-            .map_or(0, size)
+            .map_or(0, estimated_bytes)
     };
     VALUE_BYTES + content
 }
@@ -212,25 +217,8 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => {}
         Expr::Select(select) => replace(&mut select.operand),
         Expr::Call(call) => {
-            let replacement = OPERATORS
-                .iter()
-                .find(|(operator, ..)| call.func_name == *operator);
-            if let Some((_, name, _)) = replacement
-                && !appends_to_accumulator(call)
-            {
-                call.func_name = (*name).to_owned();
-            }
-
-            let operand_count = call.args.len() + usize::from(call.target.is_some());
-            if call.func_name.trim_start_matches('.') == "matches" && operand_count == 2 {
-                call.func_name = MATCHES.to_owned();
-                // `text.matches(pattern)` becomes `@matches(text, pattern)`.
-                if let Some(target) = call.target.take() {
-                    call.args.insert(0, *target);
-                }
-            }
-
-            for target in call.target.iter_mut() {
+            redirect_call(call);
+            if let Some(target) = &mut call.target {
                 replace(target);
             }
             for argument in &mut call.args {
@@ -244,12 +232,12 @@ fn replace(expression: &mut IdedExpr) {
         }
         Expr::Map(map) => {
             for entry in &mut map.entries {
-                replace_in(&mut entry.expr);
+                replace_in_entry(&mut entry.expr);
             }
         }
         Expr::Struct(fields) => {
             for entry in fields.entries.iter_mut() {
-                replace_in(&mut entry.expr);
+                replace_in_entry(&mut entry.expr);
             }
         }
         Expr::Comprehension(comprehension) => {
@@ -263,6 +251,29 @@ fn replace(expression: &mut IdedExpr) {
     }
 }
 
+/// Points a call of an arithmetic operator or of `matches` at its replacement function.
+fn redirect_call(call: &mut CallExpr) {
+    let replacement = OPERATORS
+        .iter()
+        .find(|(operator, ..)| call.func_name == *operator);
+    if let Some((_, name, _)) = replacement
+        && !appends_to_accumulator(call)
+    {
+        call.func_name = (*name).to_owned();
+    }
+
+    let operand_count = call.args.len() + usize::from(call.target.is_some());
+    // CEL also accepts a global function with a leading dot: `.matches(text, pattern)`.
+    if call.func_name.trim_start_matches('.') == "matches" && operand_count == 2 {
+        call.func_name = MATCHES.to_owned();
+        // `text.matches(pattern)` becomes `@matches(text, pattern)`.
+        if let Some(target) = call.target.take() {
+            call.args.insert(0, *target);
+        }
+    }
+}
+
+/// Like [`replace`], for an expression whose value is copied into a list or a map.
 fn replace_copied(expression: &mut IdedExpr) {
     replace(expression);
     // List and map literals are built in place, and `replace` has already wrapped their items.
@@ -285,14 +296,14 @@ fn wrap(expression: &mut IdedExpr, function: &str) {
     };
 }
 
-/// Whether this call appends to a loop's accumulator, which expressions cannot name. CEL does that
-/// without copying.
+/// Whether this is the `@result + [item]` that CEL generates for a macro such as `map`. CEL appends
+/// in place there, whereas the replacement of `+` would copy the whole list for each item.
 fn appends_to_accumulator(call: &CallExpr) -> bool {
     let first = call.args.first().map(|first| &first.expr);
     matches!(first, Some(Expr::Ident(name)) if name.starts_with('@'))
 }
 
-fn replace_in(entry: &mut EntryExpr) {
+fn replace_in_entry(entry: &mut EntryExpr) {
     match entry {
         EntryExpr::StructField(field) => replace(&mut field.value),
         EntryExpr::MapEntry(entry) => {

@@ -37,16 +37,11 @@ pub enum SyntaxError {
 
 /// Explains a syntax error at the given 1-based line and column.
 pub(super) fn explain_error(text: &str, line: isize, column: isize) -> SyntaxError {
-    let before: usize = text
-        .split_inclusive('\n')
-        .take(line as usize - 1)
-        .map(|line| line.chars().count())
-        .sum();
-    let position = text.char_indices().nth(before + column as usize - 1);
-    let (parsed, rest) = text.split_at(position.map_or(text.len(), |(position, _)| position));
+    let (parsed, rest) = text.split_at(byte_offset(text, line, column));
     let rest = rest.trim();
 
-    // The parser accepts `not` as an identifier, and fails at the next word.
+    // Also look at the word before the error: the parser accepts `not` as an identifier, and only
+    // fails at the next word.
     let adjacent_words = [
         first_word(rest),
         parsed.split_whitespace().next_back().unwrap_or_default(),
@@ -72,6 +67,15 @@ pub(super) fn explain_error(text: &str, line: isize, column: isize) -> SyntaxErr
     } else {
         SyntaxError::UnexpectedEnd
     }
+}
+
+/// The offset of a 1-based line and column, or the end of the text. Columns count characters.
+fn byte_offset(text: &str, line: isize, column: isize) -> usize {
+    let earlier_lines = text.split_inclusive('\n').take(line as usize - 1);
+    let chars_before_line: usize = earlier_lines.map(|line| line.chars().count()).sum();
+    text.char_indices()
+        .nth(chars_before_line + column as usize - 1)
+        .map_or(text.len(), |(offset, _)| offset)
 }
 
 /// The word or operator at the start of a text.

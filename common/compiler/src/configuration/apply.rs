@@ -82,71 +82,90 @@ impl Configuration {
         fields: &Fields<'_>,
         report: &mut Report<'_>,
     ) {
+        let overrides = fields.get("overrides");
         match kind {
             StepKind::Task(task) => {
-                task.environment.executor = self.executor_plugin().cloned();
-                if let Some(Executor::Mocked(patches)) = &self.executor {
-                    mock(task, patches.get(name));
-                }
-                if let Some(Executor::Local(LocalSettings {
-                    containers: Some(containers),
-                    ..
-                })) = &self.executor
-                {
-                    containers.apply(&mut task.environment, fields.get("overrides"), report);
-                }
-
-                if let Some(Executor::ExportTarget(engine)) = &self.executor
-                    && let ExportTarget::Argo(argo) = &**engine
-                {
-                    argo.select_override(&mut task.environment, fields.get("overrides"), report);
-                }
-
-                // Steps on a cluster share no directory, so their files must be copied.
-                let is_local = report.capacity.is_some();
-                if is_local
-                    && self
-                        .catalog
-                        .as_ref()
-                        .is_some_and(|store| store.kind == DO_NOTHING)
-                {
-                    task.catalog.is_optional = true;
-                    task.catalog.is_hash_only = true;
-                }
+                self.apply_executor(name, task, overrides, report);
+                self.apply_catalog(task, report);
             }
             StepKind::Composite(composite) => {
-                let Some(Executor::Local(local)) = &self.executor else {
-                    return;
-                };
-                let overrides = fields.get("overrides");
-                if local.is_parallel(overrides, report) != Some(false) {
-                    return;
+                if let Some(Executor::Local(local)) = &self.executor {
+                    local.limit_parallelism(&mut composite.mode, overrides, report);
                 }
-
-                let (ModeSpec::Map { max_parallel, .. } | ModeSpec::Parallel { max_parallel }) =
-                    &mut composite.mode
-                else {
-                    return;
-                };
-                // A step's own `max_parallel` wins over `enable_parallel: false`.
-                max_parallel.get_or_insert(1);
             }
             _ => {}
+        }
+    }
+
+    fn apply_executor(
+        &self,
+        name: &str,
+        task: &mut Task,
+        overrides: Option<Field<'_>>,
+        report: &mut Report<'_>,
+    ) {
+        task.environment.executor = self.executor_plugin().cloned();
+        match &self.executor {
+            Some(Executor::Mocked(patches)) => mock(task, patches.get(name)),
+            Some(Executor::Local(local)) => {
+                if let Some(containers) = &local.containers {
+                    containers.apply(&mut task.environment, overrides, report);
+                }
+            }
+            Some(Executor::ExportTarget(engine)) => {
+                if let ExportTarget::Argo(argo) = &**engine {
+                    argo.select_override(&mut task.environment, overrides, report);
+                }
+            }
+            Some(Executor::Plugin(_)) | None => {}
+        }
+    }
+
+    /// A `do-nothing` catalog turns off the copying of files, but only in a local run. Steps on a
+    /// cluster share no directory, so they depend on the copies.
+    fn apply_catalog(&self, task: &mut Task, report: &Report<'_>) {
+        // Only a local run knows the capacity of its worker at compile time.
+        let is_local_run = report.capacity.is_some();
+        if is_local_run
+            && let Some(catalog) = &self.catalog
+            && catalog.kind == DO_NOTHING
+        {
+            task.catalog.is_optional = true;
+            task.catalog.is_hash_only = true;
         }
     }
 }
 
 impl LocalSettings {
+    /// Applies `enable_parallel: false` to a composite that has no `max_parallel` of its own.
+    fn limit_parallelism(
+        &self,
+        mode: &mut ModeSpec<'_>,
+        overrides: Option<Field<'_>>,
+        report: &mut Report<'_>,
+    ) {
+        if self.is_parallel(overrides, report) {
+            return;
+        }
+        if let ModeSpec::Map { max_parallel, .. } | ModeSpec::Parallel { max_parallel } = mode {
+            max_parallel.get_or_insert(1);
+        }
+    }
+
     /// Whether the branches of a step run concurrently; the step's own override takes precedence.
-    fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
+    fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> bool {
         let selected = selected_override(field, "local", &self.overrides, report);
         selected
-            .and_then(|(_, selected)| *selected)
+            .and_then(|(_, enable_parallel)| *enable_parallel)
             .or(self.enable_parallel)
+            .unwrap_or(true)
     }
 }
 
-/// The executor override that a step selects in its `overrides`.
+/// The name and the settings of the override that a step selects for `executor`.
+///
+/// `field` is the step's key, such as `overrides: {argo: gpu}`. The name `gpu` is looked up in
+/// `overrides`, which the configuration defines.
 pub(super) fn selected_override<'a, T>(
     field: Option<Field<'_>>,
     executor: &str,
@@ -200,7 +219,7 @@ fn mock(task: &mut Task, patch: Option<&Patch>) {
 }
 
 impl PatchCommand {
-    /// A command of the same type as `old`, if the text is valid for that type.
+    /// A command of the same type as `old`, if the text is valid for that type, or else a script.
     fn replacing(&self, old: &TaskCommand) -> TaskCommand {
         let text = match self {
             PatchCommand::Argv(argv) => return TaskCommand::Argv(argv.clone()),

@@ -21,7 +21,8 @@ const OUTPUT_FILE: &str = "argo-pipeline.yaml";
 /// The image that provides the `dagmar` binary to the pods.
 const DAGMAR_IMAGE: &str = concat!("dagmar-worker:", env!("CARGO_PKG_VERSION"));
 
-/// The environment variable that names a step's override. Other executors ignore it.
+/// A task has no field for the override that its step selects, so the name reaches the exporter in
+/// this environment variable.
 const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
 
 /// Settings for Argo Workflows.
@@ -64,8 +65,10 @@ pub struct Secret {
     pub key: String,
 }
 
-/// Options that are copied into the workflow unchanged, with their field names.
+/// Options that have the same name in the workflow's metadata.
 const METADATA: [&str; 3] = ["namespace", "labels", "annotations"];
+
+// Each of these tables pairs an option with the name of its field in one part of the workflow.
 const SPEC: [(&str, &str); 5] = [
     ("service_account_name", "serviceAccountName"),
     ("node_selector", "nodeSelector"),
@@ -111,12 +114,12 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let output_file = text("output_file").unwrap_or_else(|| OUTPUT_FILE.to_owned());
     let inputs = get("expose_parameters_as_inputs");
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
-    let metadata = read_members(&get, &METADATA.map(|name| (name, name)), report);
-    let mut spec = read_members(&get, &SPEC, report);
+    let metadata = read_renamed(&get, &METADATA.map(|name| (name, name)), report);
+    let mut spec = read_renamed(&get, &SPEC, report);
 
     // Magnus uses 0 for no limit, but Argo would then start no pods.
     spec.retain(|field, value| field != "parallelism" || *value != 0);
-    let container = read_members(&get, &CONTAINER, report);
+    let container = read_renamed(&get, &CONTAINER, report);
 
     let overrides = read_overrides(get("overrides"), report);
     let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report)
@@ -170,13 +173,13 @@ fn read_override(entry: Field<'_>, report: &mut Report<'_>) -> Option<Override> 
     let fields = Fields::read(map, key_tables::ARGO_OVERRIDE, "an override", report);
     let get = |name: &str| fields.non_empty(name);
     Some(Override {
-        template: read_members(&get, &OVERRIDE_TEMPLATE, report),
-        container: read_members(&get, &OVERRIDE_CONTAINER, report),
+        template: read_renamed(&get, &OVERRIDE_TEMPLATE, report),
+        container: read_renamed(&get, &OVERRIDE_CONTAINER, report),
     })
 }
 
-/// Options under their Kubernetes and Argo field names.
-fn read_members<'t>(
+/// Reads the options in `names` into an object whose keys are the field names of Argo.
+fn read_renamed<'t>(
     get: &dyn Fn(&str) -> Option<Field<'t>>,
     names: &[(&str, &str)],
     report: &mut Report<'_>,
@@ -192,7 +195,8 @@ fn read_members<'t>(
     members
 }
 
-/// Reads a list of mappings that have a string for each of these keys.
+/// Reads a list of mappings that have a string for each of these keys. `N` must be the number of
+/// keys, and each row has its strings in the order in which the table lists the keys.
 fn read_rows<const N: usize>(
     field: Option<Field<'_>>,
     keys: key_tables::Keys,
@@ -246,7 +250,7 @@ impl ArgoSettings {
             .environment
             .env
             .iter()
-            .find(|(name, _)| name == OVERRIDE_VARIABLE)?;
+            .find(|(variable, _)| variable == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
     }
 

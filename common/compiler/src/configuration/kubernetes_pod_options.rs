@@ -6,11 +6,11 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::field_reader::{Field, describe_value};
 use crate::yaml::to_value;
 
-/// These fields are 32-bit integers.
+/// The limit of all numeric options, so that they fit the 32-bit integers of Kubernetes.
 const NUMBER_MAX: u64 = i32::MAX as u64;
 
-const TOLERATION: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
-const RESOURCES: [&str; 3] = ["requests", "limits", "claims"];
+const TOLERATION_KEYS: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
+const RESOURCES_KEYS: [&str; 3] = ["requests", "limits", "claims"];
 
 /// The suffixes of Kubernetes quantities, with their factors.
 const UNITS: [(&str, f64); 15] = [
@@ -38,12 +38,12 @@ pub fn quantity(amount: &Json) -> Option<f64> {
     };
     let with_unit = UNITS
         .iter()
-        .find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
-    let (number, size) = with_unit.unwrap_or((text, 1.0));
+        .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, *factor)));
+    let (number, factor) = with_unit.unwrap_or((text, 1.0));
     number
         .parse::<f64>()
         .ok()
-        .map(|number| number * size)
+        .map(|number| number * factor)
         .filter(|value| value.is_finite())
 }
 
@@ -52,8 +52,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     match field.key.value {
         "parallelism" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
         "max_workflow_duration_in_seconds" => field.unsigned(1, NUMBER_MAX, report).map(Json::from),
-        "labels" | "annotations" | "node_selector" => labels(field, report),
-        "resources" => mapping(field, resources, report),
+        "labels" | "annotations" | "node_selector" => read_labels(field, report),
+        "resources" => read_mapping(field, read_resources_entry, report),
         "tolerations" => {
             let entries = field.list(report)?.iter().map(|value| Field {
                 key: field.key,
@@ -61,24 +61,24 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
             });
             Some(
                 entries
-                    .filter_map(|entry| mapping(entry, toleration, report))
+                    .filter_map(|entry| read_mapping(entry, read_toleration_entry, report))
                     .collect(),
             )
         }
-        _ => text(field, report),
+        _ => read_text(field, report),
     }
 }
 
 /// Reads each value of a mapping. Keys without a value are left out.
-fn mapping(
+fn read_mapping(
     field: Field<'_>,
-    read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
+    read_entry: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
     report: &mut Report<'_>,
 ) -> Option<Json> {
     let mut object = serde_json::Map::new();
     for entry in field.entries(report)? {
         if !entry.is_empty()
-            && let Some(value) = read(entry, report)
+            && let Some(value) = read_entry(entry, report)
         {
             object.insert(entry.key.value.to_owned(), value);
         }
@@ -86,41 +86,42 @@ fn mapping(
     Some(object.into())
 }
 
-/// Reads labels. Role labels often have no value, which means the empty string.
-fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+/// Reads labels. A label without a value, such as `node-role.kubernetes.io/worker:`, gets the empty
+/// string.
+fn read_labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     let mut labels = serde_json::Map::new();
     for entry in field.entries(report)? {
         let name = entry.key.value.to_owned();
         if entry.is_empty() {
             labels.insert(name, "".into());
-        } else if let Some(value) = text(entry, report) {
+        } else if let Some(value) = read_text(entry, report) {
             labels.insert(name, value);
         }
     }
     Some(labels.into())
 }
 
-fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+fn read_text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     Some(field.text(report)?.value.into())
 }
 
-fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    match check_key(field, &TOLERATION, report)? {
+fn read_toleration_entry(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match check_key(field, &TOLERATION_KEYS, report)? {
         "tolerationSeconds" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
-        _ => text(field, report),
+        _ => read_text(field, report),
     }
 }
 
-fn resources(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    match check_key(field, &RESOURCES, report)? {
+fn read_resources_entry(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match check_key(field, &RESOURCES_KEYS, report)? {
         "claims" => field
             .list(report)
             .and_then(|_| Some(to_value(field.value, report)?.to_json())),
-        _ => mapping(field, amount, report),
+        _ => read_mapping(field, read_quantity, report),
     }
 }
 
-fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+fn read_quantity(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     let amount = to_value(field.value, report)?.to_json();
     if quantity(&amount).is_some() {
         return Some(amount);

@@ -26,10 +26,21 @@ use dagmar_common::graph::{Return, SecretSource};
 use dagmar_common::plugin::Plugin;
 pub use kubernetes_pod_options::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctionsSettings;
-pub(crate) use template::placeholders;
+pub(crate) use template::dummy_variables;
 
 use crate::diagnostic::{Diagnostics, Report};
 use crate::source::Source;
+
+/// The option that holds the directory of a run log store, in configurations and run logs.
+const LOG_FOLDER: &str = "log_folder";
+/// The same for a catalog.
+const CATALOG_LOCATION: &str = "catalog_location";
+
+/// The type of a run log store that is a database.
+const DATABASE: &str = "database";
+
+/// The type of a catalog that copies no files.
+const DO_NOTHING: &str = "do-nothing";
 
 /// The services that configuration files select. Unspecified services use Dagmar's built-ins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -111,12 +122,12 @@ enum PatchCommand {
     Argv(Vec<String>),
 }
 
-/// A store of run logs or files.
+/// A store of run logs or files. It gets a copy; Dagmar keeps the original in its own storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Store {
     /// The type as the file names it.
     kind: String,
-    /// The directory that receives a copy when a run ends.
+    /// The directory, or the URL of the bucket, that receives a copy when a run ends.
     location: Option<String>,
     /// The database or plugin that receives a copy.
     target: Option<ServiceAddress>,
@@ -167,7 +178,7 @@ impl Configuration {
         }
     }
 
-    /// The URL of the store that pods share; defaults to the run log store.
+    /// The URL of the store that pods share; defaults to the run log store if that has a URL.
     pub fn shared_store(&self) -> Option<&str> {
         if let Some(store) = self.export_target().and_then(|engine| engine.store()) {
             return Some(store);
@@ -210,14 +221,14 @@ impl Configuration {
     }
 
     fn executor_config(&self) -> ExecutorConfig {
-        let local = |kind: &str, enable_parallel: Option<bool>| ExecutorConfig {
+        let base_config = |kind: &str, enable_parallel: Option<bool>| ExecutorConfig {
             kind: kind.to_owned(),
             enable_parallel: enable_parallel.or(Some(true)),
             ..ExecutorConfig::default()
         };
 
         match &self.executor {
-            None => local("local", None),
+            None => base_config("local", None),
             Some(Executor::Local(LocalSettings {
                 enable_parallel,
                 containers,
@@ -225,17 +236,17 @@ impl Configuration {
             })) => match containers {
                 Some(containers) => ExecutorConfig {
                     docker_image: containers.image.clone(),
-                    ..local(containers::NAME, *enable_parallel)
+                    ..base_config(containers::NAME, *enable_parallel)
                 },
-                None => local("local", *enable_parallel),
+                None => base_config("local", *enable_parallel),
             },
             Some(Executor::Plugin(plugin)) => ExecutorConfig {
                 plugin_config_json: Some(plugin.config().to_string()),
-                ..local(&plugin.type_name(), None)
+                ..base_config(&plugin.type_name(), None)
             },
             Some(Executor::Mocked(patches)) => ExecutorConfig {
                 patched_steps: patches.keys().cloned().collect(),
-                ..local("mocked", None)
+                ..base_config("mocked", None)
             },
             Some(Executor::ExportTarget(engine)) => match &**engine {
                 ExportTarget::Argo(argo) => argo.to_config(),
@@ -338,16 +349,16 @@ impl Configuration {
     }
 }
 
-fn explain_store(store: Option<&Store>, primary: &str, path: &str) -> String {
-    match store.and_then(|store| store.explain_copy(path)) {
+fn explain_store(store: Option<&Store>, primary: &str, layout: &str) -> String {
+    match store.and_then(|store| store.explain_copy(layout)) {
         Some(copy) => format!("{primary}, and {copy}"),
         None => primary.to_owned(),
     }
 }
 
 impl Store {
-    /// `path` is the layout of the copy in a directory.
-    fn explain_copy(&self, path: &str) -> Option<String> {
+    /// None if the store gets no copy. `layout` shows how files are named there, as in `RUN.json`.
+    fn explain_copy(&self, layout: &str) -> Option<String> {
         Some(match &self.target {
             Some(ServiceAddress::Name(name)) => format!("a copy in the cluster's store `{name}`"),
             Some(ServiceAddress::Url(url)) => format!("tables in {url}"),
@@ -357,7 +368,7 @@ impl Store {
             Some(ServiceAddress::Plugin(plugin)) => format!("a copy sent to {plugin}"),
             None => {
                 let dir = self.location.as_ref()?;
-                format!("a copy in {dir}/{path}")
+                format!("a copy in {dir}/{layout}")
             }
         })
     }
@@ -404,14 +415,3 @@ impl Notifier {
         format!("sent to {recipient} when a run {event}")
     }
 }
-
-/// The option that holds the directory of a run log store, in configurations and run logs.
-const LOG_FOLDER: &str = "log_folder";
-/// The same for a catalog.
-const CATALOG_LOCATION: &str = "catalog_location";
-
-/// The type of a run log store that is a database.
-const DATABASE: &str = "database";
-
-/// The type of a catalog that copies no files.
-const DO_NOTHING: &str = "do-nothing";

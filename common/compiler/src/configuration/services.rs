@@ -48,7 +48,8 @@ const NAMED_STORE: &str = "named";
 /// One service with its type and options.
 pub(super) struct Service<'t> {
     pub kind: Spanned<&'t str>,
-    /// The options are either under `config` or next to the type.
+    /// The mapping with the options: `config` if the block has that key, or else the block itself.
+    /// None if `config` has no value.
     options: Option<Field<'t>>,
     block: Field<'t>,
 }
@@ -87,14 +88,12 @@ pub(super) fn read(
     }
 
     if let Some(found) = service(&["run-log-store", "run_log_store"], report) {
-        let kinds = &["file-system", "buffered", "chunked-fs", DATABASE];
-        let store = read_store(&found, kinds, LOG_FOLDER, ".run_log_store", report);
+        let store = read_store(&found, &RUN_LOG_STORE, report);
         configuration.run_log_store = configuration.run_log_store.take().or(store);
     }
 
     if let Some(found) = service(&["catalog"], report) {
-        let kinds = &["file-system", DO_NOTHING];
-        let store = read_store(&found, kinds, CATALOG_LOCATION, ".catalog", report);
+        let store = read_store(&found, &CATALOG_STORE, report);
         if configuration.catalog.is_none() {
             configuration.catalog = store;
             configuration.data_folder = read_data_folder(&found, report);
@@ -146,19 +145,8 @@ impl<'t> Service<'t> {
     fn read(block: Field<'t>, report: &mut Report<'_>) -> Option<Self> {
         let fields = Fields::read(block.map(report)?, key_tables::SERVICE, "a service", report);
         let Some(kind) = fields.get("type") else {
-            let named = NAMED_SERVICES
-                .iter()
-                .find(|(services, _)| services.contains(&block.key.value));
-            if let (Some((_, kind)), Some(name)) = (named, fields.get("name")) {
-                let kind = Spanned {
-                    value: *kind,
-                    span: name.key.span,
-                };
-                return Some(Service {
-                    kind,
-                    options: Some(block),
-                    block,
-                });
+            if let Some(service) = Self::selected_by_name(block, &fields) {
+                return Some(service);
             }
 
             let message = format!("`{}` is missing `type`", block.key.value);
@@ -169,9 +157,8 @@ impl<'t> Service<'t> {
             return None;
         };
 
-        let config = fields.non_empty("config");
         let options = if fields.get("config").is_some() {
-            config
+            fields.non_empty("config")
         } else {
             Some(block)
         };
@@ -179,6 +166,22 @@ impl<'t> Service<'t> {
         Some(Service {
             kind: kind.text(report)?,
             options,
+            block,
+        })
+    }
+
+    /// The service of a block that has a `name` instead of a `type`, where that is allowed.
+    fn selected_by_name(block: Field<'t>, fields: &Fields<'t>) -> Option<Self> {
+        let name = fields.get("name")?;
+        let (_, default_kind) = NAMED_SERVICES
+            .iter()
+            .find(|(keys, _)| keys.contains(&block.key.value))?;
+        Some(Service {
+            kind: Spanned {
+                value: *default_kind,
+                span: name.key.span,
+            },
+            options: Some(block),
             block,
         })
     }
@@ -315,14 +318,27 @@ const BUCKET_TYPES: [&str; 6] = ["s3", "gcs", "azure", "minio", "chunked-s3", "c
 /// runnable's default endpoint for `type: minio`.
 const MINIO_DEFAULT_ENDPOINT: &str = "http://localhost:9002";
 
-/// Reads a store. Only `type: file-system` has a directory that scripts can inspect.
-fn read_store(
-    service: &Service<'_>,
-    kinds: &[&'static str],
-    option: &str,
-    default: &str,
-    report: &mut Report<'_>,
-) -> Option<Store> {
+/// What differs between the block of a run log store and that of a catalog.
+struct StoreRole {
+    /// The valid types, in addition to buckets and plugins.
+    kinds: &'static [&'static str],
+    directory_option: &'static str,
+    default_directory: &'static str,
+}
+
+const RUN_LOG_STORE: StoreRole = StoreRole {
+    kinds: &["file-system", "buffered", "chunked-fs", DATABASE],
+    directory_option: LOG_FOLDER,
+    default_directory: ".run_log_store",
+};
+
+const CATALOG_STORE: StoreRole = StoreRole {
+    kinds: &["file-system", DO_NOTHING],
+    directory_option: CATALOG_LOCATION,
+    default_directory: ".catalog",
+};
+
+fn read_store(service: &Service<'_>, role: &StoreRole, report: &mut Report<'_>) -> Option<Store> {
     let with_target = |target| Store {
         kind: service.kind.value.to_owned(),
         location: None,
@@ -346,7 +362,7 @@ fn read_store(
         return Some(with_target(ServiceAddress::Name(name)));
     }
 
-    let kind = service.check_kind(&[kinds, &BUCKET_TYPES].concat(), report)?;
+    let kind = service.check_kind(&[role.kinds, &BUCKET_TYPES].concat(), report)?;
     if BUCKET_TYPES.contains(&kind) {
         let location = Some(read_bucket_url(service, kind, report)?);
         return Some(Store {
@@ -359,14 +375,14 @@ fn read_store(
     if kind == DATABASE {
         return read_database(service, report).map(with_target);
     }
-    let location = service
-        .options(key_tables::STORE, report)
-        .and_then(|options| options.get(option));
-    let location = match location {
-        Some(location) => read_location(location, report)?,
-        None => default.to_owned(),
+
+    let options = service.options(key_tables::STORE, report);
+    let directory = match options.and_then(|options| options.get(role.directory_option)) {
+        Some(field) => read_location(field, report)?,
+        None => role.default_directory.to_owned(),
     };
-    let location = (kind == "file-system").then_some(location);
+    // The remaining types all accept a directory, but only `file-system` writes a copy to it.
+    let location = (kind == "file-system").then_some(directory);
     Some(Store {
         kind: kind.to_owned(),
         location,
@@ -505,15 +521,16 @@ fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Optio
     Some(when.value == "failure")
 }
 
-/// Reads the name of an operator-defined service, which replaces the options in `others`.
+/// Reads the `name` of an operator-defined service. If there is one, reports each option in
+/// `conflicting` that is set as well.
 fn read_service_name(
     options: Option<&Fields<'_>>,
-    others: &[&str],
+    conflicting: &[&str],
     report: &mut Report<'_>,
 ) -> Option<String> {
     let options = options?;
     let name = options.text("name", report)?;
-    for other in others.iter().filter_map(|other| options.get(other)) {
+    for other in conflicting.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
         let help = "`name` selects a service defined by the cluster's operator";
         report
@@ -596,6 +613,8 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     Some(url)
 }
 
+/// Reads a path or a part of a URL, without trailing slashes. Variables are already substituted, so
+/// a remaining `$name` is reported as not set.
 fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let location = field.text(report)?;
     if let Some(name) = first_placeholder(location.value) {

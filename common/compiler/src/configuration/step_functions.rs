@@ -30,22 +30,24 @@ pub(super) fn read(
 ) -> Option<StepFunctionsSettings> {
     let options = service.options(key_tables::STEP_FUNCTIONS, report);
     let get = |name: &str| options.as_ref()?.non_empty(name);
-    // An empty default marks a required option.
-    let mut text = |name: &str, default: &str| match get(name) {
-        Some(field) => Some(field.text(report)?.value.to_owned()),
-        None if !default.is_empty() => Some(default.to_owned()),
-        None => {
+    let mut required_text = |name: &str| {
+        let Some(field) = get(name) else {
             let message = format!("`type: step-functions` requires `{name}`");
             report.error(DiagnosticCode::MissingKey, service.kind.span, message);
-            None
-        }
+            return None;
+        };
+        Some(field.text(report)?.value.to_owned())
     };
+    let cluster = required_text("cluster");
+    let task_definition = required_text("task_definition");
 
-    let cluster = text("cluster", "");
-    let task_definition = text("task_definition", "");
-    let container = text("container", "dagmar")?;
-    let launch_type = text("launch_type", "FARGATE")?;
-    let output_file = text("output_file", "state-machine.json")?;
+    let mut text_or = |name: &str, default: &str| match get(name) {
+        Some(field) => Some(field.text(report)?.value.to_owned()),
+        None => Some(default.to_owned()),
+    };
+    let container = text_or("container", "dagmar")?;
+    let launch_type = text_or("launch_type", "FARGATE")?;
+    let output_file = text_or("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
     let mut network = JsonMap::new();
     if let Some(subnets) = get("subnets").and_then(|field| field.texts(report)) {
@@ -79,14 +81,8 @@ fn read_toggle(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     {
         return Some(scalar.text.into());
     }
-    Some(
-        if field.boolean(report)? {
-            "ENABLED"
-        } else {
-            "DISABLED"
-        }
-        .into(),
-    )
+    let is_enabled = field.boolean(report)?;
+    Some(Json::from(if is_enabled { "ENABLED" } else { "DISABLED" }))
 }
 
 impl StepFunctionsSettings {

@@ -1,86 +1,89 @@
 //! Substitution of `$name` and `${name}`, as in Python's `string.Template`.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Replaces all names that have a value; `$$` stands for `$`, and everything else stays. None if
-/// there is nothing to replace.
+/// Replaces each placeholder that has a value in `variables`, and each `$$` by `$`. Everything else
+/// stays as it is written. None if the text contains no `$`.
 pub(super) fn substitute(text: &str, variables: &BTreeMap<String, String>) -> Option<String> {
-    text.contains('$').then(|| {
-        replace(text, |name| {
-            variables
-                .get(name)
-                .map(|value| Cow::Borrowed(value.as_str()))
-        })
-    })
+    if !text.contains('$') {
+        return None;
+    }
+    let mut filled = String::with_capacity(text.len());
+    for piece in pieces(text) {
+        filled.push_str(match piece {
+            Piece::Literal(literal) => literal,
+            Piece::Placeholder { name, written } => {
+                variables.get(name).map_or(written, String::as_str)
+            }
+        });
+    }
+    Some(filled)
 }
 
-/// The first name that has no value.
-pub(super) fn first_placeholder(text: &str) -> Option<String> {
-    let mut first = None;
-    replace(text, |name| {
-        first.get_or_insert_with(|| name.to_owned());
-        None
-    });
-    first
+/// The name in the first `$name` or `${name}` of a text.
+pub(super) fn first_placeholder(text: &str) -> Option<&str> {
+    placeholder_names(text).next()
 }
 
 /// Gives each `$name` in a text its own name as a dummy value, so that a configuration can be read
 /// without its environment.
-pub(crate) fn placeholders(text: &str) -> BTreeMap<String, String> {
-    let mut names = BTreeMap::new();
-    replace(text, |name| {
-        names.insert(name.to_owned(), name.to_owned());
-        None
-    });
-    names
+pub(crate) fn dummy_variables(text: &str) -> BTreeMap<String, String> {
+    placeholder_names(text)
+        .map(|name| (name.to_owned(), name.to_owned()))
+        .collect()
 }
 
-fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>>) -> String {
-    let mut filled = String::with_capacity(text.len());
+fn placeholder_names(text: &str) -> impl Iterator<Item = &str> {
+    pieces(text).into_iter().filter_map(|piece| match piece {
+        Piece::Literal(_) => None,
+        Piece::Placeholder { name, .. } => Some(name),
+    })
+}
+
+enum Piece<'t> {
+    Literal(&'t str),
+    Placeholder {
+        name: &'t str,
+        /// The whole placeholder, with its `$` and any braces.
+        written: &'t str,
+    },
+}
+
+fn pieces(text: &str) -> Vec<Piece<'_>> {
+    let mut found = Vec::new();
     let mut rest = text;
-    while let Some(start) = rest.find('$') {
-        filled.push_str(&rest[..start]);
-        let after = &rest[start + 1..];
-        if let Some(text) = after.strip_prefix('$') {
-            filled.push('$');
-            rest = text;
-            continue;
+    while let Some(dollar) = rest.find('$') {
+        found.push(Piece::Literal(&rest[..dollar]));
+        let after_dollar = &rest[dollar + 1..];
+        if let Some((name, after_placeholder)) = split_placeholder(after_dollar) {
+            let written = &rest[dollar..rest.len() - after_placeholder.len()];
+            found.push(Piece::Placeholder { name, written });
+            rest = after_placeholder;
+        } else {
+            // Both `$$` and a lone `$` stand for one dollar sign.
+            found.push(Piece::Literal("$"));
+            rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
         }
-
-        let (name, length) = match after.strip_prefix('{') {
-            Some(inner) => {
-                let name = name_at(inner);
-                let is_closed = inner[name.len()..].starts_with('}');
-                if is_closed {
-                    (name, name.len() + 2)
-                } else {
-                    ("", 0)
-                }
-            }
-            None => (name_at(after), name_at(after).len()),
-        };
-
-        match Some(name)
-            .filter(|name| !name.is_empty())
-            .and_then(&mut value_of)
-        {
-            Some(value) => filled.push_str(&value),
-            None => filled.push_str(&rest[start..start + 1 + length]),
-        }
-        rest = &after[length..];
     }
-    filled + rest
+    found.push(Piece::Literal(rest));
+    found
 }
 
-/// The name at the start of a text; empty if there is none.
-fn name_at(text: &str) -> &str {
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    if text.starts_with(|c: char| c.is_ascii_digit()) {
-        return "";
+/// Splits a text that starts with `name` or `{name}` into the name and the remaining text.
+fn split_placeholder(after_dollar: &str) -> Option<(&str, &str)> {
+    let Some(after_brace) = after_dollar.strip_prefix('{') else {
+        return split_name(after_dollar);
+    };
+    let (name, rest) = split_name(after_brace)?;
+    Some((name, rest.strip_prefix('}')?))
+}
+
+fn split_name(text: &str) -> Option<(&str, &str)> {
+    if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
+        return None;
     }
-    let end = text.find(|c| !is_name_char(c)).unwrap_or(text.len());
-    &text[..end]
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    Some(text.split_at(end.unwrap_or(text.len())))
 }
 
 #[cfg(test)]
@@ -99,7 +102,7 @@ mod tests {
             "$images $1 ${image $$image $",
             Some("$images $1 ${image $image $"),
         );
-        assert_eq!(first_placeholder("a $1 ${b}c $d").as_deref(), Some("b"));
+        assert_eq!(first_placeholder("a $1 ${b}c $d"), Some("b"));
         assert_eq!(first_placeholder("a $ 1"), None);
     }
 }

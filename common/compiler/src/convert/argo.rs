@@ -4,7 +4,7 @@
 //! without an equivalent are commented out, with a note on what to use instead.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::yaml_rules::{maps_in, syntax_errors, text_of, walk, with_root};
+use super::yaml_rules::{maps_in, syntax_errors, text_of, visit_maps, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::Source;
@@ -83,14 +83,11 @@ pub fn translate(conversion: &mut Conversion) {
     // Parse again for each option, because every move shifts the offsets.
     for (old, new) in MOVED {
         let text = &conversion.text;
-        let edits = with_root(text, |root| move_option(text, options(root)?, old, new));
+        let edits = with_root(text, |root| move_option(text, argo_config(root)?, old, new));
         if let Some(edits) = edits {
             conversion.text = apply(text, edits);
-            let text = format!("renamed `{old}` to `{new}`");
-            conversion.translated.push(ConversionNote {
-                lines: Vec::new(),
-                text,
-            });
+            let note = ConversionNote::without_lines(format!("renamed `{old}` to `{new}`"));
+            conversion.translated.push(note);
         }
     }
     comment_out_unsupported(conversion, &original);
@@ -101,13 +98,13 @@ fn rename_override_options(conversion: &mut Conversion) {
     let old = &conversion.text;
     let mut edits = Vec::new();
     with_root(old, |root| {
-        let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
+        let overrides = argo_config(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
             for new in key_tables::ARGO_OVERRIDE.names() {
                 if settings.get(new).is_some() {
                     continue;
                 }
-                let Some(Field { key, .. }) = option(settings, new) else {
+                let Some(Field { key, .. }) = find_option(settings, new) else {
                     continue;
                 };
                 let range = key.span.start as usize..key.span.end as usize;
@@ -125,6 +122,7 @@ fn rename_override_options(conversion: &mut Conversion) {
 }
 
 /// Comments out the options that must be migrated by hand, and names their replacements.
+/// `original` is the text before any option was moved; the notes cite its line numbers.
 fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     let old = &conversion.text;
     let original_options = unsupported_options(original);
@@ -134,7 +132,8 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
         .filter_map(|item| comment_out(old, item.entry))
         .collect();
 
-    // An alias can point into a group that is commented out as a whole.
+    // Edits must not overlap, so drop each one that lies within an earlier one. The options of a
+    // group all comment out the whole group, and an alias can point into such a group.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
@@ -169,17 +168,21 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
 
 /// An option that Dagmar does not support, at least in this position.
 struct UnsupportedOption {
+    /// Identifies the option across edits of the text. It starts with the name of the override, if
+    /// any: `gpu.timeout` in the override `gpu`, and `.defaults.timeout` outside of overrides.
     path: String,
     /// The offset of its key.
     key: u32,
-    /// The offset of the entry to remove: the option, or its outermost group.
+    /// The offset of the entry to comment out: the option, or its outermost group.
     entry: usize,
 }
 
 fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
     let mut found = Vec::new();
     with_root(text, |root| {
-        let Some(options) = options(root) else { return };
+        let Some(options) = argo_config(root) else {
+            return;
+        };
         collect_unsupported(options, "", None, &mut found);
         // `parallelism` is supported at the top level, where it limits the whole workflow.
         found.retain(|unsupported| unsupported.path != ".parallelism");
@@ -194,19 +197,21 @@ fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
     found
 }
 
+/// Adds the unsupported options of the mapping at `path`. `outermost_group` is the offset of the
+/// outermost of the [`GROUPS`] around the mapping. Dagmar supports no option inside a group.
 fn collect_unsupported(
     map: Map<'_>,
     path: &str,
-    group: Option<usize>,
+    outermost_group: Option<usize>,
     found: &mut Vec<UnsupportedOption>,
 ) {
     for (key, value) in map.iter() {
         let path = format!("{path}.{}", key.value);
-        let entry = group.unwrap_or(key.span.start as usize);
-        let is_group = GROUPS.iter().any(|name| is_same_option(name, key.value));
+        let entry = outermost_group.unwrap_or(key.span.start as usize);
+        let is_group = GROUPS.iter().any(|name| is_same_word(name, key.value));
         if is_group && let Some(inner) = value.as_map() {
             collect_unsupported(inner, &path, Some(entry), found);
-        } else if group.is_some() || migration_help(key.value).is_some() {
+        } else if outermost_group.is_some() || migration_help(key.value).is_some() {
             found.push(UnsupportedOption {
                 path,
                 key: key.span.start,
@@ -220,29 +225,27 @@ fn collect_unsupported(
 fn migration_help(option: &str) -> Option<&'static str> {
     REPLACED
         .iter()
-        .find(|(name, _)| is_same_option(name, option))
+        .find(|(name, _)| is_same_word(name, option))
         .map(|(_, help)| *help)
 }
 
-/// Whether runnable treats both names as one option, like `nodeSelector` and `node_selector`.
-fn is_same_option(a: &str, b: &str) -> bool {
+/// Ignores case and `_`, since runnable treats `nodeSelector` and `node_selector` as one option.
+fn is_same_word(a: &str, b: &str) -> bool {
     a.replace('_', "").eq_ignore_ascii_case(&b.replace('_', ""))
 }
 
 /// An option in any of its spellings.
-fn option<'t>(map: Map<'t>, name: &str) -> Option<Field<'t>> {
-    let (key, value) = map
-        .iter()
-        .find(|(key, _)| is_same_option(key.value, name))?;
+fn find_option<'t>(map: Map<'t>, name: &str) -> Option<Field<'t>> {
+    let (key, value) = map.iter().find(|(key, _)| is_same_word(key.value, name))?;
     Some(Field { key, value })
 }
 
-/// Adds the shared store as a variable, like the image in the old files. Their volume is not used
-/// as the default, because it is rarely mounted on the machine that compiles the pipeline.
+/// Adds `store: $store`, for the user to fill in. A volume of the old configuration would be a bad
+/// default for the store, because it is rarely mounted on the machine that compiles the pipeline.
 pub fn add_store_placeholder(conversion: &mut Conversion) {
     let old = &conversion.text;
     let edit = with_root(old, |root| {
-        let options = options(root).filter(|options| options.get("store").is_none())?;
+        let options = argo_config(root).filter(|options| options.get("store").is_none())?;
         let (image, _) = options.get("image")?;
         add_before(old, image.span.start as usize, "store: $store")
     });
@@ -257,16 +260,15 @@ pub fn add_store_placeholder(conversion: &mut Conversion) {
 
     conversion.text = apply(old, edit.into_iter().collect());
     let text = format!("steps in containers need a shared store, but none is configured; {help}");
-    conversion.unresolved.push(ConversionNote {
-        lines: Vec::new(),
-        text,
-    });
+    conversion
+        .unresolved
+        .push(ConversionNote::without_lines(text));
 }
 
 /// The `config` of an executor of `type: argo`.
-fn options(root: Yaml<'_>) -> Option<Map<'_>> {
+fn argo_config(root: Yaml<'_>) -> Option<Map<'_>> {
     let mut found = None;
-    walk(root, &mut |map| {
+    visit_maps(root, &mut |map| {
         if map
             .get("type")
             .is_some_and(|(_, kind)| text_of(kind) == "argo")
@@ -283,65 +285,87 @@ fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec
         return None;
     }
 
-    let mut names = old.split('.');
-    let top = option(options, names.next()?)?;
-    let mut removed = top;
-    let mut last = top;
+    let NestedOption {
+        outermost,
+        value,
+        removable,
+    } = find_nested_option(options, old)?;
+    let new_value = if old == VOLUMES {
+        convert_volumes(text, value)?
+    } else {
+        inline_value(text, value)?
+    };
+
+    // Add the new entry before the old one, so that the two edits never overlap.
+    let new_entry = format!("{new}: {new_value}");
+    let addition = add_before(text, outermost.key.span.start as usize, &new_entry)?;
+    let removal = remove(
+        text,
+        removable.key.span.start as usize,
+        removable.value.span().end as usize,
+    );
+    Some(vec![removal, addition])
+}
+
+/// The option at a path such as `argoWorkflow.metadata.namespace`.
+struct NestedOption<'t> {
+    /// The entry for the first name of the path.
+    outermost: Field<'t>,
+    value: Yaml<'t>,
+    /// The largest entry on the path that contains nothing but this option.
+    removable: Field<'t>,
+}
+
+/// None if the option is absent, or if the path leads through an alias, whose target may be needed
+/// elsewhere.
+fn find_nested_option<'t>(options: Map<'t>, path: &str) -> Option<NestedOption<'t>> {
+    let mut names = path.split('.');
+    let outermost = find_option(options, names.next()?)?;
+    let mut removable = outermost;
+    let mut current = outermost;
     for name in names {
-        let parent = last.value.as_map()?;
-        let entry = option(parent, name)?;
-        // An alias points to an earlier node, which other aliases may need.
-        if entry.key.span.start < last.key.span.start {
+        let children = current.value.as_map()?;
+        let child = find_option(children, name)?;
+        // Only an alias can make a child appear before its parent in the text.
+        if child.key.span.start < current.key.span.start {
             return None;
         }
-        last = entry;
-        // A parent with other entries must stay, so the removal starts below it.
-        if parent.iter().count() > 1 {
-            removed = entry;
+        if children.iter().count() > 1 {
+            removable = child;
         }
+        current = child;
     }
-
-    let value = if old == VOLUMES {
-        volumes(text, last.value)
-    } else {
-        inline_value(text, last.value)
-    }?;
-    let at = top.key.span.start as usize;
-
-    // Before the old entry, so that the two edits never overlap.
-    let added = add_before(text, at, &format!("{new}: {value}"))?;
-    Some(vec![
-        remove(
-            text,
-            removed.key.span.start as usize,
-            removed.value.span().end as usize,
-        ),
-        added,
-    ])
+    Some(NestedOption {
+        outermost,
+        value: current.value,
+        removable,
+    })
 }
 
 /// Converts runnable's volumes to `persistent_volumes`. None if a claim is read-only.
-fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
+fn convert_volumes(text: &str, list: Yaml<'_>) -> Option<String> {
     let View::List(list) = list.view() else {
         return None;
     };
     let mut all = Vec::new();
     for volume in list.iter() {
         let volume = volume.as_map()?;
-        let claim = option(volume, "persistent_volume_claim")?.value.as_map()?;
-        if option(claim, "read_only")
-            .is_some_and(|flag| !is_same_option(text_of(flag.value), "false"))
+        let claim = find_option(volume, "persistent_volume_claim")?
+            .value
+            .as_map()?;
+        if find_option(claim, "read_only")
+            .is_some_and(|flag| !is_same_word(text_of(flag.value), "false"))
         {
             return None;
         }
-        let name = inline_value(text, option(claim, "claim_name")?.value)?;
-        let path = inline_value(text, option(volume, "mount_path")?.value)?;
+        let name = inline_value(text, find_option(claim, "claim_name")?.value)?;
+        let path = inline_value(text, find_option(volume, "mount_path")?.value)?;
         all.push(format!("{{name: {name}, mount_path: {path}}}"));
     }
     Some(format!("[{}]", all.join(", ")))
 }
 
-/// A value on one line.
+/// A value as JSON, which is valid YAML and fits on one line.
 fn inline_value(text: &str, value: Yaml<'_>) -> Option<String> {
     Some(
         to_value(value, &mut Report::new(&Source::new("", text)))?

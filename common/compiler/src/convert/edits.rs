@@ -13,11 +13,20 @@ pub struct Edit {
     pub replacement: String,
 }
 
+impl Edit {
+    fn delete(range: Range<usize>) -> Self {
+        Edit {
+            range,
+            replacement: String::new(),
+        }
+    }
+}
+
 /// Applies edits that do not overlap.
 pub fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     // Edit from the end, so that the offsets of the remaining edits stay valid.
     edits.sort_by_key(|edit| std::cmp::Reverse(edit.range.start));
-    // An alias yields the same edits as its anchor.
+    // A YAML node is visited again for each alias of it, which repeats its edits.
     edits.dedup();
     let mut text = text.to_owned();
     for edit in edits {
@@ -47,12 +56,9 @@ pub fn remove(text: &str, key: usize, end: usize) -> Edit {
     let range = if is_block(text, key) {
         block_range(text, key)
     } else {
-        flow_entry(text, key, end)
+        flow_range(text, key, end)
     };
-    Edit {
-        range,
-        replacement: String::new(),
-    }
+    Edit::delete(range)
 }
 
 /// Comments out an entry. None if it is not in block style.
@@ -68,48 +74,51 @@ pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
 
 /// The lines of an entry: its key, and the following lines that are indented more or are its list.
 fn block_range(text: &str, key: usize) -> Range<usize> {
-    let first = line_range(text, key);
-    let indent = key - first.start;
-    let mut end = (first.end + 1).min(text.len());
-    let mut offset = end;
-    while offset < text.len() {
-        let next = line_range(text, offset);
-        offset = (next.end + 1).min(text.len());
-        let content = &text[next];
-        match content.find(|c| c != ' ') {
-            // An empty line belongs to the entry if more of it follows.
-            None => {}
-            Some(depth) if depth > indent => end = offset,
-            Some(depth) if depth == indent && content[depth..].starts_with("- ") => end = offset,
-            Some(_) => break,
+    let key_line = line_range(text, key);
+    let key_indent = key - key_line.start;
+    let mut next_line_start = (key_line.end + 1).min(text.len());
+    let mut entry_end = next_line_start;
+    while next_line_start < text.len() {
+        let range = line_range(text, next_line_start);
+        next_line_start = (range.end + 1).min(text.len());
+        let line = &text[range];
+        // An empty line belongs to the entry only if more of the entry follows.
+        let Some(indent) = line.find(|c| c != ' ') else {
+            continue;
+        };
+        let is_list_item = indent == key_indent && line[indent..].starts_with("- ");
+        if indent <= key_indent && !is_list_item {
+            break;
         }
+        entry_end = next_line_start;
     }
-    first.start..end
+    key_line.start..entry_end
 }
 
-/// An entry of a flow mapping, with one adjacent comma.
-fn flow_entry(text: &str, key: usize, end: usize) -> Range<usize> {
-    let rest = &text[end..];
-    let after = rest.trim_start();
-    match after.strip_prefix(',') {
-        Some(next) => key..text.len() - next.trim_start().len(),
-        None => text[..key].trim_end().trim_end_matches(',').len()..end,
+/// An entry of a flow mapping with the comma after it, or before it if it is the last entry.
+fn flow_range(text: &str, key: usize, end: usize) -> Range<usize> {
+    if let Some(after_comma) = text[end..].trim_start().strip_prefix(',') {
+        let next_key = text.len() - after_comma.trim_start().len();
+        key..next_key
+    } else {
+        let previous_end = text[..key].trim_end().trim_end_matches(',').len();
+        previous_end..end
     }
 }
 
 /// Adds an entry after another one that ends at `end`.
-pub fn add(text: &str, key: usize, end: usize, entry: &str) -> Edit {
+pub fn add_after(text: &str, key: usize, end: usize, entry: &str) -> Edit {
     if is_block(text, key) {
         let indent = " ".repeat(key - line_range(text, key).start);
         let offset = block_range(text, key).end;
-        let before = if text[..offset].ends_with('\n') {
+        let line_break = if text[..offset].ends_with('\n') {
             ""
         } else {
             "\n"
         };
         return Edit {
             range: offset..offset,
-            replacement: format!("{before}{indent}{entry}\n"),
+            replacement: format!("{line_break}{indent}{entry}\n"),
         };
     }
     Edit {
@@ -127,31 +136,26 @@ pub fn add_before(text: &str, key: usize, entry: &str) -> Option<Edit> {
     })
 }
 
-/// Replaces a key by its content. None if the content is not in block style.
-pub fn unwrap(text: &str, key: usize, inner: usize) -> Option<Vec<Edit>> {
-    if !is_block(text, inner)
-        || !is_block(text, key)
-        || line_range(text, key) == line_range(text, inner)
-    {
+/// Replaces a key by the mapping under it, whose first key is `inner_key`. The first edit deletes
+/// the line of the key, and the others unindent the mapping. None unless both are in block style.
+pub fn unnest(text: &str, key: usize, inner_key: usize) -> Option<Vec<Edit>> {
+    let key_line = line_range(text, key);
+    let inner_line = line_range(text, inner_key);
+    if !is_block(text, inner_key) || !is_block(text, key) || key_line == inner_line {
         return None;
     }
 
-    let key_line = line_range(text, key);
-    let depth = (inner - line_range(text, inner).start) - (key - key_line.start);
-    let range = block_range(text, key);
-    let mut edits = vec![Edit {
-        range: key_line.start..key_line.end + 1,
-        replacement: String::new(),
-    }];
-    let mut offset = key_line.end + 1;
-    while offset < range.end {
-        let next = line_range(text, offset);
-        let spaces = text[next.clone()].chars().take_while(|c| *c == ' ').count();
-        edits.push(Edit {
-            range: offset..offset + spaces.min(depth),
-            replacement: String::new(),
-        });
-        offset = next.end + 1;
+    let extra_indent = (inner_key - inner_line.start) - (key - key_line.start);
+    let entry_end = block_range(text, key).end;
+    let mut line_start = key_line.end + 1;
+    let mut edits = vec![Edit::delete(key_line.start..line_start)];
+    while line_start < entry_end {
+        let line = line_range(text, line_start);
+        let indent = text[line.clone()].chars().take_while(|c| *c == ' ').count();
+        edits.push(Edit::delete(
+            line_start..line_start + indent.min(extra_indent),
+        ));
+        line_start = line.end + 1;
     }
     Some(edits)
 }

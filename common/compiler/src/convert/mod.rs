@@ -23,10 +23,7 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         convert_python(text)
     } else if has_key(text, &["dag", "steps"]) {
         convert_pipeline(&name, text)
-    } else if has_key(
-        text,
-        &Vec::from_iter(key_tables::CONFIGURATION.names().chain(["defaults"])),
-    ) {
+    } else if is_configuration(text) {
         convert_configuration(&name, text)
     } else if let Some(unresolved) = syntax_errors(&name, text) {
         Conversion {
@@ -37,10 +34,7 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         }
     } else {
         let summary = "not a pipeline or a configuration; parameter files need no conversion";
-        let unresolved = vec![ConversionNote {
-            lines: Vec::new(),
-            text: summary.to_owned(),
-        }];
+        let unresolved = vec![ConversionNote::without_lines(summary.to_owned())];
         Conversion {
             text: text.to_owned(),
             unresolved,
@@ -49,9 +43,16 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
     }
 }
 
+fn is_configuration(text: &str) -> bool {
+    // `magnus-config.yaml` has its services under `defaults`.
+    let keys = Vec::from_iter(key_tables::CONFIGURATION.names().chain(["defaults"]));
+    has_key(text, &keys)
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conversion {
     pub text: String,
+    /// The changes that were made to the text.
     pub translated: Vec<ConversionNote>,
     /// Issues that the user must resolve, each with the reason.
     pub unresolved: Vec<ConversionNote>,
@@ -64,4 +65,13 @@ pub struct ConversionNote {
     /// 1-based lines of the original file.
     pub lines: Vec<usize>,
     pub text: String,
+}
+
+impl ConversionNote {
+    fn without_lines(text: String) -> Self {
+        ConversionNote {
+            lines: Vec::new(),
+            text,
+        }
+    }
 }

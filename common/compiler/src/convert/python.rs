@@ -79,24 +79,24 @@ struct ImportRewriter<'a> {
 
 impl<'a> ImportRewriter<'a> {
     fn convert_line(&mut self, line: &'a str, line_start: usize) -> Vec<Unresolved> {
-        let start = line_start + line.len() - line.trim_start().len();
-        let verb = first_word(line);
-        let offset = start + verb.len();
-        let rest = &line[offset - line_start..];
+        let statement_start = line_start + leading_whitespace(line);
+        let keyword = first_word(line);
+        let rest_start = statement_start + keyword.len();
+        let rest = &line[rest_start - line_start..];
         let rest = rest.split(';').next().unwrap_or_default();
         let module = first_word(rest);
 
-        match verb {
+        match keyword {
             "from" | "import" if is_inside(module, PLUGINS) => {
                 let module = module.to_owned();
                 vec![Unresolved::Plugin { module }]
             }
             "from" if LEGACY_PACKAGES.iter().any(|old| is_inside(module, old)) => {
-                let module_start = offset + rest.len() - rest.trim_start().len();
-                self.convert_from(start, module_start, module)
+                let module_start = rest_start + leading_whitespace(rest);
+                self.convert_from(statement_start, module_start, module)
             }
             "from" => Vec::new(),
-            "import" => self.convert_import(rest, offset),
+            "import" => self.convert_import(rest, rest_start),
             _ => unknown_attributes(line, &self.packages)
                 .into_iter()
                 .map(|name| Unresolved::UnknownNames {
@@ -129,51 +129,47 @@ impl<'a> ImportRewriter<'a> {
     fn convert_import(&mut self, modules: &'a str, mut offset: usize) -> Vec<Unresolved> {
         let mut unresolved = Vec::new();
         for part in modules.split_inclusive(',') {
-            match import(part.trim_end_matches(','), offset, &mut self.packages) {
-                Ok(edit) => self.edits.extend(edit),
-                Err(reason) => unresolved.push(reason),
+            if let Err(reason) = self.convert_module(part.trim_end_matches(','), offset) {
+                unresolved.push(reason);
             }
             offset += part.len();
         }
         unresolved
     }
+
+    /// Converts one `MODULE` or `MODULE as NAME` of an `import`, and records the name it binds.
+    fn convert_module(&mut self, part: &'a str, offset: usize) -> Result<(), Unresolved> {
+        let module = first_word(part);
+        let alias = part.split_whitespace().nth(2);
+        let Some(old) = LEGACY_PACKAGES
+            .into_iter()
+            .find(|old| is_inside(module, old))
+        else {
+            return Ok(());
+        };
+
+        let new = match (&module[old.len()..], alias) {
+            (submodule @ ("" | ".sdk"), Some(_)) => format!("dagmar{submodule}"),
+            // The rest of the program refers to the module by its old name.
+            ("", None) => format!("dagmar as {old}"),
+            (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
+            _ => {
+                let module = module.to_owned();
+                return Err(Unresolved::PrivateModule { module });
+            }
+        };
+
+        self.packages.push(alias.unwrap_or(old));
+        let module_start = offset + leading_whitespace(part);
+        self.edits.push(Edit {
+            range: module_start..module_start + module.len(),
+            replacement: new,
+        });
+        Ok(())
+    }
 }
 
-/// Converts one `MODULE` or `MODULE as NAME` of an `import`, and adds its name to `packages`.
-fn import<'a>(
-    part: &'a str,
-    offset: usize,
-    packages: &mut Vec<&'a str>,
-) -> Result<Option<Edit>, Unresolved> {
-    let module = first_word(part);
-    let name = part.split_whitespace().nth(2);
-    let Some(old) = LEGACY_PACKAGES
-        .into_iter()
-        .find(|old| is_inside(module, old))
-    else {
-        return Ok(None);
-    };
-
-    let new = match (&module[old.len()..], name) {
-        (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
-        // The rest of the program refers to the module by its old name.
-        ("", None) => format!("dagmar as {old}"),
-        (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
-        _ => {
-            let module = module.to_owned();
-            return Err(Unresolved::PrivateModule { module });
-        }
-    };
-
-    packages.push(name.unwrap_or(old));
-    let offset = offset + part.len() - part.trim_start().len();
-    Ok(Some(Edit {
-        range: offset..offset + module.len(),
-        replacement: new,
-    }))
-}
-
-/// Each `NAME` of a `PACKAGE.NAME` in a line that `dagmar` does not have.
+/// Each `NAME` of a `PACKAGE.NAME` or `PACKAGE.sdk.NAME` in a line that `dagmar` does not have.
 fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
     let words = line.split(|c: char| !c.is_alphanumeric() && !"_.".contains(c));
     let dotted = words.filter_map(|word| word.split_once('.'));
@@ -202,41 +198,41 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
     let mut at = 0;
     while let Some(start) = text[at..].find(['#', '"', '\'']).map(|next| at + next) {
         let rest = &text[start..];
-        if rest.starts_with('#') {
-            at = start + rest.find('\n').unwrap_or(rest.len());
-            found.push(start..at);
-            continue;
-        }
-
-        let quote = &rest[..1];
-        let triple = quote.repeat(3);
-        let quote = if rest.starts_with(&triple) {
-            &triple
+        let length = if rest.starts_with('#') {
+            rest.find('\n').unwrap_or(rest.len())
         } else {
-            quote
+            string_length(rest)
         };
-
-        at = start + quote.len();
-        while at < text.len() && !text[at..].starts_with(quote) {
-            // An unterminated single-quoted string ends with its line.
-            if quote.len() == 1 && text[at..].starts_with('\n') {
-                break;
-            }
-            let length = if text[at..].starts_with('\\') { 2 } else { 1 };
-            at += text[at..]
-                .chars()
-                .take(length)
-                .map(char::len_utf8)
-                .sum::<usize>();
-        }
-        at = (at + quote.len()).min(text.len());
+        at = start + length;
         found.push(start..at);
     }
     found
 }
 
+/// The length in bytes, with quotes, of the string literal at the start of `text`.
+fn string_length(text: &str) -> usize {
+    let is_triple_quoted = text.starts_with("\"\"\"") || text.starts_with("'''");
+    let (quote, body) = text.split_at(if is_triple_quoted { 3 } else { 1 });
+
+    let mut is_escaped = false;
+    for (at, c) in body.char_indices() {
+        if is_escaped {
+            is_escaped = false;
+        } else if c == '\\' {
+            is_escaped = true;
+        } else if body[at..].starts_with(quote) {
+            return quote.len() + at + quote.len();
+        } else if c == '\n' && !is_triple_quoted {
+            // The string is unterminated, and ends with its line.
+            return quote.len() + at + 1;
+        }
+    }
+    text.len()
+}
+
 /// The names that an import statement takes from a module, as they are written there.
 struct ImportedNames {
+    /// The names that `dagmar` exports too.
     exported: Vec<String>,
     unknown: Vec<String>,
     /// The length of the statement after the module.
@@ -246,27 +242,26 @@ struct ImportedNames {
 impl ImportedNames {
     /// `rest` is the result of [`blank_non_code`] after the module.
     fn parse(rest: &str) -> ImportedNames {
-        let names = rest
+        let after_keyword = rest
             .trim_start()
             .strip_prefix("import")
             .unwrap_or_default()
             .trim_start();
+        let list_start = rest.len() - after_keyword.len();
 
         // Replace line continuations by as many spaces, so that offsets stay valid.
-        let before = rest.len() - names.len();
-        let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
-        let end = if names.starts_with('(') {
-            names.find(')').map_or(names.len(), |bracket| bracket + 1)
+        let joined = after_keyword.replace("\\\n", "  ").replace("\\\r\n", "   ");
+        let list = if joined.starts_with('(') {
+            joined.split_inclusive(')').next().unwrap_or_default()
         } else {
-            names
+            joined
                 .split(['\n', ';'])
                 .next()
                 .unwrap_or_default()
                 .trim_end()
-                .len()
         };
 
-        let names = names[..end]
+        let names = list
             .trim_matches(['(', ')'])
             .split(',')
             .map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -276,35 +271,44 @@ impl ImportedNames {
         ImportedNames {
             exported,
             unknown,
-            length: before + end,
+            length: list_start + list.len(),
         }
     }
 
     /// Imports from `dagmar` the names that it exports. The others stay in a separate statement.
-    fn import_from_dagmar(&self, text: &str, start: usize, offset: usize, module: &str) -> Edit {
-        let end = offset + module.len();
-        let new = "dagmar".to_owned();
+    fn import_from_dagmar(
+        &self,
+        text: &str,
+        statement_start: usize,
+        module_start: usize,
+        module: &str,
+    ) -> Edit {
+        let module_end = module_start + module.len();
         if self.unknown.is_empty() {
             return Edit {
-                range: offset..end,
-                replacement: new,
+                range: module_start..module_end,
+                replacement: "dagmar".to_owned(),
             };
         }
 
-        let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
-        let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
+        let line_start = text[..statement_start].rfind('\n').map_or(0, |at| at + 1);
+        let indent = text[line_start..statement_start].trim_start_matches(BYTE_ORDER_MARK);
         let exported = self.exported.join(", ");
         let unknown = self.unknown.join(", ");
-        let new = format!("{new} import {exported}\n{indent}from {module} import {unknown}");
+        let new = format!("dagmar import {exported}\n{indent}from {module} import {unknown}");
         Edit {
-            range: offset..end + self.length,
+            range: module_start..module_end + self.length,
             replacement: new,
         }
     }
 }
 
-fn first_word(name: &str) -> &str {
-    name.split_whitespace().next().unwrap_or_default()
+fn leading_whitespace(text: &str) -> usize {
+    text.len() - text.trim_start().len()
+}
+
+fn first_word(text: &str) -> &str {
+    text.split_whitespace().next().unwrap_or_default()
 }
 
 /// Whether the package exports this name: in its `__all__`, or as the module `names`.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use dagmar_common::graph::PythonFunction;
 
-use super::edits::{Edit, add, apply, remove, unwrap};
+use super::edits::{Edit, add_after, apply, remove, unnest};
 use super::{Conversion, ConversionNote, argo};
 use crate::compile_file;
-use crate::configuration::{Configuration, placeholders, read_configuration};
+use crate::configuration::{Configuration, dummy_variables, read_configuration};
 use crate::diagnostic::{Diagnostics, Report, Severity};
 use crate::source::{Source, SourceSpan};
 use crate::yaml::{self, Map, View, Yaml};
@@ -21,6 +21,7 @@ struct Rule {
     edits: fn(&str, Map<'_>) -> Vec<Edit>,
 }
 
+/// Applied in order, each to the text that the previous rule has left.
 const PIPELINE_RULES: [Rule; 8] = [
     Rule {
         summary: "renamed `as-is` to `stub`",
@@ -32,12 +33,12 @@ const PIPELINE_RULES: [Rule; 8] = [
     },
     Rule {
         summary: "removed `dag:` and moved its keys to the top level",
-        edits: unwrap_dag,
+        edits: unnest_dag,
     },
     Rule {
         summary: "removed `dag:` and moved its keys to the top level; added `import_as` and \
                   `convert_values`, so that the old imports and conversions keep working",
-        edits: unwrap_dag_with_its_defaults,
+        edits: unnest_dag_with_its_defaults,
     },
     Rule {
         summary: "renamed `max_attempts` to `retry`",
@@ -109,10 +110,9 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
         conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {
             let text = "kept `dag:` because the file has other top-level keys".to_owned();
-            conversion.unresolved.push(ConversionNote {
-                lines: Vec::new(),
-                text,
-            });
+            conversion
+                .unresolved
+                .push(ConversionNote::without_lines(text));
         }
     }
     conversion
@@ -122,10 +122,12 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
 pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     let read = |text: &str| {
         let files = [(path.to_owned(), text.to_owned())];
-        // The values come from the environment at run time.
-        read_configuration(&files, &placeholders(text))
+        // The real values of variables are only known at run time.
+        read_configuration(&files, &dummy_variables(text))
     };
 
+    // The Argo translation is not a rule, because it does change how Dagmar reads the file. It is
+    // kept if the result is valid YAML.
     let unchanged = Conversion {
         text: text.to_owned(),
         ..Conversion::default()
@@ -155,24 +157,31 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
         argo::add_store_placeholder(&mut conversion);
     }
 
+    conversion.unresolved.extend(ignored_options(path, text));
+    conversion
+}
+
+/// A note for each of the [`IGNORED_OPTIONS`] that a configuration sets.
+fn ignored_options(path: &str, text: &str) -> Vec<ConversionNote> {
+    let source = Source::new(path, text);
+    let mut found = Vec::new();
     for (option, reason) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
-            walk(root, &mut |map| {
-                lines.extend(map.get(option).map(|(key, _)| key.span.start))
+            visit_maps(root, &mut |map| {
+                if let Some((key, _)) = map.get(option) {
+                    lines.push(source.line_of(key.span.start));
+                }
             });
         });
-        let source = Source::new(path, text);
         if !lines.is_empty() {
-            let lines = lines
-                .into_iter()
-                .map(|start| source.line_of(start))
-                .collect();
-            let text = format!("`{option}` has no effect: {reason}");
-            conversion.unresolved.push(ConversionNote { lines, text });
+            found.push(ConversionNote {
+                lines,
+                text: format!("`{option}` has no effect: {reason}"),
+            });
         }
     }
-    conversion
+    found
 }
 
 impl Conversion {
@@ -189,10 +198,8 @@ impl Conversion {
             let new = apply(&self.text, edits);
             if is_equivalent(&new) {
                 self.text = new;
-                self.translated.push(ConversionNote {
-                    lines: Vec::new(),
-                    text: rule.summary.to_owned(),
-                });
+                self.translated
+                    .push(ConversionNote::without_lines(rule.summary.to_owned()));
             }
         }
     }
@@ -229,23 +236,24 @@ pub fn with_root<T: Default>(text: &str, visit: impl FnOnce(Yaml<'_>) -> T) -> T
         .unwrap_or_default()
 }
 
-pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
+pub fn visit_maps<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
     match node.view() {
         View::Map(map) => {
             visit(map);
             for (_, value) in map.iter() {
-                walk(value, visit);
+                visit_maps(value, visit);
             }
         }
         View::List(list) => {
             for item in list.iter() {
-                walk(item, visit);
+                visit_maps(item, visit);
             }
         }
         View::Scalar(_) | View::Invalid => {}
     }
 }
 
+/// The text of a scalar; empty for any other value.
 pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
     match value.view() {
         View::Scalar(scalar) => scalar.text,
@@ -277,6 +285,7 @@ fn groups<'t>(root: Map<'t>) -> Vec<Map<'t>> {
     groups
 }
 
+/// Those values of a mapping that are mappings themselves.
 pub fn maps_in<'t>(map: Map<'t>) -> Vec<Map<'t>> {
     map.iter().filter_map(|(_, value)| value.as_map()).collect()
 }
@@ -318,7 +327,7 @@ fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
     let commands = untyped.filter_map(|step| step.get("command"));
     let functions = commands.filter(|(_, value)| PythonFunction::is_path(text_of(*value).trim()));
     let typed = functions.map(|(key, value)| {
-        add(
+        add_after(
             text,
             key.span.start as usize,
             value.span().end as usize,
@@ -328,7 +337,7 @@ fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
     typed.collect()
 }
 
-fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
+fn unnest_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     let has_other_keys = root
         .iter()
         .any(|(key, _)| !["dag", "parameters"].contains(&key.value));
@@ -341,13 +350,14 @@ fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     let first = dag.as_map().and_then(|dag| dag.iter().next());
     let inner = first.map(|(first, _)| first.span.start as usize);
     inner
-        .and_then(|inner| unwrap(text, key.span.start as usize, inner))
+        .and_then(|inner| unnest(text, key.span.start as usize, inner))
         .unwrap_or_default()
 }
 
-/// The fallback for when [`unwrap_dag`] alone changes the graph: spells out what `dag:` implies.
-fn unwrap_dag_with_its_defaults(text: &str, root: Map<'_>) -> Vec<Edit> {
-    let mut edits = unwrap_dag(text, root);
+/// Like [`unnest_dag`], and spells out the defaults that `dag:` implies. This rule runs after that
+/// one, so it only finds `dag:` if removing the key without the defaults would change the graph.
+fn unnest_dag_with_its_defaults(text: &str, root: Map<'_>) -> Vec<Edit> {
+    let mut edits = unnest_dag(text, root);
     // The first edit deletes the `dag:` line. Put the defaults in its place.
     if let Some(first) = edits.first_mut() {
         let defaults = [

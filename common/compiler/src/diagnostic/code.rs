@@ -264,11 +264,12 @@ codes! {
     /// can refer to a parameter.
     LiteralReference = "E0220",
     fix: "Pass the parameter as a value of its own, and combine the values in the step.";
+
     /// The command of a cached step uses `$DAGMAR_RUN`, `$DAGMAR_TAG`, `$DAGMAR_STEP`, `$DAGMAR_ITEM`
     /// or `$DAGMAR_SCHEDULED_TIME`. They are not part of the cache key, so a hit can return a result that was
     /// computed with another value.
     UnkeyedVariable = "E0221",
-        fix: "Use a parameter instead, such as a map's `index_as`, or set `cache: false`.";
+    fix: "Use a parameter instead, such as a map's `index_as`, or set `cache: false`.";
 
     /// A step has `reuse`, but runs in a container or under an executor plugin, where each attempt
     /// starts a new process.
@@ -278,6 +279,7 @@ codes! {
 
 impl DiagnosticCode {
     pub fn is_warning(self) -> bool {
+        // All codes have four digits, so their texts compare like their numbers.
         self.as_str() >= "E0200"
     }
 

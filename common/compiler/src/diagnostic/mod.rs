@@ -78,7 +78,7 @@ struct Mark {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnostics {
     items: Vec<Diagnostic>,
-    /// The number of errors and warnings beyond [`DIAGNOSTICS_MAX`].
+    /// The number of diagnostics beyond [`DIAGNOSTICS_MAX`], indexed by [`Severity`].
     omitted: [usize; 2],
 }
 
@@ -199,7 +199,7 @@ pub(crate) struct Report<'a> {
     pub passed_names: BTreeMap<String, SourceSpan>,
     /// The file with the packages of the tasks that select no Python.
     pub packages_file: Option<String>,
-    /// The remaining budget of steps.
+    /// How many more steps the pipeline may have, including those of nested files.
     pub step_budget: usize,
     /// The lines of the program that generated the text.
     pub origins: Origins,
@@ -209,7 +209,9 @@ pub(crate) struct Report<'a> {
     pub nested_files: BTreeMap<String, Digest>,
     /// The secrets and files that Python modules request, cached by path.
     pub implicit_requests: BTreeMap<PathBuf, ImplicitRequests>,
+    /// Each diagnostic with its offset in the text, by which `finish` sorts them.
     diagnostics: Vec<(u32, Diagnostic)>,
+    /// The number of diagnostics beyond [`DIAGNOSTICS_MAX`], indexed by [`Severity`].
     omitted: [usize; 2],
     /// Diagnostics reported so far. The content of an anchor is read again for each alias, but its
     /// errors are reported once.
@@ -285,10 +287,8 @@ impl<'a> Report<'a> {
             return;
         }
 
-        if !self
-            .seen
-            .insert((pending.code, pending.span, pending.message.clone()))
-        {
+        let identity = (pending.code, pending.span, pending.message.clone());
+        if !self.seen.insert(identity) {
             return;
         }
 
@@ -333,7 +333,8 @@ impl<'a> Report<'a> {
             return (location, excerpts(self.source, marks));
         };
 
-        // A coordinator must not open a file that an untrusted text names.
+        // Without a file stack, the text may be untrusted input to a coordinator, which must not
+        // open the files that it names.
         let text = if self.files.is_some() {
             origin.text()
         } else {
@@ -343,7 +344,7 @@ impl<'a> Report<'a> {
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();
-        let line = SourceSpan::new(line.start + indent..line.end);
+        let statement = SourceSpan::new(line.start + indent..line.end);
         let location = SourceLocation {
             file: origin.file.clone(),
             line: origin.line,
@@ -351,7 +352,7 @@ impl<'a> Report<'a> {
         };
         (
             Some(location),
-            excerpts(&program, vec![LabeledSpan::primary(line)]),
+            excerpts(&program, vec![LabeledSpan::primary(statement)]),
         )
     }
 
@@ -412,59 +413,67 @@ impl LabeledSpan {
 fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
     let mut all: Vec<Excerpt> = Vec::new();
     for mark in marks {
-        let LabeledSpan {
-            span,
-            label,
-            is_primary,
-        } = mark;
-        let line = source.line_of(span.start);
-        let bounds = source.line_range(line);
-        if bounds.len() > EXCERPT_LINE_BYTES_MAX {
+        let line = source.line_of(mark.span.start);
+        if source.line_range(line).len() > EXCERPT_LINE_BYTES_MAX {
             continue;
         }
 
-        // Marks are cut at the end of their first line, so an error in a long mapping marks its
-        // start.
-        let start = (span.start as usize).min(bounds.end);
-        let range = start..(span.end as usize).clamp(start, bounds.end);
-        let near = all.iter_mut().find(|excerpt| {
-            let last = excerpt.first_line + excerpt.text.matches('\n').count();
-            line + EXCERPT_LINES_MAX >= excerpt.first_line && line <= last + EXCERPT_LINES_MAX
-        });
-        match near {
-            // Grow the excerpt to include this line. Marks are relative to the excerpt's start, so
-            // they shift if it grows upwards.
-            Some(excerpt) => {
-                let first = excerpt.first_line.min(line);
-                let last = (excerpt.first_line + excerpt.text.matches('\n').count()).max(line);
-                let old_start = source.line_range(excerpt.first_line).start;
-                let new_start = source.line_range(first).start;
-                for mark in &mut excerpt.marks {
-                    let shift = old_start - new_start;
-                    mark.range = mark.range.start + shift..mark.range.end + shift;
-                }
-
-                excerpt.first_line = first;
-                excerpt.text = source.text[new_start..source.line_range(last).end].to_owned();
-                let range = range.start - new_start..range.end - new_start;
-                excerpt.marks.push(Mark {
-                    range,
-                    label,
-                    is_primary,
-                });
-            }
-            None => all.push(Excerpt {
-                first_line: line,
-                text: source.text[bounds.clone()].to_owned(),
-                marks: vec![Mark {
-                    range: range.start - bounds.start..range.end - bounds.start,
-                    label,
-                    is_primary,
-                }],
-            }),
+        if let Some(excerpt) = all.iter_mut().find(|excerpt| excerpt.is_near(line)) {
+            excerpt.extend_to(source, line);
+            excerpt.add_mark(source, mark);
+        } else {
+            let mut excerpt = Excerpt::of_line(source, line);
+            excerpt.add_mark(source, mark);
+            all.push(excerpt);
         }
     }
     all
+}
+
+impl Excerpt {
+    fn of_line(source: &Source<'_>, line: usize) -> Self {
+        Excerpt {
+            first_line: line,
+            text: source.text[source.line_range(line)].to_owned(),
+            marks: Vec::new(),
+        }
+    }
+
+    fn last_line(&self) -> usize {
+        self.first_line + self.text.matches('\n').count()
+    }
+
+    fn is_near(&self, line: usize) -> bool {
+        line + EXCERPT_LINES_MAX >= self.first_line && line <= self.last_line() + EXCERPT_LINES_MAX
+    }
+
+    fn extend_to(&mut self, source: &Source<'_>, line: usize) {
+        let first_line = self.first_line.min(line);
+        let start = source.line_range(first_line).start;
+        let end = source.line_range(self.last_line().max(line)).end;
+
+        // Marks are relative to the start of the excerpt, so they shift if it grows upwards.
+        let shift = source.line_range(self.first_line).start - start;
+        for mark in &mut self.marks {
+            mark.range = mark.range.start + shift..mark.range.end + shift;
+        }
+        self.first_line = first_line;
+        self.text = source.text[start..end].to_owned();
+    }
+
+    /// Marks a span that starts within the excerpt. Only its first line is marked, so that an error
+    /// in a long mapping points at the start of the mapping.
+    fn add_mark(&mut self, source: &Source<'_>, mark: LabeledSpan) {
+        let line_end = source.line_range(source.line_of(mark.span.start)).end;
+        let start = (mark.span.start as usize).min(line_end);
+        let end = (mark.span.end as usize).clamp(start, line_end);
+        let excerpt_start = source.line_range(self.first_line).start;
+        self.marks.push(Mark {
+            range: start - excerpt_start..end - excerpt_start,
+            label: mark.label,
+            is_primary: mark.is_primary,
+        });
+    }
 }
 
 #[cfg(test)]

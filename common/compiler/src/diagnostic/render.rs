@@ -68,7 +68,8 @@ impl Diagnostics {
     }
 }
 
-/// Wraps text at spaces. Words longer than a line are not broken.
+/// Wraps text at spaces. Words longer than a line are not broken. Each line leaves room for
+/// `indent` columns, which the renderer fills.
 fn wrap(text: &str, indent: usize) -> String {
     let mut out = String::new();
     let mut width = indent;

@@ -8,7 +8,8 @@ use crate::source::{Source, SourceSpan};
 /// The key with which a program marks its output: `x-written-at: report.py:12`.
 pub(crate) const KEY: &str = "x-written-at";
 
-/// The origins in one text, innermost first.
+/// The marked mappings of one text, with their origins. The parser adds a mapping when it reaches
+/// its end, so the first entry that contains a position is the innermost one.
 #[derive(Debug, Default)]
 pub(crate) struct Origins(Vec<(SourceSpan, Origin)>);
 
@@ -20,7 +21,8 @@ pub(crate) struct Origin {
 }
 
 impl Origins {
-    /// Records the origin of a mapping. A value without a line number is a user's annotation.
+    /// Records the origin of a mapping whose [`KEY`] has the value `mark`. Anything but `FILE:LINE`
+    /// is ignored, because users are free to use keys that start with `x-`.
     pub fn add(&mut self, mapping: SourceSpan, mark: &str) {
         if let Some((file, number)) = mark.rsplit_once(':')
             && let Ok(line) = number.parse()

@@ -33,17 +33,21 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
         .file
         .and_then(|(file, text)| from_file(file, text))
         .unwrap_or_default();
-    // The values of an earlier run override the file, but not the sources below.
+    // The value of an earlier run overrides the file's, which therefore takes no effect. Variables
+    // and arguments in turn override the earlier run.
     for (name, _) in sources.inherited {
         given.remove(&**name);
     }
+
+    // No declarations are known here.
+    let is_declared = |_: &str| false;
     for prefix in PREFIXES {
         for (variable, text) in sources.environment {
-            let Some(name) = parameter::name_after_prefix(prefix, variable, |_| false) else {
+            let Some(name) = parameter::name_after_prefix(prefix, variable, is_declared) else {
                 continue;
             };
 
-            // Dagmar sets these variables for steps with strings in quotes, so remove the quotes.
+            // When Dagmar sets such a variable for a step, it quotes strings. Remove those quotes.
             let unquoted = ParameterKind::Text
                 .parse_variable(text)
                 .and_then(|parsed| parsed.as_text());

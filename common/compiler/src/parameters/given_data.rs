@@ -8,8 +8,9 @@ use dagmar_common::value::Value;
 
 /// A parameter in which the user has named data to upload.
 ///
-/// Only the compiler makes these, and it refuses a recorded value that names data. A value that is
-/// added to a compiled pipeline later is never read as a path.
+/// A client uploads only what a `GivenData` names, and only the compiler can construct one. So other
+/// values cannot make the client read a local file: the compiler rejects an earlier run's value that
+/// names one, and a value that is added after compilation has no `GivenData`.
 #[derive(Clone, Debug)]
 pub struct GivenData {
     parameter: Arc<str>,

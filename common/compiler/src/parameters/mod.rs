@@ -29,12 +29,13 @@ pub struct ParameterDeclarations {
     pub parameters: Vec<Parameter>,
     /// The location of each declaration; empty if unknown.
     pub locations: Vec<SourceLocation>,
-    /// False if errors in the file may hide some declarations.
+    /// Whether undeclared names are reported. False if errors in the file may hide declarations.
     pub is_exhaustive: bool,
 }
 
 impl ParameterDeclarations {
-    /// The declarations of a compiled graph. The caller judges undeclared names.
+    /// The declarations of a compiled graph. They are not marked as exhaustive, so it is up to the
+    /// caller to report values for undeclared names.
     pub fn of_graph(graph: &dagmar_common::graph::Graph) -> Self {
         ParameterDeclarations {
             parameters: graph.parameters.clone(),
@@ -54,8 +55,8 @@ pub struct ParameterSources<'a> {
     pub inherited: &'a [(Arc<str>, Value)],
     /// Arguments `name=value`.
     pub arguments: &'a [String],
-    /// What a Python pipeline has read from the file, the environment and the arguments. It
-    /// replaces their texts.
+    /// Values from the file, the environment and the arguments that a Python pipeline has already
+    /// converted to its own types. Those three sources are ignored for these names.
     pub converted: Option<&'a Map<String, Json>>,
     /// Whether an argument for an undeclared parameter is an error.
     pub rejects_undeclared: bool,
@@ -114,7 +115,7 @@ pub fn initial_values(
     }
 }
 
-/// The declarations, by name.
+/// The declarations by name, together with the inputs that are checked against them.
 struct DeclarationIndex<'a> {
     parameters: &'a [Parameter],
     locations: &'a [SourceLocation],
@@ -146,16 +147,22 @@ impl<'a> DeclarationIndex<'a> {
             .map(|position| &self.parameters[*position])
     }
 
-    /// The parameters of a partition have no type here, because its calendar reads them.
+    /// The type that a given value must have. It is `Any` for an undeclared name, and for the
+    /// parameters of a partition, which the partition's calendar parses later.
     fn kind_of(&self, name: &str) -> ParameterKind {
-        let parameter = self
-            .find(name)
-            .filter(|parameter| !parameter.is_bound || name == SCHEDULED_TIME_PARAMETER);
-        parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
+        let Some(parameter) = self.find(name) else {
+            return ParameterKind::Any;
+        };
+        let belongs_to_partition = parameter.is_bound && name != SCHEDULED_TIME_PARAMETER;
+        if belongs_to_partition {
+            ParameterKind::Any
+        } else {
+            parameter.kind
+        }
     }
 
     /// Whether `-p` or a program sets the parameter, overriding the environment and an earlier run.
-    fn is_given(&self, name: &str) -> bool {
+    fn is_set_by_caller(&self, name: &str) -> bool {
         let inputs = self.inputs;
         let mut arguments = inputs
             .arguments
@@ -174,7 +181,7 @@ impl<'a> DeclarationIndex<'a> {
     }
 
     /// Reports a name that the pipeline does not declare. A pipeline without declarations accepts
-    /// any name, unless it is a Python function.
+    /// any name, unless `rejects_undeclared` is set.
     fn check_declared(&self, name: &str, report: &mut Report<'_>) {
         if !self.is_exhaustive || self.find(name).is_some() {
             return;
@@ -186,9 +193,9 @@ impl<'a> DeclarationIndex<'a> {
             .filter(|name| !parameter::is_hidden(name))
             .collect();
         let suggestion = did_you_mean(name, names.iter().copied());
-        let is_own =
+        let is_declared_by_user =
             |declared: &Parameter| !declared.is_implicit && !parameter::is_hidden(&declared.name);
-        let declares_any = self.parameters.iter().any(is_own);
+        let declares_any = self.parameters.iter().any(is_declared_by_user);
         if self.inputs.rejects_undeclared || (self.inputs.is_unattended && declares_any) {
             let message = format!("the pipeline has no parameter {name}");
             let all = (!names.is_empty()).then(|| format!("its parameters: {}", names.join(", ")));
@@ -231,7 +238,7 @@ impl<'a> DeclarationIndex<'a> {
         }
     }
 
-    /// A remark on the declaration: ` (declared pipeline.yaml:4, default 4)`
+    /// A remark on the declaration: ` (declared at pipeline.yaml:4, default 4)`
     fn describe_declaration(&self, name: &str) -> String {
         let Some(position) = self.positions.get(name).copied() else {
             return String::new();
@@ -253,7 +260,7 @@ impl<'a> DeclarationIndex<'a> {
     }
 
     /// `parameter n must be an integer, found "abc" (declared at pipeline.yaml:4, default 4)`
-    fn mismatch(&self, name: &str, found: &str) -> String {
+    fn mismatch_message(&self, name: &str, found: &str) -> String {
         let expected = describe_kind(self.kind_of(name));
         let location = self.describe_declaration(name);
         format!("parameter {name} must be {expected}, found {found}{location}")

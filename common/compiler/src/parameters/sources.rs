@@ -66,7 +66,7 @@ pub(super) fn from_file(
         if let Some(typed) = typed {
             values.insert(name.value.into(), typed);
         } else {
-            let message = declared.mismatch(name.value, &sanitize(found.raw_json()));
+            let message = declared.mismatch_message(name.value, &sanitize(found.raw_json()));
             report.error(DiagnosticCode::ParameterType, value.span(), message);
         }
     }
@@ -81,7 +81,7 @@ pub(super) fn from_earlier_run(
 ) {
     for (name, recorded) in inherited {
         // A value that will be replaced must not cause an error, since `-p` is how to fix one.
-        if declared.is_converted(name) || declared.is_given(name) {
+        if declared.is_converted(name) || declared.is_set_by_caller(name) {
             continue;
         }
         let kind = declared.kind_of(name);
@@ -92,7 +92,7 @@ pub(super) fn from_earlier_run(
         };
 
         match typed {
-            // Checked last, because the conversion can turn any value into a path.
+            // Check the converted value: for a `file` parameter, even a number becomes a path.
             Some(value) if !named_data(kind, &value).is_empty() => {
                 report_untrusted_upload(name, report);
             }
@@ -100,7 +100,7 @@ pub(super) fn from_earlier_run(
                 values.insert(name.clone(), value);
             }
             None => {
-                let message = declared.mismatch(name, &sanitize(recorded.raw_json()));
+                let message = declared.mismatch_message(name, &sanitize(recorded.raw_json()));
                 let help =
                     format!("the value comes from the earlier run; replace it with `-p {name}=…`");
                 report
@@ -142,8 +142,10 @@ pub(super) fn from_environment(
                 .parse_variable(text)
                 .or_else(|| parse_input(kind, text))
             {
+                // A marker asks for an upload, so the value is never used. That is an error unless
+                // the caller replaces the value anyway.
                 Some(value) if has_markers(&value) => {
-                    if !declared.is_given(&name) {
+                    if !declared.is_set_by_caller(&name) {
                         report_untrusted_upload(&name, report);
                     }
                 }
@@ -151,7 +153,8 @@ pub(super) fn from_environment(
                     values.insert(name.into(), value);
                 }
                 None => {
-                    let message = declared.mismatch(&name, &format!("\"{}\"", sanitize(text)));
+                    let message =
+                        declared.mismatch_message(&name, &format!("\"{}\"", sanitize(text)));
                     let help = format!("the value comes from the environment variable {variable}");
                     report
                         .error(DiagnosticCode::ParameterType, None, message)
@@ -208,7 +211,7 @@ pub(super) fn from_arguments(
                 values.insert(name.into(), value);
             }
             None => {
-                let message = declared.mismatch(name, &format!("\"{}\"", sanitize(text)));
+                let message = declared.mismatch_message(name, &format!("\"{}\"", sanitize(text)));
                 report.error(DiagnosticCode::ParameterType, None, message);
             }
         }
@@ -245,7 +248,7 @@ pub(super) fn from_program(
                 values.insert(name.as_str().into(), typed);
             }
             None => {
-                let message = declared.mismatch(name, &sanitize(value.raw_json()));
+                let message = declared.mismatch_message(name, &sanitize(value.raw_json()));
                 report.error(DiagnosticCode::ParameterType, None, message);
             }
         }

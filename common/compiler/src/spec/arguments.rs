@@ -35,17 +35,19 @@ pub(super) fn read(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Vec<S
     Some(arguments)
 }
 
-/// Reads a literal or a `$name` under `key`.
+/// Reads a literal or a `$name`. `key` names the enclosing mapping in warnings, such as `with`.
 pub(super) fn read_entry(
     key: &str,
     entry: Field<'_>,
     report: &mut Report<'_>,
 ) -> Option<StepArgument> {
-    warn_about_literals(key, entry.value, true, report);
+    if !is_reference_or_escape(entry.value) {
+        warn_about_literals(key, entry.value, report);
+    }
     let value = to_value(entry.value, report)?;
     let name = entry.key.value.to_owned();
     let text = value.as_text().unwrap_or_default();
-    Some(match (source_in(&text), text.strip_prefix("$$")) {
+    Some(match (referenced_name(&text), text.strip_prefix("$$")) {
         (Some(from), _) => StepArgument::Parameter {
             name,
             from: from.to_owned(),
@@ -58,17 +60,22 @@ pub(super) fn read_entry(
     })
 }
 
+fn is_reference_or_escape(value: Yaml<'_>) -> bool {
+    let View::Scalar(scalar) = value.view() else {
+        return false;
+    };
+    referenced_name(scalar.text).is_some() || scalar.text.starts_with("$$")
+}
+
 /// Warns about text that its author probably expects to be substituted.
-fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: &mut Report<'_>) {
+fn warn_about_literals(key: &str, yaml: Yaml<'_>, report: &mut Report<'_>) {
     match yaml.view() {
         View::Scalar(scalar) => {
             let text = scalar.text;
             let starts_with_name = text
                 .strip_prefix('$')
                 .is_some_and(|rest| rest.starts_with(char::is_alphabetic));
-            let is_handled =
-                is_whole_value && (source_in(text).is_some() || text.starts_with("$$"));
-            if !is_handled && (starts_with_name || Template(text).placeholders().next().is_some()) {
+            if starts_with_name || Template(text).placeholders().next().is_some() {
                 report
                     .warning(
                         DiagnosticCode::LiteralReference,
@@ -82,12 +89,12 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
         }
         View::List(list) => {
             for element in list.iter() {
-                warn_about_literals(key, element, false, report);
+                warn_about_literals(key, element, report);
             }
         }
         View::Map(map) => {
             for (_, member) in map.iter() {
-                warn_about_literals(key, member, false, report);
+                warn_about_literals(key, member, report);
             }
         }
         View::Invalid => {}
@@ -95,7 +102,7 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
 }
 
 /// The name in `$name` or `${name}`, if that is the whole text.
-fn source_in(text: &str) -> Option<&str> {
+fn referenced_name(text: &str) -> Option<&str> {
     let rest = text.strip_prefix('$')?;
     let braced = rest
         .strip_prefix('{')
@@ -127,7 +134,7 @@ pub(super) fn references(
     }
     let mut spans = HashMap::new();
     for field in REFERRING_KEYS.iter().filter_map(|key| fields.get(key)) {
-        locate(field.value, REFERENCE_DEPTH_MAX, &mut spans);
+        collect_reference_spans(field.value, REFERENCE_DEPTH_MAX, &mut spans);
     }
 
     let located = |name: &str| Spanned {
@@ -137,24 +144,29 @@ pub(super) fn references(
     names.into_iter().map(located).collect()
 }
 
-fn locate<'t>(yaml: Yaml<'t>, depth: u32, spans: &mut HashMap<&'t str, SourceSpan>) {
+/// Records where each name is first referred to, at most `depth` levels below `yaml`.
+fn collect_reference_spans<'t>(
+    yaml: Yaml<'t>,
+    depth: u32,
+    spans: &mut HashMap<&'t str, SourceSpan>,
+) {
     match yaml.view() {
         View::Scalar(scalar) => {
             let names = Template(scalar.text)
                 .placeholders()
                 .map(|placeholder| placeholder.name());
-            for name in names.chain(source_in(scalar.text)) {
+            for name in names.chain(referenced_name(scalar.text)) {
                 spans.entry(name).or_insert(scalar.span);
             }
         }
         View::List(list) if depth > 0 => {
             for element in list.iter() {
-                locate(element, depth - 1, spans);
+                collect_reference_spans(element, depth - 1, spans);
             }
         }
         View::Map(map) if depth > 0 => {
             for (_, member) in map.iter() {
-                locate(member, depth - 1, spans);
+                collect_reference_spans(member, depth - 1, spans);
             }
         }
         _ => {}

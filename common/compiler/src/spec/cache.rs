@@ -38,7 +38,8 @@ pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &m
         return;
     }
 
-    // The cache depends on traces, so turning off tracing also turns off the cache.
+    // The cache depends on traces, so turning off tracing also turns off the cache. That is an
+    // error only if the same mapping turns the cache on.
     let was_cached = settings.cache.take().is_some();
     if was_cached && let Some(cache) = cache {
         let message = "`cache` cannot be combined with `trace: false`";
@@ -61,12 +62,16 @@ pub(super) fn apply(
     if task.cache.is_none() {
         return;
     }
-    if !task.guarantees.at_most_once {
-        return warn_of_unkeyed_variables(&task.function, fields, report);
+    if task.guarantees.at_most_once {
+        disable_cache(task, fields, report);
+    } else {
+        warn_of_unkeyed_variables(&task.function, fields, report);
     }
+}
 
-    // A cache hit would skip the side effects of an `idempotent: false` step. An inherited `cache`
-    // is reduced to tracing; the step's own `cache` is an error.
+/// A cache hit would skip the side effects of an `idempotent: false` step. An inherited `cache`
+/// is reduced to tracing; the step's own `cache` is an error.
+fn disable_cache(task: &mut Task, fields: &Fields<'_>, report: &mut Report<'_>) {
     task.cache = None;
     task.trace = true;
     if let Some(cache) = fields.get("cache") {
@@ -79,7 +84,7 @@ pub(super) fn apply(
     }
 }
 
-/// Options add to the `inherited` ones. None turns the cache off.
+/// Reads `cache` on top of the `inherited` policy. None if it is `false` or invalid.
 fn read_policy(
     field: Field<'_>,
     inherited: CachePolicy,

@@ -44,18 +44,7 @@ pub(crate) fn read(
         _ => {}
     }
 
-    let interpreter = step.get("python").filter(|field| names_interpreter(*field));
-    for key in interpreter.into_iter().chain(step.get("warm")) {
-        let message = format!(
-            "`{}` applies only to Python functions, not to shell commands",
-            key.key.value
-        );
-        let help = "add `command_type: python`, or put the interpreter in `command`";
-        report
-            .error(DiagnosticCode::SynonymousKeys, key.key.span, message)
-            .help(help);
-    }
-
+    reject_python_keys(step, report);
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "`shell` cannot be used when `command` is a list";
@@ -69,6 +58,20 @@ pub(crate) fn read(
         return None;
     }
     Some(Function::Process(command))
+}
+
+fn reject_python_keys(step: &Fields<'_>, report: &mut Report<'_>) {
+    let interpreter = step.get("python").filter(|field| names_interpreter(*field));
+    for field in interpreter.into_iter().chain(step.get("warm")) {
+        let message = format!(
+            "`{}` applies only to Python functions, not to shell commands",
+            field.key.value
+        );
+        let help = "add `command_type: python`, or put the interpreter in `command`";
+        report
+            .error(DiagnosticCode::SynonymousKeys, field.key.span, message)
+            .help(help);
+    }
 }
 
 const COMMAND_TYPES: [&str; 4] = ["shell", "python", "notebook", "python-lambda"];
@@ -140,25 +143,30 @@ pub(super) fn read_reducer(
             .help(help);
         return None;
     }
-    Some(python(path, defaults, true))
+    let function = PythonFunction {
+        is_reducer: true,
+        is_resident: false,
+        ..python_function(path, defaults)
+    };
+    Some(Function::Process(TaskCommand::Python(function)))
 }
 
 fn is_lambda(text: &str) -> bool {
     PythonFunction::is_lambda(text) && !text.contains('\0')
 }
 
-fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
-    Function::Process(TaskCommand::Python(PythonFunction {
+fn python_function(path: &str, defaults: &Defaults<'_>) -> PythonFunction {
+    PythonFunction {
         path: path.to_owned(),
         interpreter: defaults.python.clone(),
         import_as: defaults.import_as.clone(),
-        is_reducer,
+        is_reducer: false,
         cold_start: defaults.cold_start,
         warm_modules: defaults.warm_modules.clone(),
-        is_resident: defaults.is_resident && !is_reducer,
+        is_resident: defaults.is_resident,
         conversion: defaults.conversion,
         python_values: Vec::new(),
-    }))
+    }
 }
 
 fn read_function(
@@ -191,15 +199,13 @@ fn read_function(
         report.error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
     }
 
-    // Magnus's lambdas set parameters by returning a dictionary.
-    if kind == CommandType::Lambda && defaults.conversion == ValueConversion::Text {
-        let defaults = Defaults {
-            conversion: ValueConversion::All,
-            ..defaults.clone()
-        };
-        return Some(python(path, &defaults, false));
+    let mut function = python_function(path, defaults);
+    // Lambdas come from Magnus, where they set parameters by returning a dictionary. That needs the
+    // same conversions as in a Magnus file.
+    if kind == CommandType::Lambda && function.conversion == ValueConversion::Text {
+        function.conversion = ValueConversion::All;
     }
-    Some(python(path, defaults, false))
+    Some(Function::Process(TaskCommand::Python(function)))
 }
 
 fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Option<TaskCommand> {
@@ -212,7 +218,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
             None
         }
         View::Scalar(scalar) => {
-            if let Some(message) = validate_text("`command`", scalar.text, SCRIPT_BYTES_MAX) {
+            if let Some(message) = text_problem("`command`", scalar.text, SCRIPT_BYTES_MAX) {
                 report.error(DiagnosticCode::Command, scalar.span, message);
                 return None;
             }
@@ -237,7 +243,7 @@ fn read_argv(field: Field<'_>, list: List<'_>, report: &mut Report<'_>) -> Optio
         argv.push(text.to_owned());
 
         let subject = format!("element {} of `command`", index + 1);
-        if let Some(message) = validate_text(&subject, text, COMMAND_ARGUMENT_BYTES_MAX) {
+        if let Some(message) = text_problem(&subject, text, COMMAND_ARGUMENT_BYTES_MAX) {
             report.error(DiagnosticCode::Command, word.span(), message);
             is_valid = false;
         }
@@ -274,7 +280,7 @@ fn read_argument<'t>(word: Yaml<'t>, report: &mut Report<'_>) -> Option<&'t str>
     }
 }
 
-fn validate_text(subject: &str, text: &str, max: usize) -> Option<String> {
+fn text_problem(subject: &str, text: &str, max: usize) -> Option<String> {
     if text.contains('\0') {
         return Some(format!("{subject} contains a NUL character"));
     }

@@ -98,18 +98,12 @@ impl Defaults<'_> {
             merged.environment.container = read_image(field, report);
         }
         if let Some(field) = fields.get("python") {
-            // `python` is an environment to build, `false`, or the path of an interpreter. Each
-            // form clears what was inherited in another form.
-            (merged.python, merged.environment.python) = match field.value.view() {
-                View::Map(_) => (None, python_environment::read(field, report)),
-                _ if !names_interpreter(field) => (None, None),
-                _ => (read_path(field, report).or(merged.python), None),
-            };
+            read_python(field, &mut merged, report);
         }
 
         if let Some(names) = fields
             .get("import_as")
-            .and_then(|field| read_names(field, report))
+            .and_then(|field| read_module_names(field, report))
         {
             merged.import_as = names;
         }
@@ -145,6 +139,7 @@ pub(super) fn min_time_limit(a: Option<Span>, b: Option<Span>) -> Option<Span> {
     a.into_iter().chain(b).min()
 }
 
+/// Adds or replaces variables in `env`, which is sorted by name and stays sorted.
 fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     for (name, value) in map.iter() {
@@ -223,11 +218,30 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     Some(image.value.to_owned())
 }
 
+/// Reads an environment to build, the path of an interpreter, or `false`. Each form clears what was
+/// inherited in another form.
+fn read_python(field: Field<'_>, defaults: &mut Defaults<'_>, report: &mut Report<'_>) {
+    if let View::Map(_) = field.value.view() {
+        defaults.python = None;
+        defaults.environment.python = python_environment::read(field, report);
+    } else if names_interpreter(field) {
+        if let Some(path) = read_path(field, report) {
+            defaults.python = Some(path);
+        }
+        defaults.environment.python = None;
+    } else {
+        defaults.python = None;
+        defaults.environment.python = None;
+    }
+}
+
 /// Whether `python` names an interpreter, and is neither an environment to build nor `false`.
 pub fn names_interpreter(field: Field<'_>) -> bool {
     match field.value.view() {
         View::Scalar(scalar) => scalar.text != "false",
-        other => !matches!(other, View::Map(_)),
+        View::Map(_) => false,
+        // These are treated as a malformed path, and reported as such.
+        View::List(_) | View::Invalid => true,
     }
 }
 
@@ -269,7 +283,7 @@ fn read_warm_modules(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<St
 }
 
 /// Reads one name or a list of names of Python modules.
-fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
+fn read_module_names(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
     let items: Vec<_> = match field.value.view() {
         View::List(list) => list.iter().collect(),
         _ => vec![field.value],

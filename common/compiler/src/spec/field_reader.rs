@@ -30,7 +30,7 @@ fn is_rejected(key: &str, keys: &Keys) -> bool {
 }
 
 impl<'t> Fields<'t> {
-    /// Reports all keys that are not allowed in `owner`.
+    /// Reports all keys that are not in `keys`. `owner` names the mapping in messages: "a branch".
     pub fn read(map: Map<'t>, keys: Keys, owner: &str, report: &mut Report<'_>) -> Self {
         for (key, _) in map.iter().filter(|(key, _)| is_rejected(key.value, &keys)) {
             unknown_keys::reject(key, &keys, owner, report);
@@ -39,7 +39,8 @@ impl<'t> Fields<'t> {
     }
 
     /// True if an unknown key was reported that probably stands for `name`, which then need not be
-    /// reported as missing.
+    /// reported as missing. Also true if the key suggests that a task was meant to be another type of
+    /// step, which may not need `name` at all.
     pub fn has_misspelling_of(&self, name: &str) -> bool {
         let rejected = self
             .map
@@ -82,7 +83,8 @@ impl<'t> Fields<'t> {
             .unwrap_or_default()
     }
 
-    /// Returns whichever of two synonymous keys is present.
+    /// Returns whichever of two synonymous keys is present. If both are, reports an error and returns
+    /// the earlier one.
     pub fn either(&self, key: &str, synonym: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         match (self.get(key), self.get(synonym)) {
             (Some(first), Some(second)) => {

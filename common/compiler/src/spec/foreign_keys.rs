@@ -21,7 +21,7 @@ impl ForeignKey {
         self.words.split(' ')
     }
 
-    /// The YAML examples in the advice.
+    /// The YAML examples in the advice: its code spans of the form `key: value`.
     pub(crate) fn examples(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.advice
             .split('`')
@@ -30,12 +30,12 @@ impl ForeignKey {
             .filter(|span| span.contains(": "))
     }
 
-    /// The key of Dagmar that replaces these words, if there is one.
+    /// The key of Dagmar that replaces these words, which is the key of the first example.
     pub(crate) fn replacement(&self) -> Option<&'static str> {
         self.examples().next()?.split(':').next()
     }
 
-    /// The advice for a reader who is not in one of its tables.
+    /// The advice together with the place where it applies: "in a step, write …".
     pub fn located_advice(&self) -> String {
         match (self.tables, self.replacement()) {
             ([table, ..], Some(_)) => format!("{}, {}", table.location(), self.advice),

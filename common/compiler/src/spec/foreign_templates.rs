@@ -13,6 +13,9 @@ const TEMPLATE_BYTES_MAX: usize = 256;
 const WARNINGS_MAX: usize = 8;
 
 /// Names of the logical time, each with its equivalent in a pipeline with daily partitions.
+///
+/// In this table and those below, spaces separate the names of a row, and the first match counts. A
+/// name that ends with a dot is a namespace.
 const TIMES: &[(&str, &str)] = &[
     ("ds", "$day"),
     ("ds_nodash", "$(date -d $day +%Y%m%d)"),
@@ -38,8 +41,8 @@ const TIMES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Other names with their advice; the first match counts. A name that ends with a dot is a
-/// namespace, and `NAME` stands for the member that follows it.
+/// Other names with their advice, in which `NAME` stands for the member of the namespace: `city` in
+/// `params.city`.
 const VALUES: &[(&str, &str)] = &[
     (
         "params. dag_run.conf. inputs.parameters. workflow.parameters. var.value. var.json.",
@@ -111,14 +114,7 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
             Usage::Value => "; only `command` is expanded by a shell, so do this there",
         };
 
-        // Search the source for the template, because escapes and folded lines shift the offsets.
-        // If it is not found there, mark the whole scalar.
-        let start = scalar.span.start as usize;
-        let written = report.source.text.get(start..scalar.span.end as usize);
-        let offset = written
-            .and_then(|written| written.find(template))
-            .map(|at| start + at);
-        let span = offset.map_or(scalar.span, |at| SourceSpan::new(at..at + template.len()));
+        let span = span_in_source(report.source.text, scalar.span, template).unwrap_or(scalar.span);
         let message = format!(
             "`{}` is not expanded: it is a template of another tool",
             sanitize(template)
@@ -129,28 +125,40 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
     }
 }
 
+/// Finds a template in the source of its scalar. Its offset in the parsed text is of no use, because
+/// escapes and folded lines shift it.
+fn span_in_source(source: &str, scalar: SourceSpan, template: &str) -> Option<SourceSpan> {
+    let written = source.get(scalar.start as usize..scalar.end as usize)?;
+    let start = scalar.start as usize + written.find(template)?;
+    Some(SourceSpan::new(start..start + template.len()))
+}
+
 /// The templates in a line, each with its advice.
 fn templates(line: &str) -> impl Iterator<Item = (&str, String)> {
-    let escapes_from = python_format_start(line).unwrap_or(line.len());
-    line[..escapes_from]
+    let search_end = python_format_start(line).unwrap_or(line.len());
+    line[..search_end]
         .match_indices("{{")
-        .filter_map(move |(open, _)| {
-            let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
-            let close = open + pairs.position(|pair| pair == b"}}")?;
-            let expression = line[open + 2..close].trim_start_matches('-').trim();
-            let before = &line[..open];
-            if is_sed_pattern(before) {
-                return None;
-            }
+        .filter_map(move |(open, _)| template_at(line, open))
+}
 
-            if before.ends_with('$')
-                && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
-            {
-                return Some((&line[open - 1..close + 2], advice));
-            }
-            let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
-            Some((&line[open..close + 2], advice))
-        })
+/// The template whose `{{` is at the offset `open`, with its advice; None if it is not a known one.
+fn template_at(line: &str, open: usize) -> Option<(&str, String)> {
+    let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
+    let close = open + pairs.position(|pair| pair == b"}}")?;
+    // Jinja also has the form `{{- ds }}`.
+    let expression = line[open + 2..close].trim_start_matches('-').trim();
+    let before = &line[..open];
+    if is_sed_pattern(before) {
+        return None;
+    }
+
+    if before.ends_with('$')
+        && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
+    {
+        return Some((&line[open - 1..close + 2], advice));
+    }
+    let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
+    Some((&line[open..close + 2], advice))
 }
 
 /// The offset from which `{{` may be an escaped brace in a Python format string.
@@ -158,12 +166,15 @@ fn python_format_start(line: &str) -> Option<usize> {
     if line.contains(".format(") {
         return Some(0);
     }
-    line.match_indices('f').map(|(at, _)| at).find(|at| {
-        (*at == 0 || line[..*at].ends_with([' ', '(', '=', ',']))
-            && line[at + 1..]
-                .trim_start_matches('\\')
-                .starts_with(['"', '\''])
-    })
+    let starts_f_string = |at: &usize| {
+        let starts_word = *at == 0 || line[..*at].ends_with([' ', '(', '=', ',']);
+        // The quote may be escaped for the shell, as in `python -c "print(f\"…\")"`.
+        let rest = line[at + 1..].trim_start_matches('\\');
+        starts_word && rest.starts_with(['"', '\''])
+    };
+    line.match_indices('f')
+        .map(|(at, _)| at)
+        .find(starts_f_string)
 }
 
 /// True after the `s/` of sed, with which a command fills in a template itself.

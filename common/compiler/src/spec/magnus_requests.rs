@@ -61,25 +61,25 @@ pub(super) fn read(
         .chain(python_path)
         .collect();
 
-    let Some(first) = first_file(command, working_dir, &dirs) else {
+    let Some(entry) = entry_file(command, working_dir, &dirs) else {
         return ImplicitRequests::default();
     };
-    if let Some(cached) = report.implicit_requests.get(&first) {
+    if let Some(cached) = report.implicit_requests.get(&entry) {
         return cached.clone();
     }
 
-    let requests = scan(&first, &dirs, &defaults.secrets);
-    report.implicit_requests.insert(first, requests.clone());
+    let requests = scan(&entry, &dirs, &defaults.secrets);
+    report.implicit_requests.insert(entry, requests.clone());
     requests
 }
 
 /// The file with the code of a command, if that code uses the API of Magnus.
-fn first_file(command: &TaskCommand, working_dir: &Path, dirs: &[PathBuf]) -> Option<PathBuf> {
+fn entry_file(command: &TaskCommand, working_dir: &Path, dirs: &[PathBuf]) -> Option<PathBuf> {
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
     match command {
         TaskCommand::Python(function) if is_magnus(&function.import_as) => {
             let path = function.path.replace(':', ".");
-            dirs.iter().find_map(|dir| module(dir, &path))
+            dirs.iter().find_map(|dir| module_file(dir, &path))
         }
         TaskCommand::Notebook(notebook) if is_magnus(&notebook.import_as) => {
             Some(working_dir.join(&notebook.path))
@@ -89,10 +89,10 @@ fn first_file(command: &TaskCommand, working_dir: &Path, dirs: &[PathBuf]) -> Op
 }
 
 /// Collects the requests of a file and of the modules in `dirs` that it imports.
-fn scan(first: &Path, dirs: &[PathBuf], source: &SecretSource) -> ImplicitRequests {
+fn scan(entry: &Path, dirs: &[PathBuf], source: &SecretSource) -> ImplicitRequests {
     let mut requests = ImplicitRequests::default();
-    let mut seen = BTreeSet::from([first.to_owned()]);
-    let mut queue = VecDeque::from([first.to_owned()]);
+    let mut seen = BTreeSet::from([entry.to_owned()]);
+    let mut queue = VecDeque::from([entry.to_owned()]);
     while let Some(path) = queue.pop_front() {
         let Some(text) = read_code(&path) else {
             continue;
@@ -133,67 +133,82 @@ fn resolve_import(name: &str, importer: &Path, dirs: &[PathBuf]) -> Option<PathB
     let relative_name = name.trim_start_matches('.');
     let levels_up = name.len() - relative_name.len();
     if levels_up == 0 {
-        return dirs.iter().find_map(|dir| module(dir, name));
+        return dirs.iter().find_map(|dir| module_file(dir, name));
     }
     let package = importer.ancestors().nth(levels_up)?;
-    module(package, relative_name)
+    module_file(package, relative_name)
 }
 
 impl ImplicitRequests {
     fn add(&mut self, text: &str, source: &SecretSource) {
-        for name in calls(text, "get_secret", "secret_name") {
-            match name {
-                Some(name) => {
+        for argument in first_arguments(text, "get_secret", "secret_name") {
+            match argument {
+                Argument::Literal(name) => {
                     if is_env_name(name) {
                         self.secrets.insert(name.to_owned());
                     }
                 }
-                // The code computes the name, usually from string literals near the call. Querying
-                // an external source for each of them would be slow.
-                None if source.is_external() => {}
-                None => {
-                    for name in text.split(['"', '\'']) {
-                        if PythonFunction::is_identifier(name)
-                            && is_env_name(name)
-                            && !LOGIN_VARIABLES.contains(&name)
-                        {
-                            self.secrets.insert(name.to_owned());
-                        }
-                    }
-                }
+                // Querying an external source for every guess would be slow.
+                Argument::Unknown if source.is_external() => {}
+                Argument::Unknown => self.guess_secrets(text),
             }
         }
 
-        for literal in calls(text, "get_from_catalog", "name") {
-            // A computed name can refer to any file.
-            let pattern = literal.unwrap_or("**");
+        for argument in first_arguments(text, "get_from_catalog", "name") {
+            let pattern = match argument {
+                Argument::Literal(pattern) => pattern,
+                Argument::Unknown => "**",
+            };
             if PathPattern::validate(pattern).is_ok() {
                 self.files.insert(pattern.to_owned());
             }
         }
     }
-}
 
-/// The first argument of each call of a function; None if it is not a string literal. An aliased
-/// import counts as such a call.
-fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t str>> {
-    let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let uses = text
-        .match_indices(function)
-        .filter(|(at, _)| !text[..*at].ends_with(is_word));
-    let calls = uses.filter_map(|(at, _)| {
-        let rest = text[at + function.len()..].trim_start();
-        match rest.strip_prefix('(') {
-            Some(rest) => Some(literal(rest.trim_start(), argument)),
-            None => rest.starts_with("as ").then_some(None),
+    /// Adds each string in the code that could name a secret. A computed name is usually one of them,
+    /// as in `for name in ["A", "B"]: get_secret(name)`.
+    fn guess_secrets(&mut self, text: &str) {
+        for name in text.split(['"', '\'']) {
+            if PythonFunction::is_identifier(name)
+                && is_env_name(name)
+                && !LOGIN_VARIABLES.contains(&name)
+            {
+                self.secrets.insert(name.to_owned());
+            }
         }
-    });
-    calls.collect()
+    }
 }
 
-fn literal<'t>(text: &'t str, argument: &str) -> Option<&'t str> {
+enum Argument<'t> {
+    Literal(&'t str),
+    /// The value is only known at run time.
+    Unknown,
+}
+
+/// The first argument of each call of `function`, which may be passed as `keyword=…`.
+fn first_arguments<'t>(text: &'t str, function: &str, keyword: &str) -> Vec<Argument<'t>> {
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    let mut found = Vec::new();
+    for (at, _) in text.match_indices(function) {
+        if text[..at].ends_with(is_word) {
+            continue;
+        }
+        let rest = text[at + function.len()..].trim_start();
+        if let Some(arguments) = rest.strip_prefix('(') {
+            let literal = leading_literal(arguments.trim_start(), keyword);
+            found.push(literal.map_or(Argument::Unknown, Argument::Literal));
+        } else if rest.starts_with("as ") {
+            // The function is imported under another name, whose calls this search does not find.
+            found.push(Argument::Unknown);
+        }
+    }
+    found
+}
+
+/// The first argument in a list of arguments, if it is just a string literal without escapes.
+fn leading_literal<'t>(text: &'t str, keyword: &str) -> Option<&'t str> {
     let named = text
-        .strip_prefix(argument)
+        .strip_prefix(keyword)
         .and_then(|rest| rest.trim_start().strip_prefix('='));
     let text = named.unwrap_or(text).trim_start();
     let quote = text
@@ -210,6 +225,7 @@ fn imports(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut start = 0;
     for line in text.split_inclusive('\n') {
+        // Look beyond the end of the line, because names in parentheses can span several lines.
         let rest = text[start..].trim_start_matches([' ', '\t']);
         start += line.len();
 
@@ -243,8 +259,9 @@ fn first_words(names: &str, prefix: &str) -> Vec<String> {
     names.map(|name| format!("{prefix}{name}")).collect()
 }
 
-/// The file of a module in a directory. `name` may end with attributes of the module.
-fn module(dir: &Path, name: &str) -> Option<PathBuf> {
+/// The file of a module in a directory. `name` may end with attributes of the module, so for `a.b.c`
+/// this tries `a/b/c`, then `a/b`, then `a`.
+fn module_file(dir: &Path, name: &str) -> Option<PathBuf> {
     let name = name.trim_end_matches(".*");
     if !PythonFunction::is_module(name) {
         return None;

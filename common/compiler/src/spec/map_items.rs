@@ -16,14 +16,14 @@ use crate::source::Spanned;
 use crate::yaml::{View, to_value};
 
 /// The parameters that a map reads.
-type Sources<'t> = Vec<Spanned<&'t str>>;
+type UsedParameters<'t> = Vec<Spanned<&'t str>>;
 
 pub(super) fn read<'t>(
     map: &CompositeReader<'_, 't>,
     report: &mut Report<'_>,
-) -> Option<(MapItems, Sources<'t>)> {
+) -> Option<(MapItems, UsedParameters<'t>)> {
     let fields = map.fields;
-    let mut sources = Vec::new();
+    let mut used_parameters = Vec::new();
     let matrix = fields.get("matrix");
     let batch = fields.get("batch");
     let source = match (matrix, fields.get("iterate_on")) {
@@ -35,12 +35,14 @@ pub(super) fn read<'t>(
                 .help("make the list a key of the matrix");
             None
         }
-        (Some(matrix), None) => read_matrix(matrix, &mut sources, report).map(ItemSource::Matrix),
+        (Some(matrix), None) => {
+            read_matrix(matrix, &mut used_parameters, report).map(ItemSource::Matrix)
+        }
         (None, _) => {
             let name = map
                 .required("iterate_on", report)
                 .and_then(|field| read_parameter_name(field, report));
-            sources.extend(name);
+            used_parameters.extend(name);
             name.map(|name| ItemSource::Parameter(name.value.to_owned()))
         }
     };
@@ -63,7 +65,8 @@ pub(super) fn read<'t>(
         .and_then(|field| field.unsigned(1, u32::MAX.into(), report))
         .map(|size| size as u32);
 
-    // After an error in one of the optional keys, the errors in the branch are still reported.
+    // Only an invalid source discards the map. After any other error it is kept, so that later
+    // stages still check its branch.
     Some((
         MapItems {
             source: source?,
@@ -71,13 +74,13 @@ pub(super) fn read<'t>(
             batch,
             iterate_as,
         },
-        sources,
+        used_parameters,
     ))
 }
 
 fn read_matrix<'t>(
     matrix: Field<'t>,
-    sources: &mut Sources<'t>,
+    used_parameters: &mut UsedParameters<'t>,
     report: &mut Report<'_>,
 ) -> Option<Vec<Dimension>> {
     let keys = matrix.map(report)?;
@@ -91,7 +94,7 @@ fn read_matrix<'t>(
     let mut is_valid = true;
     for (key, value) in keys.iter() {
         is_valid &= check_parameter_name(key, report);
-        match read_values(Field { key, value }, sources, report) {
+        match read_values(Field { key, value }, used_parameters, report) {
             Some(values) => dimensions.push(Dimension {
                 key: key.value.to_owned(),
                 values,
@@ -104,7 +107,7 @@ fn read_matrix<'t>(
 
 fn read_values<'t>(
     field: Field<'t>,
-    sources: &mut Sources<'t>,
+    used_parameters: &mut UsedParameters<'t>,
     report: &mut Report<'_>,
 ) -> Option<DimensionValues> {
     match field.value.view() {
@@ -114,7 +117,7 @@ fn read_values<'t>(
                 value: &scalar.text[1..],
                 span: scalar.span,
             };
-            sources.push(name);
+            used_parameters.push(name);
             check_parameter_name(name, report)
                 .then(|| DimensionValues::Parameter(name.value.to_owned()))
         }
@@ -134,7 +137,8 @@ fn check_glob(glob: Spanned<&str>, report: &mut Report<'_>) -> Option<String> {
     Some(glob.value.to_owned())
 }
 
-/// Rejects a name that two keys give to the steps of an item.
+/// The keys of `matrix`, `iterate_as` and `index_as` each name a parameter of the branch. Rejects a
+/// name that is used twice.
 pub(super) fn reject_duplicate_names(fields: &Fields<'_>, report: &mut Report<'_>) {
     let matrix = fields.get("matrix").and_then(|field| field.value.as_map());
     let keys = matrix.into_iter().flat_map(|keys| keys.iter());
@@ -162,42 +166,38 @@ pub(super) fn read_allowance(
     fields: &Fields<'_>,
     report: &mut Report<'_>,
 ) -> Option<FailureAllowance> {
-    let name = fields.get("failures_as");
+    let failures_as = fields.get("failures_as");
     let Some(field) = fields.get("allow_failures") else {
-        if let Some(name) = name
+        if let Some(failures_as) = failures_as
             && !fields.has_misspelling_of("allow_failures")
         {
             let message = "`failures_as` needs `allow_failures`";
             let help = "add `allow_failures: all`, or the number of items that may fail";
             report
-                .error(DiagnosticCode::MissingKey, name.key.span, message)
+                .error(DiagnosticCode::MissingKey, failures_as.key.span, message)
                 .help(help);
         }
         return None;
     };
 
-    // `Some(None)` is no limit, and `None` is an invalid value.
+    let is_unlimited = matches!(field.value.view(), View::Scalar(scalar) if scalar.text == "all");
     let max = match field.value.view() {
         View::Invalid => return None,
-        View::Scalar(scalar) if scalar.text == "all" => Some(None),
-        View::Scalar(scalar) => scalar
-            .unsigned()
-            .and_then(|max| u32::try_from(max).ok())
-            .map(Some),
+        View::Scalar(scalar) => scalar.unsigned().and_then(|max| u32::try_from(max).ok()),
         View::List(_) | View::Map(_) => None,
     };
-
-    if max.is_none() {
+    let is_valid = is_unlimited || max.is_some();
+    if !is_valid {
         let found = describe_value(field.value);
         let message = format!("`allow_failures` must be a number of items or `all`, found {found}");
         report.error(DiagnosticCode::Number, field.span(), message);
     }
 
-    let name = name
+    let name = failures_as
         .and_then(|field| read_parameter_name(field, report))
         .map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
-    Some(FailureAllowance {
-        max: max?,
+    is_valid.then(|| FailureAllowance {
+        max,
         failures_as: name.to_owned(),
     })
 }

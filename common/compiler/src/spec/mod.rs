@@ -97,7 +97,7 @@ pub(crate) struct NeedsSpec<'t> {
 #[derive(Debug)]
 pub(crate) struct ConditionSpec {
     pub span: SourceSpan,
-    /// None: `enabled: false`.
+    /// The expression; None if the step has `enabled: false`.
     pub when: Option<String>,
     pub references: References,
 }
@@ -207,6 +207,12 @@ impl<'t> StepSpec<'t> {
         condition
             .flat_map(|condition| &condition.references.steps)
             .map(String::as_str)
+    }
+}
+
+impl<'t> BranchSpec<'t> {
+    fn unnamed(body: BodySpec<'t>) -> Self {
+        BranchSpec { name: "", body }
     }
 }
 

@@ -9,7 +9,9 @@ use super::field_reader::{Field, Fields};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 
 const SUFFIX: &str = ".ipynb";
-const OUTPUT_TAG: &str = "magnus_output";
+const DEFAULT_OUTPUT_TAG: &str = "magnus_output";
+/// The path and the output path share one limit in a graph, and by default both contain the stem.
+const STEM_BYTES_LIMIT: usize = COMMAND_ARGUMENT_BYTES_MAX / 2;
 
 pub(crate) fn read(
     field: Field<'_>,
@@ -22,8 +24,8 @@ pub(crate) fn read(
         .value
         .trim()
         .strip_suffix(SUFFIX)
-        .filter(|stem| !stem.is_empty());
-    let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_ARGUMENT_BYTES_MAX / 2) else {
+        .filter(|stem| !stem.is_empty() && stem.len() < STEM_BYTES_LIMIT);
+    let Some(stem) = stem else {
         let message = format!("invalid notebook path `{}`", sanitize(path.value));
         let help = "the path must end with `.ipynb`";
         report
@@ -53,7 +55,7 @@ pub(crate) fn read(
     Some(Function::Process(TaskCommand::Notebook(Notebook {
         path: format!("{stem}{SUFFIX}"),
         output_path,
-        output_tag: tag.map_or_else(|| OUTPUT_TAG.to_owned(), |tag| tag.value.to_owned()),
+        output_tag: tag.map_or_else(|| DEFAULT_OUTPUT_TAG.to_owned(), |tag| tag.value.to_owned()),
         interpreter: defaults.python.clone(),
         import_as: defaults.import_as.clone(),
         conversion: defaults.conversion,

@@ -86,7 +86,7 @@ pub(crate) fn parse_input(kind: ParameterKind, text: &str) -> Option<Value> {
 }
 
 /// Reads a value as its declared type; None if it does not match. The type also disambiguates plain
-/// scalars: `1.10` can be a string, and `1e5` a number.
+/// scalars: `1.10` can be a string, and `1e5` a number. `value` is `yaml` as read without a type.
 pub(crate) fn read_typed(kind: ParameterKind, yaml: Yaml<'_>, value: Value) -> Option<Value> {
     match yaml.view() {
         _ if accepts_input(kind, &value) => Some(value),
@@ -107,17 +107,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
         if !check_parameter_name(name, report) {
             continue;
         }
-        if parameter::is_reserved(name.value) {
-            let message = format!(
-                "parameter `{}` is not exported to steps because the variable name is reserved",
-                name.value
-            );
-            let help = format!("read it from `DAGMAR_PRM_{}` or from the file", name.value);
-            let help = format!("{help} `$DAGMAR_PARAMETERS`");
-            report
-                .warning(DiagnosticCode::HiddenParameter, name.span, message)
-                .help(help);
-        }
+        warn_if_reserved(name, report);
 
         parameters.extend(match value.view() {
             // Read `{defualt: 3}` as a declaration too, so that the typo is reported instead of
@@ -139,6 +129,22 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     parameters
 }
 
+fn warn_if_reserved(name: Spanned<&str>, report: &mut Report<'_>) {
+    if parameter::is_reserved(name.value) {
+        let message = format!(
+            "parameter `{}` is not exported to steps because the variable name is reserved",
+            name.value
+        );
+        let help = format!(
+            "read it from `DAGMAR_PRM_{}` or from the file `$DAGMAR_PARAMETERS`",
+            name.value
+        );
+        report
+            .warning(DiagnosticCode::HiddenParameter, name.span, message)
+            .help(help);
+    }
+}
+
 pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let is_name = parameter::is_name(name.value);
     if !is_name {
@@ -152,23 +158,23 @@ pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>)
 
 /// True for a declaration, false for a mapping that is itself the value.
 fn is_declaration(map: Map<'_>) -> bool {
-    let mut is_empty = true;
-    let mut has_only_known_keys = true;
-    for (key, value) in map.iter() {
-        is_empty = false;
-        has_only_known_keys &= key_tables::PARAMETER.has(key.value);
-        if key.value == "default" || (key.value == "type" && is_kind(value)) {
-            return true;
-        }
+    let has_default_or_type = map.iter().any(|(key, value)| match key.value {
+        "default" => true,
+        "type" => is_type_name(value),
+        _ => false,
+    });
+    if has_default_or_type {
+        return true;
     }
-    has_only_known_keys && !is_empty
+    let keys: Vec<&str> = map.iter().map(|(key, _)| key.value).collect();
+    !keys.is_empty() && keys.iter().all(|key| key_tables::PARAMETER.has(key))
 }
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
 fn is_misspelled(map: Map<'_>) -> bool {
     map.iter().any(
         |(key, value)| match nearest(key.value, key_tables::PARAMETER.names()) {
-            Some("type") => is_kind(value),
+            Some("type") => is_type_name(value),
             Some("default") => true,
             _ => false,
         },
@@ -181,7 +187,7 @@ fn check_templates(default: Yaml<'_>, report: &mut Report<'_>) {
     }
 }
 
-fn is_kind(value: Yaml<'_>) -> bool {
+fn is_type_name(value: Yaml<'_>) -> bool {
     match value.view() {
         View::Scalar(scalar) => KINDS.iter().any(|(word, _)| *word == scalar.text),
         _ => false,
@@ -194,7 +200,9 @@ fn read_declaration<'t>(
     report: &mut Report<'_>,
 ) -> Option<ParameterSpec<'t>> {
     let fields = Fields::read(map, key_tables::PARAMETER, "a parameter", report);
-    let default = match fields.get("default") {
+    // The type may have to be inferred from the default or the choices, so read those without a type
+    // first, and convert them once it is known.
+    let untyped_default = match fields.get("default") {
         Some(field) => {
             check_templates(field.value, report);
             Some((field, to_value(field.value, report)?))
@@ -204,21 +212,21 @@ fn read_declaration<'t>(
         None => None,
     };
 
-    let choices = match fields.get("choices") {
+    let untyped_choices = match fields.get("choices") {
         Some(field) => read_choices(field, report)?,
         None => Vec::new(),
     };
-    let kind = match (fields.get("type"), &default) {
+    let kind = match (fields.get("type"), &untyped_default) {
         (Some(field), _) => read_kind(field, report)?,
         (None, Some((_, value))) => ParameterKind::of(value),
-        (None, None) => common_kind(&choices),
+        (None, None) => common_kind(&untyped_choices),
     };
 
-    let choices = choices
+    let choices = untyped_choices
         .into_iter()
         .map(|(yaml, value)| typed_choice(name.value, kind, yaml, value, report))
         .collect::<Option<Vec<Value>>>()?;
-    let default = match default {
+    let default = match untyped_default {
         Some((field, value)) => Some(typed_default(
             name.value, kind, field, value, &choices, report,
         )?),

@@ -6,7 +6,7 @@ use super::field_reader::Field;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 
-/// Adds the names of a file or a step to those that it has inherited.
+/// Reads `pass_env` of a file or a step, and adds its names to the inherited ones in `passed`.
 pub(super) fn read(field: Field<'_>, passed: &mut PassedVariables, report: &mut Report<'_>) {
     let Some(list) = field.list(report) else {
         return;
@@ -33,13 +33,15 @@ pub(super) fn read(field: Field<'_>, passed: &mut PassedVariables, report: &mut 
     passed.extend(&own);
 }
 
+/// Returns whether the variable may be passed, and reports an error if not.
 fn check_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let inherited = report.inherited_variables.as_ref();
+    let is_inherited = inherited.is_some_and(|passed| passed.contains(name.value));
     let help = if !PassedVariables::is_exact_name(name.value) {
         "list exact names, such as `MODEL_NAME`; to set a value, use `env`"
     } else if PassedVariables::is_reserved(name.value) {
         "remove it; Dagmar decides which value each step gets"
-    } else if report.is_dynamic && !inherited.is_some_and(|passed| passed.contains(name.value)) {
+    } else if report.is_dynamic && !is_inherited {
         "add it to `pass_env` of the top-level pipeline, since variables are read before steps are \
          generated"
     } else {

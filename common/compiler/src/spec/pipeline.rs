@@ -3,7 +3,7 @@
 //! Two layouts are accepted: Dagmar's, with `steps` at the top level, and that of Magnus and
 //! runnable, with the same keys under `dag:`. The second also selects the defaults of those tools.
 
-use dagmar_common::graph::{StepNameError, check_step_name};
+use dagmar_common::graph::{SecretSource, StepNameError, check_step_name};
 use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
 use super::defaults::Defaults;
@@ -15,6 +15,12 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::nearest;
 use crate::yaml::{Map, View, Yaml};
+
+#[derive(Clone, Copy)]
+enum FileLayout {
+    Dagmar,
+    Magnus,
+}
 
 /// Reads a pipeline; None if there is nothing to compile.
 pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<PipelineSpec<'t>> {
@@ -47,7 +53,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             start: top.span.start,
             end: top.span.start,
         };
-        return read_pipeline(start, &fields, fields.get("parameters"), false, report);
+        return read_pipeline(
+            start,
+            &fields,
+            fields.get("parameters"),
+            FileLayout::Dagmar,
+            report,
+        );
     };
 
     warn_beside_dag(top, report);
@@ -67,7 +79,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         }
         (inside, outside) => inside.or(outside),
     };
-    read_pipeline(key.span, &fields, parameters, true, report)
+    read_pipeline(key.span, &fields, parameters, FileLayout::Magnus, report)
 }
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
@@ -87,11 +99,13 @@ fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
     None
 }
 
+/// A missing `steps` is reported at `span`. `parameters` is separate from `fields`, because the
+/// Magnus layout also allows that key outside `dag`.
 fn read_pipeline<'t>(
     span: SourceSpan,
     fields: &Fields<'t>,
     parameters: Option<Field<'t>>,
-    is_magnus: bool,
+    layout: FileLayout,
     report: &mut Report<'_>,
 ) -> Option<PipelineSpec<'t>> {
     let mut text = |key: &str| {
@@ -109,42 +123,7 @@ fn read_pipeline<'t>(
     let result = fields
         .get("result")
         .and_then(|field| result::read(field, report));
-    let sections = fields.get("sections").and_then(|field| field.map(report));
-    let defaults = if is_magnus {
-        Defaults::magnus()
-    } else {
-        Defaults {
-            conversion: report.value_defaults.conversion,
-            ..Defaults::default()
-        }
-    };
-
-    let own_secrets = fields.get("secrets");
-    if report.is_dynamic
-        && let Some(own_secrets) = own_secrets
-    {
-        let message = "a generated section cannot set its own secrets provider";
-        let help = "remove `secrets`, or move it to the pipeline file";
-        report
-            .error(DiagnosticCode::UnknownKey, own_secrets.key.span, message)
-            .help(help);
-    }
-
-    let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
-    let secrets = report
-        .configuration
-        .secrets()
-        .or(own_secrets)
-        .unwrap_or_default();
-    let caching = report.cache_defaults.clone();
-    let defaults = Defaults {
-        sections,
-        secrets,
-        caching,
-        ..defaults
-    }
-    .with_project_packages(fields, report)
-    .with_overrides(fields, report);
+    let defaults = read_defaults(fields, layout, report);
     let root = read_section(span, fields, &defaults, report)?;
     Some(PipelineSpec {
         name,
@@ -156,6 +135,51 @@ fn read_pipeline<'t>(
         result,
         root,
     })
+}
+
+/// Reads the top-level keys that all steps inherit.
+fn read_defaults<'t>(
+    fields: &Fields<'t>,
+    layout: FileLayout,
+    report: &mut Report<'_>,
+) -> Defaults<'t> {
+    let sections = fields.get("sections").and_then(|field| field.map(report));
+    let built_in = match layout {
+        FileLayout::Magnus => Defaults::magnus(),
+        FileLayout::Dagmar => Defaults {
+            conversion: report.value_defaults.conversion,
+            ..Defaults::default()
+        },
+    };
+    Defaults {
+        sections,
+        secrets: read_secret_source(fields, report),
+        caching: report.cache_defaults.clone(),
+        ..built_in
+    }
+    .with_project_packages(fields, report)
+    .with_overrides(fields, report)
+}
+
+/// The provider in the configuration takes precedence over the one in the pipeline file.
+fn read_secret_source(fields: &Fields<'_>, report: &mut Report<'_>) -> SecretSource {
+    let own_secrets = fields.get("secrets");
+    if report.is_dynamic
+        && let Some(own_secrets) = own_secrets
+    {
+        let message = "a generated section cannot set its own secrets provider";
+        let help = "remove `secrets`, or move it to the pipeline file";
+        report
+            .error(DiagnosticCode::UnknownKey, own_secrets.key.span, message)
+            .help(help);
+    }
+
+    let own_source = own_secrets.and_then(|field| secrets::read_source(field, report));
+    report
+        .configuration
+        .secrets()
+        .or(own_source)
+        .unwrap_or_default()
 }
 
 /// Reads a section. A missing `steps` is reported at `span`.

@@ -13,7 +13,8 @@ use super::field_reader::{Field, Fields, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
-/// Resource names that users may try, with the correct ones.
+/// Resource names that users may try, with the correct ones. Names are looked up in lower case, so
+/// the entry `("cpus", "cpus")` corrects `CPUs`.
 const RESOURCE_ALIASES: [(&str, &str); 10] = [
     ("cpu", "cpus"),
     ("cpus", "cpus"),
@@ -27,7 +28,8 @@ const RESOURCE_ALIASES: [(&str, &str); 10] = [
     ("memory_gb", "memory"),
 ];
 
-/// Reads `requires` and `priority` of a step.
+/// Reads `requires` and `priority` of a step. Call this after [`read_amounts`], because resources
+/// and labels share one limit, which is checked here.
 pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Report<'_>) {
     if let Some(field) = step.get("requires") {
         read_labels(field, placement, report);
@@ -74,7 +76,8 @@ pub(crate) fn read_amounts(
     placement.amounts.sort();
 }
 
-/// Reports an alias of a built-in resource, which would otherwise be a resource that no worker has.
+/// Returns whether the name of a custom resource is valid, and reports an error if not. An alias of
+/// a built-in resource is rejected, because the step would wait for a resource that no worker has.
 fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     let name = field.key.value;
     let lower = name.to_ascii_lowercase();

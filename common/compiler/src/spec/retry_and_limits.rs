@@ -30,13 +30,13 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
         ..Task::default()
     };
     let retry = step.get("retry");
-    let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
+    let attempts_in_retry = retry.and_then(|retry| read_retry(retry, &mut task, report));
     if let Some(attempts) = step.get("max_attempts") {
-        if let Some(nested) = nested {
+        if let Some(attempts_in_retry) = attempts_in_retry {
             let message = "`max_attempts` is set both on the step and in `retry`";
             report
                 .error(DiagnosticCode::SynonymousKeys, attempts.key.span, message)
-                .note(nested.key.span, "also set here")
+                .note(attempts_in_retry.key.span, "also set here")
                 .help("remove one of them");
         } else if let Some(number) = read_attempts(attempts, report) {
             task.max_attempts = number;
@@ -77,7 +77,8 @@ pub(super) fn read_pool_name(
     Some(name.value.to_owned())
 }
 
-/// Reads `retry`, and returns its field `max_attempts` if it has one.
+/// Reads `retry` into `task`. Returns the field that sets the number of attempts, if there is one:
+/// `retry` itself in `retry: 3`, or `max_attempts` in `retry: {max_attempts: 3}`.
 fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) -> Option<Field<'t>> {
     if let View::Scalar(scalar) = retry.value.view()
         && scalar.unsigned().is_some()
@@ -128,7 +129,8 @@ fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
         .map(|number| number as u32)
 }
 
-/// Reads `5s`, which doubles up to a default, or `{first: 5s, most: 1m}`.
+/// Reads `5s` or `{first: 5s, most: 1m}`. The delay doubles with each attempt, up to `most` or a
+/// default cap.
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
         let initial = field.duration(report)?;
@@ -139,7 +141,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
 
     let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
-    let Some(initial) = fields.get("first") else {
+    let Some(first) = fields.get("first") else {
         let message = "`backoff` is missing `first`, the delay before the second attempt";
         if !fields.has_misspelling_of("first") {
             report.error(DiagnosticCode::MissingKey, field.key.span, message);
@@ -147,19 +149,19 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
         return None;
     };
 
-    let initial = initial.duration(report);
-    let Some(field) = fields.get("most") else {
+    let initial = first.duration(report);
+    let Some(most) = fields.get("most") else {
         return initial.map(|initial| Backoff {
             initial,
             max: BACKOFF_CAP_DEFAULT.max(initial),
         });
     };
 
-    let max = field.duration(report)?;
+    let max = most.duration(report)?;
     let initial = initial?;
     if max < initial {
         let message = "`most` must not be shorter than `first`";
-        report.error(DiagnosticCode::Duration, field.value.span(), message);
+        report.error(DiagnosticCode::Duration, most.value.span(), message);
         return None;
     }
     Some(Backoff { initial, max })
@@ -169,40 +171,47 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     let fields = Fields::read(map, key_tables::RESOURCES, "`resources`", report);
     placement::read_amounts(&fields, &mut task.placement, report);
-    let Some(cpus) = fields.get("cpus") else {
-        return;
-    };
+    if let Some(cpus) = fields.get("cpus")
+        && let Some(millis) = read_cpu_millis(cpus, report)
+    {
+        task.resources.cpu_millis = millis;
+        warn_if_unschedulable(cpus, millis, report);
+    }
+}
 
+fn read_cpu_millis(cpus: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
     let millis = match cpus.value.view() {
-        View::Invalid => return,
+        View::Invalid => return None,
         View::Scalar(scalar) => parse_cpus(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
 
-    match millis {
-        Some(millis) if (1..=TASK_CPUS_MAX * 1_000).contains(&millis) => {
-            task.resources.cpu_millis = millis;
-            let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
-            if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
-                let requested = format_cpus(millis.into());
-                let capacity = format_cpus(capacity.into());
-                let message =
-                    format!("the step requests {requested}, but this machine has {capacity}");
-                let help = format!("the step will wait indefinitely; request at most {capacity}");
-                report
-                    .warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message)
-                    .help(help);
-            }
-        }
-        _ => {
-            let max = TASK_CPUS_MAX;
-            let found = describe_value(cpus.value);
-            let message = format!("`cpus` must be a number from 0.001 to {max}, found {found}");
-            let help = "for example, `2`, or `0.5` for half a CPU";
-            report
-                .error(DiagnosticCode::Number, cpus.span(), message)
-                .help(help);
-        }
+    let millis = millis.filter(|millis| (1..=TASK_CPUS_MAX * 1_000).contains(millis));
+    if millis.is_none() {
+        let max = TASK_CPUS_MAX;
+        let found = describe_value(cpus.value);
+        let message = format!("`cpus` must be a number from 0.001 to {max}, found {found}");
+        let help = "for example, `2`, or `0.5` for half a CPU";
+        report
+            .error(DiagnosticCode::Number, cpus.span(), message)
+            .help(help);
+    }
+    millis
+}
+
+/// Warns if the pipeline runs locally and this machine has too few CPUs.
+fn warn_if_unschedulable(cpus: Field<'_>, millis: u32, report: &mut Report<'_>) {
+    let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
+    if let Some(capacity) = capacity
+        && capacity < millis
+    {
+        let requested = format_cpus(millis.into());
+        let capacity = format_cpus(capacity.into());
+        let message = format!("the step requests {requested}, but this machine has {capacity}");
+        let help = format!("the step will wait indefinitely; request at most {capacity}");
+        report
+            .warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message)
+            .help(help);
     }
 }
 

@@ -75,6 +75,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
     };
 
     let fields = Fields::read(map, key_tables::RETURN, "`returns`", report);
+    // An invalid kind is None. Reading continues, so that the other keys are checked too.
     let kind = fields
         .get("kind")
         .map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));

@@ -49,7 +49,8 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
     }
 }
 
-/// Warns if the worker does not start the process itself, which the configuration also decides.
+/// Warns if the task runs in a container or under an executor plugin, where no process is reused.
+/// The configuration can select either, so it must have been applied to `task` already.
 pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
     let Some(reuse) = fields.get("reuse") else {
         return;
@@ -58,7 +59,7 @@ pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut
         return;
     }
 
-    // An export has one notice for all of its steps.
+    // An export prints one notice about `reuse` for the whole pipeline instead.
     if report.configuration.export_target().is_some() {
         return;
     }

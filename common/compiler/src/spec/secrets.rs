@@ -43,7 +43,8 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
     names
 }
 
-/// The secrets of a task that declares `names`, and whose code requests others at run time.
+/// The secrets of a task that declares `names`, and whose code requests `on_demand` at run time.
+/// A task without secrets does not record `source`, so its definition is the same for any provider.
 pub(super) fn of_task(
     names: Vec<String>,
     on_demand: BTreeSet<String>,

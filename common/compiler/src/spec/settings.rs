@@ -26,7 +26,7 @@ const KEYS: [&str; 5] = ["partition", "on", "max_runs", "deadline", "notify"];
 const OBJECT_SCHEMES: [&str; 4] = ["s3://", "gs://", "az://", "file:///"];
 const POLL_INTERVAL_DEFAULT: Span = Span::from_secs(60);
 const POLL_INTERVAL_MIN: Span = Span::from_secs(1);
-/// For a cron expression and a URL. It keeps the settings within the size that a graph allows.
+/// The limit of a cron expression or a URL. It keeps the settings within the size a graph allows.
 const TEXT_BYTES_MAX: usize = 1_024;
 const MAX_RUNS_MAX: u64 = 1_000_000;
 
@@ -60,12 +60,12 @@ pub(super) fn read(
         .map(|(name, _)| name.value);
     let triggers = fields
         .get("on")
-        .and_then(|on| triggers(on, name, partition_name, report));
+        .and_then(|on| read_triggers(on, name, partition_name, report));
     let max_runs = fields
         .get("max_runs")
         .and_then(|max_runs| max_runs.unsigned(1, MAX_RUNS_MAX, report));
     let settings = PipelineSettings {
-        partition: partition.and_then(|field| partitioning(field, report)),
+        partition: partition.and_then(|field| read_partitioning(field, report)),
         triggers: triggers.unwrap_or_default(),
         max_runs: max_runs.map(|count| count as u32),
         deadline: fields
@@ -73,7 +73,7 @@ pub(super) fn read(
             .and_then(|field| field.duration(report)),
         notify: fields
             .get("notify")
-            .map(|field| alert_rules(field, report))
+            .map(|field| read_alert_rules(field, report))
             .unwrap_or_default(),
     };
     for parameter in parameters {
@@ -84,7 +84,8 @@ pub(super) fn read(
     settings
 }
 
-/// A pipeline may declare a parameter that gets its value from logical time, if the value fits.
+/// Checks that the declaration of a bound parameter does not conflict with the value that the
+/// partition or the schedule gives it.
 fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>) {
     use ParameterKind::{Any, Date, DateTime, Text};
     let ParameterSpec {
@@ -94,23 +95,23 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
         choices,
         ..
     } = parameter;
-    let is_of_schedule = name.value == SCHEDULED_TIME_PARAMETER;
-    let fits = match kind {
+    let is_scheduled_time = name.value == SCHEDULED_TIME_PARAMETER;
+    let is_type_allowed = match kind {
         Any | Text | DateTime => true,
-        Date => !is_of_schedule,
+        Date => !is_scheduled_time,
         _ => false,
     };
-    let conflict = if !fits {
+    let conflict = if !is_type_allowed {
         format!("be {}", describe_kind(*kind))
     } else if !choices.is_empty() {
         "have `choices`".to_owned()
-    } else if default.is_some() && !is_of_schedule {
+    } else if default.is_some() && !is_scheduled_time {
         "have a default".to_owned()
     } else {
         return;
     };
 
-    let (source, help) = if is_of_schedule {
+    let (source, help) = if is_scheduled_time {
         ("on.schedule", "declare it as `{type: datetime}`")
     } else {
         (
@@ -128,7 +129,7 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
         .help(help);
 }
 
-fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitioning> {
+fn read_partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitioning> {
     const EXAMPLE: &str = "for example, `partition: {day: {every: day, from: 2026-10-01}}`";
     let entries = field
         .value
@@ -153,11 +154,11 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
         report,
     );
     let period = required(entry, &fields, "every", EXAMPLE, report)
-        .and_then(|every| keyword(every, &Period::ALL, Period::as_str, report));
+        .and_then(|every| read_keyword(every, &Period::ALL, Period::as_str, report));
     let from = required(entry, &fields, "from", EXAMPLE, report).and_then(|from| from.text(report));
     let zone = fields
         .get("time_zone")
-        .map_or(Some("UTC".to_owned()), |zone| time_zone(zone, report));
+        .map_or(Some("UTC".to_owned()), |zone| read_time_zone(zone, report));
     let name = entry.key.value;
     let mut partitioning = Partitioning {
         name: name.to_owned(),
@@ -166,13 +167,7 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
         first: PartitionNo(0),
         time_zone: zone?,
     };
-    let is_usable = |name: &String| {
-        parameter::is_name(name) && !parameter::is_hidden(name) && !parameter::is_reserved(name)
-    };
-    if !is_reference_name(name)
-        || name == SCHEDULED_TIME_PARAMETER
-        || !partitioning.parameter_names().iter().all(is_usable)
-    {
+    if !has_valid_name(&partitioning) {
         let message = format!("`{}` cannot be the name of a partition", sanitize(name));
         let help = "steps get it as a variable, so use a name such as `day`";
         report
@@ -180,11 +175,22 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
             .help(help);
         return None;
     }
-    partitioning.first = first_partition(&Calendar::new(&partitioning).ok()?, from?, report)?;
+    partitioning.first = read_first_partition(&Calendar::new(&partitioning).ok()?, from?, report)?;
     Some(partitioning)
 }
 
-fn first_partition(
+/// Whether the partition's name, and the parameter names derived from it, can be given to steps.
+fn has_valid_name(partitioning: &Partitioning) -> bool {
+    let is_usable = |name: &String| {
+        parameter::is_name(name) && !parameter::is_hidden(name) && !parameter::is_reserved(name)
+    };
+    let name = partitioning.name.as_str();
+    is_reference_name(name)
+        && name != SCHEDULED_TIME_PARAMETER
+        && partitioning.parameter_names().iter().all(is_usable)
+}
+
+fn read_first_partition(
     calendar: &Calendar<'_>,
     from: Spanned<&str>,
     report: &mut Report<'_>,
@@ -211,7 +217,7 @@ fn first_partition(
     None
 }
 
-fn triggers(
+fn read_triggers(
     on: Field<'_>,
     pipeline: &str,
     partition: Option<&str>,
@@ -223,23 +229,24 @@ fn triggers(
     let fields = Fields::read(map, key_tables::TRIGGERS, "`on`", report);
     let success = fields
         .get("success")
-        .map(|field| upstream(field, pipeline, report));
+        .map(|field| read_upstream_pipelines(field, pipeline, report));
     Some(Triggers {
         schedule: fields
             .get("schedule")
-            .and_then(|field| schedule_trigger(field, report)),
+            .and_then(|field| read_schedule_trigger(field, report)),
         success: success.unwrap_or_default(),
         objects: fields
             .get("objects")
-            .and_then(|field| object_trigger(field, partition, report)),
+            .and_then(|field| read_object_trigger(field, partition, report)),
     })
 }
 
-fn schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<ScheduleTrigger> {
+fn read_schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<ScheduleTrigger> {
     const EXAMPLE: &str = "for example, `0 6 * * MON-FRI` runs at 06:00 on weekdays";
-    let (cron, fields) = short_or_long(field, key_tables::SCHEDULE, "cron", EXAMPLE, report);
+    let (cron, fields) =
+        read_text_with_options(field, key_tables::SCHEDULE, "cron", EXAMPLE, report);
     let option = |key| fields?.get(key);
-    let time_zone = option("time_zone").and_then(|field| time_zone(field, report));
+    let time_zone = option("time_zone").and_then(|field| read_time_zone(field, report));
     let catch_up = option("catch_up").and_then(|field| field.duration(report));
     let cron = cron?;
     if let Err(error) = cron.value.parse::<CronExpression>() {
@@ -257,10 +264,14 @@ fn schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedul
     })
 }
 
-fn upstream(field: Field<'_>, pipeline: &str, report: &mut Report<'_>) -> Vec<String> {
+fn read_upstream_pipelines(
+    field: Field<'_>,
+    pipeline: &str,
+    report: &mut Report<'_>,
+) -> Vec<String> {
     let mut names = Vec::new();
     for item in one_or_more(field, report) {
-        let Some(name) = checked_name(item, "pipeline", report) else {
+        let Some(name) = read_name(item, "pipeline", report) else {
             continue;
         };
         if name == pipeline {
@@ -278,13 +289,14 @@ fn upstream(field: Field<'_>, pipeline: &str, report: &mut Report<'_>) -> Vec<St
     names
 }
 
-fn object_trigger(
+fn read_object_trigger(
     field: Field<'_>,
     partition: Option<&str>,
     report: &mut Report<'_>,
 ) -> Option<ObjectTrigger> {
     const EXAMPLE: &str = "for example, `s3://bucket/incoming/` or `file:///srv/incoming/`";
-    let (url, fields) = short_or_long(field, key_tables::OBJECTS, "prefix", EXAMPLE, report);
+    let (url, fields) =
+        read_text_with_options(field, key_tables::OBJECTS, "prefix", EXAMPLE, report);
     let every = fields.and_then(|fields| fields.get("every"));
     let poll_interval = every
         .and_then(|every| every.duration(report))
@@ -314,6 +326,22 @@ fn object_trigger(
         return None;
     }
 
+    if !check_placeholders(url, partition, report) {
+        return None;
+    }
+
+    Some(ObjectTrigger {
+        url: url.value.to_owned(),
+        poll_interval,
+    })
+}
+
+/// Returns whether the placeholders in an object prefix are valid, and reports an error if not.
+fn check_placeholders(
+    url: Spanned<&str>,
+    partition: Option<&str>,
+    report: &mut Report<'_>,
+) -> bool {
     // Remove the one allowed placeholder, such as `${day}`. Any that remains is an error.
     let placeholder = partition.map(|name| format!("${{{name}}}"));
     let rest = placeholder
@@ -334,34 +362,30 @@ fn object_trigger(
         report
             .error(DiagnosticCode::Trigger, url.span, message)
             .help_if(help);
-        return None;
+        return false;
     }
-
-    Some(ObjectTrigger {
-        url: url.value.to_owned(),
-        poll_interval,
-    })
+    true
 }
 
-fn alert_rules(field: Field<'_>, report: &mut Report<'_>) -> Vec<AlertRule> {
+fn read_alert_rules(field: Field<'_>, report: &mut Report<'_>) -> Vec<AlertRule> {
     one_or_more(field, report)
         .into_iter()
-        .filter_map(|item| alert_rule(item, report))
+        .filter_map(|item| read_alert_rule(item, report))
         .collect()
 }
 
-fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
+fn read_alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
     const EXAMPLE: &str = "for example, `notify: [{on: [failure, late], to: team-slack}]`";
     let Some(map) = field.value.as_map() else {
         return field.reject("a list of mappings with `on` and `to`", report);
     };
     let fields = Fields::read(map, key_tables::ALERT_RULE, "an entry of `notify`", report);
     let notifier = required(field, &fields, "to", EXAMPLE, report)
-        .and_then(|to| checked_name(to, "notifier", report));
+        .and_then(|to| read_name(to, "notifier", report));
     let mut events: Vec<AlertEvent> =
         one_or_more(required(field, &fields, "on", EXAMPLE, report)?, report)
             .into_iter()
-            .filter_map(|event| keyword(event, &AlertEvent::ALL, AlertEvent::as_str, report))
+            .filter_map(|event| read_keyword(event, &AlertEvent::ALL, AlertEvent::as_str, report))
             .collect();
     events.sort();
     events.dedup();
@@ -371,8 +395,11 @@ fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
     })
 }
 
-/// Reads a text, or a mapping that has the text under `key`.
-fn short_or_long<'t>(
+/// Reads a setting with a short and a long form, such as `schedule: TEXT` and
+/// `schedule: {cron: TEXT, time_zone: UTC}`, where `key` is `cron`.
+///
+/// Returns the text (None after an error) and the fields of the long form (None for the short one).
+fn read_text_with_options<'t>(
     field: Field<'t>,
     keys: Keys,
     key: &str,
@@ -439,7 +466,7 @@ fn one_or_more<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> 
     items
 }
 
-fn keyword<T: Copy>(
+fn read_keyword<T: Copy>(
     field: Field<'_>,
     all: &[T],
     word_of: fn(T) -> &'static str,
@@ -467,7 +494,7 @@ fn keyword<T: Copy>(
 }
 
 /// The name of a pipeline or a notifier.
-fn checked_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option<String> {
+fn read_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !is_pipeline_name(name.value) {
         let message = format!("invalid {what} name `{}`", sanitize(name.value));
@@ -479,9 +506,9 @@ fn checked_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option
     Some(name.value.to_owned())
 }
 
-fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+fn read_time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let text = field.text(report)?;
-    // The canonical name, because systemd is case-sensitive.
+    // Store the canonical spelling of the name, because systemd is case-sensitive.
     let zone = schedule::time_zone(text.value).ok();
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {

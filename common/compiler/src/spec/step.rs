@@ -42,29 +42,29 @@ pub(crate) fn read<'t>(
     };
 
     // The type is looked up first, because it decides which keys are allowed.
-    let kind = match map.get("type") {
+    let type_name = match map.get("type") {
         Some((key, value)) => read_type(Field { key, value }, report),
         None => Some("task"),
     };
-    let (keys, owner) = keys_of(kind);
+    let (keys, owner) = keys_of(type_name);
     let fields = Fields::read(map, keys, owner, report);
 
     let mut step = StepSpec::new(name, StepKind::Invalid);
     step.description = read_description(&fields, report);
-    let is_terminal = matches!(kind, Some("success" | "fail"));
+    let is_terminal = matches!(type_name, Some("success" | "fail"));
     if !is_terminal {
         step.next = fields.text("next", report);
         step.on_failure = fields.text("on_failure", report);
         step.needs = fields.get("needs").map(|field| read_needs(field, report));
         step.condition = read_condition(&fields, report);
     }
-    if kind == Some("approval")
+    if type_name == Some("approval")
         && let Some(condition) = &step.condition
     {
         reject_finalizer(condition, report);
     }
-    if let Some(kind) = kind {
-        step.kind = read_kind(name, kind, &fields, defaults, report);
+    if let Some(type_name) = type_name {
+        step.kind = read_kind(name, type_name, &fields, defaults, report);
     }
 
     let configuration = report.configuration.clone();
@@ -79,12 +79,12 @@ pub(crate) fn read<'t>(
 /// Reads the keys that are specific to the type of a step.
 fn read_kind<'t>(
     name: Spanned<&'t str>,
-    kind: &'static str,
+    type_name: &'static str,
     fields: &Fields<'t>,
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
-    match kind {
+    match type_name {
         "task" => read_task(name, fields, defaults, report),
         "approval" => wait::read_approval(fields, report),
         "wait" => wait::read_wait(name, fields, defaults, report),
@@ -95,7 +95,7 @@ fn read_kind<'t>(
         _ => {
             let step = composite::CompositeReader {
                 name,
-                kind,
+                kind: type_name,
                 fields,
                 defaults,
             };
@@ -106,12 +106,12 @@ fn read_kind<'t>(
 
 /// Returns the type; None if it was rejected.
 fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> {
-    let kind = field.text(report)?;
+    let type_name = field.text(report)?;
     // Magnus once called a stub `as-is`.
-    let name = if kind.value == "as-is" {
+    let name = if type_name.value == "as-is" {
         "stub"
     } else {
-        kind.value
+        type_name.value
     };
 
     if let Some(known) = key_tables::TYPES.iter().find(|known| **known == name) {
@@ -121,14 +121,14 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     let help = did_you_mean(name, key_tables::TYPES.iter().copied())
         .unwrap_or_else(|| format!("expected one of: {}", key_tables::TYPES.join(", ")));
     report
-        .error(DiagnosticCode::UnknownType, kind.span, message)
+        .error(DiagnosticCode::UnknownType, type_name.span, message)
         .help(help);
     None
 }
 
 /// Returns the allowed keys of a type, and its name for messages.
-fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
-    match kind {
+fn keys_of(type_name: Option<&str>) -> (Keys, &'static str) {
+    match type_name {
         Some("task") => (key_tables::TASK, "a task"),
         Some("map") => (key_tables::MAP, "a map"),
         Some("parallel") => (key_tables::PARALLEL, "a parallel step"),
@@ -156,7 +156,7 @@ fn read_description<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> Option<
     (!text.is_empty()).then_some(text)
 }
 
-/// Reads `enabled` and `when`; a disabled step keeps only whether it is a finalizer.
+/// Reads `enabled` and `when`. A disabled step gets a condition whose `when` is None.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
     // `when` is read first, so that its errors are reported for a disabled step too.
     let when = fields
@@ -165,7 +165,8 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
     if let Some(enabled) = fields.get("enabled")
         && enabled.boolean(report) == Some(false)
     {
-        // A finalizer keeps its place, or the finalizers that need it would start too early.
+        // A step whose `when` calls `failure()` or `always()` is a finalizer. It stays one when it
+        // is disabled, or the finalizers that need it would start too early.
         let references = when.map(|when| when.references).unwrap_or_default();
         return Some(Box::new(ConditionSpec {
             span: enabled.key.span,
@@ -268,7 +269,7 @@ pub(super) fn read_task<'t>(
         .get("catalog")
         .map(|field| catalog::read(field, report))
         .unwrap_or_default();
-    let names = fields
+    let secret_names = fields
         .get("secrets")
         .map(|field| secrets::read_names(field, report))
         .unwrap_or_default();
@@ -278,7 +279,7 @@ pub(super) fn read_task<'t>(
 
     let requests = magnus_requests::read(&function, &settings, report);
     add_implicit_files(&mut catalog, &function, &requests);
-    let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
+    let secrets = secrets::of_task(secret_names, requests.secrets, &settings.secrets);
     returns::check_objects(&returns, fields.get("returns"), &function, report);
 
     let mut environment = settings.environment;
@@ -293,7 +294,7 @@ pub(super) fn read_task<'t>(
         settings.pool
     };
 
-    // Without `..`, so that a new field does not compile until it is read.
+    // Every field is listed, without `..policy`, so that a new field of `Task` cannot be forgotten.
     let mut task = Task {
         function,
         arguments: arguments::read(fields, report),

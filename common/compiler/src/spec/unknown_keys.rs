@@ -47,13 +47,13 @@ impl Suggestion {
 
     /// Looks in the mappings that are easily confused: steps, branches and the top level.
     fn find_elsewhere(name: &str, keys: &Keys) -> Option<Suggestion> {
-        let is_outline = |keys: &Keys| {
+        let is_easily_confused = |keys: &Keys| {
             [&PIPELINE, &SECTION, &STEP]
                 .iter()
                 .any(|table| keys.includes(table))
         };
 
-        if !is_outline(keys) {
+        if !is_easily_confused(keys) {
             return None;
         }
         let mut tables = [&STEP]
@@ -65,7 +65,8 @@ impl Suggestion {
         }
 
         let mut entries = foreign_keys::lookup(name);
-        let entry = entries.find(|entry| entry.tables.iter().all(|table| is_outline(table)));
+        let entry =
+            entries.find(|entry| entry.tables.iter().all(|table| is_easily_confused(table)));
         entry.map(Suggestion::ForeignElsewhere)
     }
 

@@ -86,18 +86,28 @@ pub(super) fn read_wait<'t>(
     };
 
     let event_key = event.key.value;
+    reject_conflicting_keys(fields, event_key, report);
+
+    let wait = match event_key {
+        "for" => event.duration(report).map(Wait::Duration),
+        "at" => read_time(event, report),
+        _ => return step::read_task(name, fields, defaults, report),
+    };
+    wait.map_or(StepKind::Invalid, |wait| StepKind::Wait(Box::new(wait)))
+}
+
+/// Reports a second event key, and options for polling on a step that does not poll.
+fn reject_conflicting_keys(fields: &Fields<'_>, event_key: &str, report: &mut Report<'_>) {
+    // Apart from the event keys, all keys that are specific to `type: wait` are options for
+    // polling.
+    let is_wait_key = |name: &str| key_tables::WAIT.own.iter().any(|known| known.name == name);
     for Field { key, .. } in fields.all() {
         if key.value == event_key {
             continue;
         }
         let help = if EVENT_KEYS.contains(&key.value) {
             "use one step for each thing to wait for"
-        } else if event_key != "until"
-            && key_tables::WAIT
-                .own
-                .iter()
-                .any(|known| known.name == key.value)
-        {
+        } else if event_key != "until" && is_wait_key(key.value) {
             "this key applies only to a command that is polled with `until`"
         } else {
             continue;
@@ -107,13 +117,6 @@ pub(super) fn read_wait<'t>(
             .error(DiagnosticCode::SynonymousKeys, key.span, message)
             .help(help);
     }
-
-    let wait = match event_key {
-        "for" => event.duration(report).map(Wait::Duration),
-        "at" => read_time(event, report),
-        _ => return step::read_task(name, fields, defaults, report),
-    };
-    wait.map_or(StepKind::Invalid, |wait| StepKind::Wait(Box::new(wait)))
 }
 
 /// Makes a task with `until` a polled one. Its `timeout` then covers all polls.

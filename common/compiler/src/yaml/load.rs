@@ -4,6 +4,7 @@
 //! alias shares the node of its anchor, but later stages visit that node once per alias. So the
 //! limits count the expanded document, which stops a "billion laughs" file of nested aliases.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
@@ -37,7 +38,7 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         tree: Tree::default(),
         open: Vec::new(),
         anchors: HashMap::new(),
-        expanded: 0,
+        expanded_nodes: 0,
         expanded_bytes: 0,
         documents: 0,
         root: None,
@@ -77,8 +78,8 @@ struct Loader<'l, 'r, 't> {
     /// Finished nodes by the number of their anchor.
     anchors: HashMap<usize, Subtree>,
     /// The number of nodes with all aliases expanded.
-    expanded: u64,
-    /// The text of all scalars with all aliases expanded.
+    expanded_nodes: u64,
+    /// The total length of all scalars with all aliases expanded.
     expanded_bytes: usize,
     documents: u32,
     root: Option<NodeId>,
@@ -87,14 +88,20 @@ struct Loader<'l, 'r, 't> {
 /// The parser numbers anchors from 1, and gives this to a node without one.
 const NO_ANCHOR: usize = 0;
 
+#[derive(Clone, Copy)]
+enum CollectionKind {
+    List,
+    Map,
+}
+
 /// A collection that is still being read.
 struct OpenCollection {
     start: SourceSpan,
     anchor: usize,
-    is_map: bool,
+    kind: CollectionKind,
     items: Vec<NodeId>,
     /// The number of nodes in it with aliases expanded.
-    size: u64,
+    node_count: u64,
     height: usize,
     /// [`Loader::expanded_bytes`] at its start.
     bytes_before: usize,
@@ -104,9 +111,9 @@ struct OpenCollection {
 #[derive(Clone, Copy)]
 struct Subtree {
     id: NodeId,
-    size: u64,
+    node_count: u64,
     height: usize,
-    /// The text of its scalars with aliases expanded.
+    /// The total length of its scalars with aliases expanded.
     bytes: usize,
 }
 
@@ -132,17 +139,17 @@ impl<'t> Loader<'_, '_, 't> {
                 ControlFlow::Continue(())
             }
             Event::Scalar(text, style, anchor, tag) => {
-                let is_plain = style == ScalarStyle::Plain;
-                let is_plain = self.check_tag(tag.as_deref(), tag_span, is_plain);
+                self.check_tag(tag.as_deref(), tag_span);
+                let is_plain = is_typed_by_spelling(style, tag.as_deref());
                 self.leaf(Content::Text { text, is_plain }, span, anchor)
             }
             Event::SequenceStart(_, anchor, tag) => {
-                self.check_tag(tag.as_deref(), tag_span, false);
-                self.begin(span, anchor, false)
+                self.check_tag(tag.as_deref(), tag_span);
+                self.begin(span, anchor, CollectionKind::List)
             }
             Event::MappingStart(_, anchor, tag) => {
-                self.check_tag(tag.as_deref(), tag_span, false);
-                self.begin(span, anchor, true)
+                self.check_tag(tag.as_deref(), tag_span);
+                self.begin(span, anchor, CollectionKind::Map)
             }
             Event::SequenceEnd | Event::MappingEnd => self.end(span),
             Event::Alias(anchor) => self.alias(anchor, span),
@@ -166,26 +173,22 @@ impl<'t> Loader<'_, '_, 't> {
             has_anchor: anchor != NO_ANCHOR,
             content,
         });
-        self.attach(
-            Subtree {
-                id,
-                size: 1,
-                height: 1,
-                bytes,
-            },
-            1,
-            anchor,
-            span,
-        )
+        let subtree = Subtree {
+            id,
+            node_count: 1,
+            height: 1,
+            bytes,
+        };
+        self.attach_new(subtree, anchor, span)
     }
 
-    fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> ControlFlow<()> {
+    fn begin(&mut self, start: SourceSpan, anchor: usize, kind: CollectionKind) -> ControlFlow<()> {
         self.open.push(OpenCollection {
             start,
             anchor,
-            is_map,
+            kind,
             items: Vec::new(),
-            size: 1,
+            node_count: 1,
             height: 1,
             bytes_before: self.expanded_bytes,
         });
@@ -196,10 +199,9 @@ impl<'t> Loader<'_, '_, 't> {
         let Some(open) = self.open.pop() else {
             return ControlFlow::Continue(());
         };
-        let content = if open.is_map {
-            self.mapping(&open.items)
-        } else {
-            Content::List(open.items)
+        let content = match open.kind {
+            CollectionKind::Map => self.mapping(&open.items),
+            CollectionKind::List => Content::List(open.items),
         };
 
         let full_span = SourceSpan {
@@ -215,14 +217,15 @@ impl<'t> Loader<'_, '_, 't> {
         let bytes = self.expanded_bytes - open.bytes_before;
         let subtree = Subtree {
             id,
-            size: open.size,
+            node_count: open.node_count,
             height: open.height,
             bytes,
         };
-        self.attach(subtree, 1, open.anchor, full_span)
+        self.attach_new(subtree, open.anchor, full_span)
     }
 
-    /// Records the program line that generated a mapping, which is given in its first entry.
+    /// A program that generates a pipeline can start a mapping with an entry that names the line of
+    /// the program from which the mapping came. This records that line for diagnostics.
     fn record_origin(&mut self, span: SourceSpan, content: &Content<'t>) {
         let Content::Map(entries) = content else {
             return;
@@ -255,22 +258,23 @@ impl<'t> Loader<'_, '_, 't> {
                 .help(help);
             return ControlFlow::Break(());
         }
-        self.attach(subtree, subtree.size, NO_ANCHOR, span)
+        self.attach(subtree, subtree.node_count, span)
     }
 
-    /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk
-    /// over the tree, which for an alias includes all nodes of its anchor.
-    fn attach(
-        &mut self,
-        subtree: Subtree,
-        added_nodes: u64,
-        anchor: usize,
-        span: SourceSpan,
-    ) -> ControlFlow<()> {
+    /// Adds a node that has just been read to its parent, and registers its anchor.
+    fn attach_new(&mut self, subtree: Subtree, anchor: usize, span: SourceSpan) -> ControlFlow<()> {
         if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, subtree);
         }
+        // The children of the node were counted when they were attached.
+        let added_nodes = 1;
+        self.attach(subtree, added_nodes, span)
+    }
+
+    /// Adds a new or aliased node to its parent, and counts `added_nodes` against the limit.
+    fn attach(&mut self, subtree: Subtree, added_nodes: u64, span: SourceSpan) -> ControlFlow<()> {
         // The parser limits the nesting as written, but an alias adds the height of its anchor.
+        // The limit is on collections, and a height also counts the innermost scalar, hence `+ 1`.
         if self.open.len() + subtree.height > PIPELINE_DEPTH_MAX + 1 {
             self.report_depth(span);
             return ControlFlow::Break(());
@@ -281,10 +285,10 @@ impl<'t> Loader<'_, '_, 't> {
         };
 
         parent.items.push(subtree.id);
-        parent.size += subtree.size;
+        parent.node_count += subtree.node_count;
         parent.height = parent.height.max(subtree.height + 1);
-        self.expanded += added_nodes;
-        if self.expanded > self.max_nodes {
+        self.expanded_nodes += added_nodes;
+        if self.expanded_nodes > self.max_nodes {
             let message = format!(
                 "the file has more than {} YAML nodes after expanding aliases",
                 self.max_nodes
@@ -328,58 +332,34 @@ impl<'t> Loader<'_, '_, 't> {
         }
 
         // Merge last: overriding a merged key is not a duplicate, wherever `<<` stands.
-        self.reject_duplicates(&mut entries);
+        let mut entries = self.reject_duplicates(entries);
         for merge in merges {
             self.merge(merge, &mut entries);
         }
         Content::Map(entries)
     }
 
-    fn reject_duplicates(&mut self, entries: &mut Vec<(NodeId, NodeId)>) {
+    /// Reports each entry that repeats an earlier key, and returns the other entries.
+    fn reject_duplicates(&mut self, entries: Vec<(NodeId, NodeId)>) -> Vec<(NodeId, NodeId)> {
         let nodes = &self.tree.nodes;
-        let key_of = |key: NodeId| nodes[key.0 as usize].content.text();
-        let mut duplicates = Vec::new();
-        if entries.len() <= KEYS_COMPARED_MAX {
-            for (index, (key, _)) in entries.iter().enumerate() {
-                let earlier = &entries[..index];
-                let first = earlier
-                    .iter()
-                    .find(|(other, _)| key_of(*other) == key_of(*key));
-                if let Some((first, _)) = first {
-                    duplicates.push((index, *first));
-                }
-            }
-        } else {
-            let mut first_seen: HashMap<&str, NodeId> = HashMap::with_capacity(entries.len());
-            for (index, (key, _)) in entries.iter().enumerate() {
-                match first_seen.entry(key_of(*key)) {
-                    std::collections::hash_map::Entry::Occupied(first) => {
-                        duplicates.push((index, *first.get()));
-                    }
-                    std::collections::hash_map::Entry::Vacant(vacant) => {
-                        vacant.insert(*key);
-                    }
-                }
-            }
+        let duplicates = find_duplicates(nodes, &entries);
+        if duplicates.is_empty() {
+            return entries;
         }
 
-        for (index, first) in &duplicates {
-            let key = entries[*index].0;
-            let message = format!("duplicate key `{}`", sanitize(key_of(key)));
-            let span = nodes[key.0 as usize].span;
+        let mut unique = Vec::new();
+        for (index, (key, value)) in entries.into_iter().enumerate() {
+            let Some(first) = duplicates.get(&index) else {
+                unique.push((key, value));
+                continue;
+            };
+            let repeated = &nodes[key.0 as usize];
+            let message = format!("duplicate key `{}`", sanitize(repeated.content.text()));
             self.report
-                .error(DiagnosticCode::DuplicateKey, span, message)
+                .error(DiagnosticCode::DuplicateKey, repeated.span, message)
                 .note(nodes[first.0 as usize].span, "first defined here");
         }
-
-        let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
-        if !dropped.is_empty() {
-            let mut index = 0;
-            entries.retain(|_| {
-                index += 1;
-                !dropped.contains(&(index - 1))
-            });
-        }
+        unique
     }
 
     /// Resolves `<<: *defaults` or a list of aliases. Earlier ones win over later ones, and keys of
@@ -402,7 +382,7 @@ impl<'t> Loader<'_, '_, 't> {
         for source in sources {
             match &nodes[source.0 as usize].content {
                 Content::Map(merged) => {
-                    self.expanded += merged.len() as u64;
+                    self.expanded_nodes += merged.len() as u64;
                     for (key, value) in merged {
                         if known.insert(nodes[key.0 as usize].content.text()) {
                             entries.push((*key, *value));
@@ -419,21 +399,14 @@ impl<'t> Loader<'_, '_, 't> {
         }
     }
 
-    /// True if the scalar has no explicit type. Tags of programming languages are rejected.
-    fn check_tag(&mut self, tag: Option<&Tag>, span: Option<SourceSpan>, is_plain: bool) -> bool {
-        let Some(tag) = tag else { return is_plain };
-        match tag.core_suffix() {
-            Some("str") => false,
-            Some(_) => true,
-            None if tag.original() == "!" => false,
-            None => {
-                let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
-                let help = "remove the tag";
-                self.report
-                    .error(DiagnosticCode::Tag, span.unwrap_or_default(), message)
-                    .help(help);
-                false
-            }
+    /// Rejects all tags, such as `!!python/object`, except `!` and those of YAML's core schema.
+    fn check_tag(&mut self, tag: Option<&Tag>, span: Option<SourceSpan>) {
+        let Some(tag) = tag else { return };
+        if tag.core_suffix().is_none() && tag.original() != "!" {
+            let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
+            self.report
+                .error(DiagnosticCode::Tag, span.unwrap_or_default(), message)
+                .help("remove the tag");
         }
     }
 
@@ -480,6 +453,44 @@ impl<'t> Loader<'_, '_, 't> {
             .error(DiagnosticCode::Syntax, span, message)
             .help_if(help.map(str::to_owned));
     }
+}
+
+/// Whether the spelling of a scalar decides its type, as in `5` and `!!int "5"`. Otherwise it is a
+/// string, as in `"5"` and `!!str 5`.
+fn is_typed_by_spelling(style: ScalarStyle, tag: Option<&Tag>) -> bool {
+    match tag {
+        Some(tag) => tag.core_suffix().is_some_and(|suffix| suffix != "str"),
+        None => style == ScalarStyle::Plain,
+    }
+}
+
+/// Maps the index of each entry that repeats a key to the first occurrence of that key.
+fn find_duplicates(nodes: &[Node<'_>], entries: &[(NodeId, NodeId)]) -> HashMap<usize, NodeId> {
+    let text_of = |key: NodeId| nodes[key.0 as usize].content.text();
+    let mut duplicates = HashMap::new();
+    if entries.len() <= KEYS_COMPARED_MAX {
+        for (index, (key, _)) in entries.iter().enumerate() {
+            let first = entries[..index]
+                .iter()
+                .find(|(other, _)| text_of(*other) == text_of(*key));
+            if let Some((first, _)) = first {
+                duplicates.insert(index, *first);
+            }
+        }
+    } else {
+        let mut first_seen: HashMap<&str, NodeId> = HashMap::with_capacity(entries.len());
+        for (index, (key, _)) in entries.iter().enumerate() {
+            match first_seen.entry(text_of(*key)) {
+                Entry::Occupied(first) => {
+                    duplicates.insert(index, *first.get());
+                }
+                Entry::Vacant(vacant) => {
+                    vacant.insert(*key);
+                }
+            }
+        }
+    }
+    duplicates
 }
 
 #[cfg(test)]

@@ -80,10 +80,10 @@ impl<'t> Scalar<'t> {
             ScalarType::Boolean(flag) => Value::from_raw_json(if flag { "true" } else { "false" }),
             ScalarType::Text => Value::text(self.text),
             ScalarType::Integer => {
-                Value::from_raw_json(integer(self.text).ok_or("is out of range")?)
+                Value::from_raw_json(integer_to_json(self.text).ok_or("is out of range")?)
             }
             ScalarType::Float => {
-                Value::from_raw_json(decimal(self.text).ok_or("is not a finite number")?)
+                Value::from_raw_json(decimal_to_json(self.text).ok_or("is not a finite number")?)
             }
         })
     }
@@ -109,11 +109,11 @@ fn is_float(text: &str) -> bool {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     matches!(unsigned, ".inf" | ".Inf" | ".INF")
         || matches!(text, ".nan" | ".NaN" | ".NAN")
-        || decimal(text).is_some()
+        || decimal_to_json(text).is_some()
 }
 
 /// An integer as JSON text, with all its digits.
-fn integer(text: &str) -> Option<String> {
+fn integer_to_json(text: &str) -> Option<String> {
     let radix = |digits, radix| u64::from_str_radix(digits, radix).ok();
     if let Some(digits) = text.strip_prefix("0x") {
         return radix(digits, 16).map(|number| number.to_string());
@@ -126,33 +126,48 @@ fn integer(text: &str) -> Option<String> {
 
 /// A number with a point or an exponent as JSON text, with all its digits: `.50` becomes `0.50`.
 /// None for other texts, and for exponents without a sign, as in `12e4567`.
-fn decimal(text: &str) -> Option<String> {
+fn decimal_to_json(text: &str) -> Option<String> {
     let sign = if text.starts_with('-') { "-" } else { "" };
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (mantissa, exponent) =
         unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let has_exponent = !exponent.is_empty();
-    let is_exponent = |exponent: &str| {
-        let digits = exponent[1..].strip_prefix(['-', '+']).unwrap_or_default();
-        !digits.is_empty() && is_digits(digits)
-    };
-    let is_decimal = (mantissa.contains('.') || has_exponent)
-        && !(integer.is_empty() && fraction.is_empty())
-        && !(integer.len() > 1 && integer.starts_with('0'))
-        && is_digits(integer)
-        && is_digits(fraction)
-        && (!has_exponent || is_exponent(exponent));
-    fn or_zero(digits: &str) -> &str {
-        if digits.is_empty() { "0" } else { digits }
+
+    let has_point = mantissa.contains('.');
+    if !has_point && exponent.is_empty() {
+        return None;
     }
-    let point = if mantissa.contains('.') {
+    let has_digits = !integer.is_empty() || !fraction.is_empty();
+    let has_leading_zero = integer.len() > 1 && integer.starts_with('0');
+    if !has_digits || has_leading_zero || !is_digits(integer) || !is_digits(fraction) {
+        return None;
+    }
+    if !exponent.is_empty() && !is_signed_exponent(exponent) {
+        return None;
+    }
+
+    let point = if has_point {
         format!(".{}", or_zero(fraction))
     } else {
         String::new()
     };
-    is_decimal.then(|| format!("{sign}{}{point}{exponent}", or_zero(integer)))
+    Some(format!("{sign}{}{point}{exponent}", or_zero(integer)))
+}
+
+fn is_digits(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Accepts `e-3` and `E+07`, but not `e3`.
+fn is_signed_exponent(text: &str) -> bool {
+    text.strip_prefix(['e', 'E'])
+        .and_then(|signed| signed.strip_prefix(['-', '+']))
+        .is_some_and(|digits| !digits.is_empty() && is_digits(digits))
+}
+
+/// JSON needs a digit on each side of the point.
+fn or_zero(digits: &str) -> &str {
+    if digits.is_empty() { "0" } else { digits }
 }
 
 /// Converts a node to a value. Reports an error and returns None if JSON cannot represent it.

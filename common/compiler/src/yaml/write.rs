@@ -7,27 +7,29 @@ use serde_json::Value as Json;
 /// Writes a document. Short lists and mappings of scalars are written on one line.
 pub fn write(value: &Json) -> String {
     let mut out = String::new();
-    block(value, 0, &mut out);
+    write_block(value, 0, &mut out);
     out
 }
 
 const INLINE_WIDTH_MAX: usize = 80;
 
-fn block(value: &Json, depth: usize, out: &mut String) {
+fn write_block(value: &Json, depth: usize, out: &mut String) {
     let indent = "  ".repeat(depth);
     match value {
         Json::Object(map) if !map.is_empty() => {
             for (key, value) in map {
                 let _ = write!(out, "{indent}{}:", scalar(&key.as_str().into()));
-                mapping_value(value, depth + 1, out);
+                write_mapping_value(value, depth + 1, out);
             }
         }
         Json::Array(list) if !list.is_empty() => {
             for value in list {
                 let start = out.len();
-                block(value, depth + 1, out);
-                // The first line of the item follows its dash.
-                out.replace_range(start..start + 2 * depth + 2, &format!("{indent}- "));
+                write_block(value, depth + 1, out);
+                // The item was written one level deeper. On its first line, the dash replaces the
+                // first space of that extra level.
+                let dash = start + indent.len();
+                out.replace_range(dash..=dash, "-");
             }
         }
         value => {
@@ -37,14 +39,14 @@ fn block(value: &Json, depth: usize, out: &mut String) {
 }
 
 /// Writes the value of a key: on the same line if it is short, else below.
-fn mapping_value(value: &Json, depth: usize, out: &mut String) {
+fn write_mapping_value(value: &Json, depth: usize, out: &mut String) {
     match inline(value).filter(|line| line.len() <= INLINE_WIDTH_MAX) {
         Some(line) => {
             let _ = writeln!(out, " {line}");
         }
         None => {
             out.push('\n');
-            block(value, depth, out);
+            write_block(value, depth, out);
         }
     }
 }
@@ -54,12 +56,16 @@ fn inline(value: &Json) -> Option<String> {
     let is_flat = |value: &Json| !value.is_object() && !value.is_array();
     match value {
         Json::Array(list) if list.iter().all(is_flat) => {
-            let items: Vec<_> = list.iter().map(flow).collect();
+            let items: Vec<_> = list.iter().map(flow_scalar).collect();
             Some(format!("[{}]", items.join(", ")))
         }
         Json::Object(map) if map.values().all(is_flat) => {
             let entry = |(key, value): (&String, &Json)| {
-                format!("{}: {}", flow(&key.as_str().into()), flow(value))
+                format!(
+                    "{}: {}",
+                    flow_scalar(&key.as_str().into()),
+                    flow_scalar(value)
+                )
             };
             let items: Vec<_> = map.iter().map(entry).collect();
             Some(format!("{{{}}}", items.join(", ")))
@@ -70,7 +76,7 @@ fn inline(value: &Json) -> Option<String> {
 }
 
 /// A scalar in a flow collection, where a comma would end it.
-fn flow(value: &Json) -> String {
+fn flow_scalar(value: &Json) -> String {
     match value {
         Json::String(text) if text.contains([',', '[', ']', '{', '}']) => value.to_string(),
         value => scalar(value),

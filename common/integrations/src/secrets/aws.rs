@@ -42,7 +42,7 @@ impl SecretsManager {
     /// empty region means that of the environment.
     pub fn open(region: &str) -> Result<Self, AwsError> {
         let http = BlockingHttpClient::new().map_err(AwsError::Client)?;
-        // Only the credentials of this store are used.
+        // An S3 store is built only to borrow its credential chain. Its bucket is never contacted.
         let builder = AmazonS3Builder::from_env()
             .with_bucket_name("none")
             .with_allow_http(true);

@@ -26,47 +26,53 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
     let mut rest = text.as_str();
     let mut budget = EXPANDED_BYTES_MAX;
     while !rest.is_empty() {
-        let (line, next) = first_line(rest);
-        if line.trim_start().starts_with('#') {
-            rest = next;
-            continue;
+        let (line, next_lines) = first_line(rest);
+        let is_comment = line.trim_start().starts_with('#');
+        let key = match line.split_once('=') {
+            Some((key, _)) if !is_comment => key,
+            _ => {
+                rest = next_lines;
+                continue;
+            }
+        };
+
+        // A quoted value can span lines, so it is read from `rest` and not from `line`.
+        let after_equals = rest[key.len() + 1..].trim_start_matches([' ', '\t']);
+        let (mut value, after_value) = parse_value(after_equals);
+        let is_literal = after_equals.starts_with('\'');
+        if !is_literal {
+            // An earlier line of the file takes precedence over the environment.
+            let lookup = |name: &str| match values.get(name) {
+                Some(defined) => defined.clone().ok(),
+                None => lookup_env(name),
+            };
+            value = value.and_then(|value| expand(&value, &lookup, &mut budget));
         }
-        let Some((name, plain)) = line.split_once('=') else {
-            rest = next;
-            continue;
-        };
-
-        let raw = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
-        let quote = raw
-            .chars()
-            .next()
-            .filter(|first| ['"', '\''].contains(first));
-        let (value, remainder) = match quote {
-            None => (Ok(without_comment(plain).to_owned()), next),
-            Some(quote) => match parse_quoted(&raw[1..], quote) {
-                Some((value, remainder)) => (Ok(value), remainder),
-                None => (Err("has an unmatched quote"), next),
-            },
-        };
-
-        let lookup = |name: &str| {
-            values
-                .get(name)
-                .map_or_else(|| lookup_env(name), |defined| defined.clone().ok())
-        };
-
-        let value = match quote {
-            Some('\'') => value,
-            _ => value.and_then(|value| expand(&value, &lookup, &mut budget)),
-        };
-        let name = name.trim();
-        let bare = ["export ", "set "]
-            .iter()
-            .find_map(|word| name.strip_prefix(word));
-        values.insert(bare.unwrap_or(name).trim().to_owned(), value);
-        rest = remainder;
+        values.insert(variable_name(key).to_owned(), value);
+        rest = after_value;
     }
     values
+}
+
+/// The name in the text before `=`, such as `export NAME`.
+fn variable_name(key: &str) -> &str {
+    let key = key.trim();
+    let name = ["export ", "set "]
+        .iter()
+        .find_map(|word| key.strip_prefix(word));
+    name.unwrap_or(key).trim()
+}
+
+/// The value at the start of `text`, without expansion, and the lines that follow it.
+fn parse_value(text: &str) -> (Result<String, &'static str>, &str) {
+    let (line, next_lines) = first_line(text);
+    let Some(quote @ ('"' | '\'')) = text.chars().next() else {
+        return (Ok(without_comment(line).to_owned()), next_lines);
+    };
+    match parse_quoted(&text[1..], quote) {
+        Some((value, after_value)) => (Ok(value), after_value),
+        None => (Err("has an unmatched quote"), next_lines),
+    }
 }
 
 fn first_line(text: &str) -> (&str, &str) {
@@ -81,7 +87,8 @@ fn without_comment(value: &str) -> &str {
     comment.map_or(value, |at| &value.trim_start()[..at]).trim()
 }
 
-/// The value up to its closing quote, and the lines that follow.
+/// The value up to its closing quote, and the lines that follow. None if the quote is not closed,
+/// or if more than a comment follows it on its line.
 fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.chars();
@@ -106,7 +113,7 @@ fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     matches!(end.trim_start().chars().next(), None | Some('#')).then_some((value, rest))
 }
 
-/// Replaces `${NAME}` and `${NAME:-default}`.
+/// Replaces `${NAME}` and `${NAME:-default}`, and subtracts the inserted bytes from `budget`.
 fn expand(
     text: &str,
     lookup: &dyn Fn(&str) -> Option<String>,

@@ -57,8 +57,8 @@ impl Database {
         }
     }
 
-    /// Host and port, if the URL leads to exactly one server over TCP. Files and Unix sockets are
-    /// opened with the identity of this process.
+    /// Host and port, if the URL leads to exactly one server over TCP. Only such a URL can match an
+    /// allow-list, because files and Unix sockets are opened with the identity of this process.
     pub fn server(&self) -> Option<(String, u16)> {
         let Database::Postgres(config) = self else {
             return None;
@@ -81,14 +81,22 @@ impl Database {
         else {
             return false;
         };
-        self.server().is_some_and(|server| Some(server) == allowed.server())
-            // Without a user, the client logs in as the user of this process.
-            && config.get_user().is_some_and(|user| !user.is_empty())
-            && allowed_config.get_user().is_none_or(|user| config.get_user() == Some(user))
-            && allowed_config.get_dbname().is_none_or(|name| config.get_dbname() == Some(name))
-            // Options can select another role or schema.
-            && config.get_options() == allowed_config.get_options()
-            && (allowed_config.get_ssl_mode() != SslMode::Require || config.get_ssl_mode() == SslMode::Require)
+        let server_matches = self
+            .server()
+            .is_some_and(|server| Some(server) == allowed.server());
+        // The URL must name a user, or the client would log in as the user of this process.
+        let user_matches = config.get_user().is_some_and(|user| !user.is_empty())
+            && allowed_config
+                .get_user()
+                .is_none_or(|user| config.get_user() == Some(user));
+        let database_matches = allowed_config
+            .get_dbname()
+            .is_none_or(|name| config.get_dbname() == Some(name));
+        // Options can select another role or schema.
+        let options_match = config.get_options() == allowed_config.get_options();
+        let encryption_matches = allowed_config.get_ssl_mode() != SslMode::Require
+            || config.get_ssl_mode() == SslMode::Require;
+        server_matches && user_matches && database_matches && options_match && encryption_matches
     }
 }
 

@@ -85,6 +85,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), ArchiveDecodeE
 pub struct SegmentWriter {
     body: Vec<u8>,
     entries: u32,
+    /// A reused buffer for the entry being added, whose size decides which segment it goes into.
     scratch: Vec<u8>,
 }
 
@@ -97,12 +98,13 @@ impl SegmentWriter {
         encode_entry(entry, &mut self.scratch);
         let capacity = SEGMENT_BYTES_MAX - envelope::HEADER_BYTES;
         let is_full = self.entries > 0 && self.body.len() + self.scratch.len() > capacity;
-        let full = if is_full { self.finish() } else { None };
+        let sealed = if is_full { self.finish() } else { None };
         self.body.extend_from_slice(&self.scratch);
         self.entries += 1;
-        full
+        sealed
     }
 
+    /// Seals and returns the current segment, unless it is empty. Further entries start a new one.
     pub fn finish(&mut self) -> Option<(SegmentInfo, Vec<u8>)> {
         if self.entries == 0 {
             return None;
@@ -120,7 +122,7 @@ impl SegmentWriter {
     }
 }
 
-/// Checks that `bytes` are the segment with this name, without decoding them.
+/// Checks that `bytes` are the segment that `info` describes, without decoding them.
 pub fn verify_segment(info: &SegmentInfo, bytes: &[u8]) -> Result<(), ArchiveDecodeError> {
     let found = Digest::of(bytes);
     if found == info.digest {

@@ -16,17 +16,17 @@ use crate::record::{NodeRecord, display};
 pub(super) fn write<W: Write>(
     json: &mut JsonWriter<W>,
     node: &NodeRecord,
-    names: &StepIndex<'_>,
+    steps: &StepIndex<'_>,
     lister: &dyn ArtifactLister,
 ) -> io::Result<()> {
     json.array_field("data_catalog")?;
-    let inputs = node
-        .deciding_attempt()
-        .map_or(&[][..], |attempt| &attempt.parameters);
-    let inputs = artifacts_in(inputs);
+    let inputs = match node.deciding_attempt() {
+        Some(attempt) => artifacts_in(&attempt.parameters),
+        None => Vec::new(),
+    };
     let outputs = artifacts_in(&node.outputs);
     write_stage(json, "get", &inputs, &|visit| {
-        lister.selected_files(&inputs, &names.input_patterns(node), visit)
+        lister.selected_files(&inputs, &steps.input_patterns(node), visit)
     })?;
     write_stage(json, "put", &outputs, &|visit| {
         lister.all_files(&outputs, visit)
@@ -35,31 +35,46 @@ pub(super) fn write<W: Write>(
 }
 
 /// Writes the files that `list` visits, or the artifacts themselves if they have no listings.
+/// `stage` is `get` or `put`.
 fn write_stage<W: Write>(
     json: &mut JsonWriter<W>,
     stage: &str,
     artifacts: &[Artifact],
     list: &dyn Fn(FileVisitor<'_>) -> Result<(), Error>,
 ) -> io::Result<()> {
-    if artifacts::has_tree(artifacts) {
-        let mut written = Ok(());
-        let listed = list(&mut |path, content| {
-            written = begin_entry(json, stage, &display_path(path), content.hash, content.size)
-                .and_then(|()| json.end_object());
-            // Stop the listing if the write has failed. The original I/O error stays in `written`.
-            written
-                .as_ref()
-                .copied()
-                .map_err(|error| Error::new(Code::Storage, error.to_string()))
-        });
-        written?;
-        match listed {
-            Ok(()) => return Ok(()),
-            Err(error) if artifacts::is_unavailable(&error) => {}
-            Err(error) => return Err(io::Error::other(error.to_string())),
-        }
+    if !artifacts::has_tree(artifacts) {
+        return write_artifacts(json, stage, artifacts);
     }
 
+    // A visitor cannot return an `io::Error`. It leaves that here, and stops with a stand-in.
+    let mut write_error = None;
+    let listed = list(&mut |path, content| {
+        let written = begin_entry(json, stage, &display_path(path), content.hash, content.size)
+            .and_then(|()| json.end_object());
+        if let Err(error) = written {
+            let stand_in = Error::new(Code::Storage, error.to_string());
+            write_error = Some(error);
+            return Err(stand_in);
+        }
+        Ok(())
+    });
+    if let Some(error) = write_error {
+        return Err(error);
+    }
+
+    match listed {
+        Ok(()) => Ok(()),
+        Err(error) if artifacts::is_unavailable(&error) => write_artifacts(json, stage, artifacts),
+        Err(error) => Err(io::Error::other(error.to_string())),
+    }
+}
+
+/// Writes one entry for each artifact, even if it is a directory.
+fn write_artifacts<W: Write>(
+    json: &mut JsonWriter<W>,
+    stage: &str,
+    artifacts: &[Artifact],
+) -> io::Result<()> {
     let mut artifacts: Vec<&Artifact> = artifacts.iter().collect();
     artifacts.sort_by(|a, b| a.path().cmp(b.path()));
     for artifact in artifacts {

@@ -20,7 +20,9 @@ pub use writer::JsonWriter;
 
 pub use self::step_index::StepIndex;
 use super::artifacts::ArtifactLister;
-use super::{CodeIdentity, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold};
+use super::{
+    CodeIdentity, FrameRecord, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold,
+};
 use crate::graph::Graph;
 use crate::host_environment::HostEnvironment;
 use crate::ids::Digest;
@@ -38,7 +40,7 @@ pub struct RunLogHeader<'a> {
 pub struct RunLogWriter<'a, W> {
     json: JsonWriter<W>,
     header: RunLogHeader<'a>,
-    names: StepIndex<'a>,
+    steps: StepIndex<'a>,
     lister: &'a dyn ArtifactLister,
     /// Composites and frames whose JSON objects are still open, outermost first.
     open: Vec<OpenObject>,
@@ -55,6 +57,16 @@ enum OpenObject {
     Composite(NodeRecord),
     /// A frame whose `steps` are being written.
     Frame { path: std::sync::Arc<str> },
+}
+
+impl OpenObject {
+    fn is_composite_at(&self, wanted: &str) -> bool {
+        matches!(self, OpenObject::Composite(node) if &*node.path == wanted)
+    }
+
+    fn is_frame_at(&self, wanted: &str) -> bool {
+        matches!(self, OpenObject::Frame { path } if &**path == wanted)
+    }
 }
 
 impl<'a, W: Write> RunLogWriter<'a, W> {
@@ -77,7 +89,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         Ok(RunLogWriter {
             json,
             header,
-            names: StepIndex::of(header.graph),
+            steps: StepIndex::of(header.graph),
             lister,
             open: Vec::new(),
             environments: BTreeSet::new(),
@@ -95,16 +107,18 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
 
     pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
         unfold(entry, &mut |entry| match entry {
-            RunLogEntry::Node(node) => self.node(node),
-            RunLogEntry::Frame(frame) => self.frame(frame.path, &frame.label, frame.status),
+            RunLogEntry::Node(node) => self.write_node(node),
+            RunLogEntry::Frame(frame) => self.begin_frame(frame),
             // `unfold` has already expanded these into frames and nodes.
             RunLogEntry::Repeated(_) => Ok(()),
         })
     }
 
     pub fn finish(mut self) -> io::Result<W> {
-        while self.close_last()? {}
+        self.close_all()?;
+        // This ends `steps`, which `begin` has opened.
         self.json.end_object()?;
+
         let record = self.header.record;
         step::write_parameters(&mut self.json, "parameters", &record.final_parameters)?;
         if let Some(result) = &self.header.graph.result {
@@ -151,72 +165,72 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json.end_object()
     }
 
-    fn node(&mut self, node: NodeRecord) -> io::Result<()> {
+    fn write_node(&mut self, node: NodeRecord) -> io::Result<()> {
         self.environments
             .extend(HostEnvironment::named_in(&node.outputs));
-        let parent = node.path.rsplit_once('.').map(|(parent, _)| parent);
-        self.close_until(|open| match (open, parent) {
-            (Some(OpenObject::Frame { path }), Some(parent)) => &**path == parent,
-            (None, None) => true,
-            _ => false,
-        })?;
-        step::write_head(&mut self.json, &node, &self.names, self.header)?;
+        match parent_path(&node.path) {
+            Some(frame) => self.close_until(|open| open.is_frame_at(frame))?,
+            None => self.close_all()?,
+        }
+
+        step::write_head(&mut self.json, &node, &self.steps, self.header)?;
         if node.frame_count > 0 {
             self.open.push(OpenObject::Composite(node));
             return Ok(());
         }
-        // Close the empty `branches`, which `write_head` has left open.
-        self.json.end_object()?;
-        step::write_tail(&mut self.json, &node, &self.names, self.lister)
+        step::write_tail(&mut self.json, &node, &self.steps, self.lister)
     }
 
-    fn frame(
-        &mut self,
-        path: std::sync::Arc<str>,
-        label: &str,
-        status: super::NodeStatus,
-    ) -> io::Result<()> {
-        let composite = path.rsplit_once('.').map(|(composite, _)| composite);
-        self.close_until(|open| match (open, composite) {
-            (Some(OpenObject::Composite(node)), Some(composite)) => &*node.path == composite,
-            _ => false,
-        })?;
-        self.json.object_field(&path)?;
-        self.json.text_field("internal_name", &path)?;
+    fn begin_frame(&mut self, frame: FrameRecord) -> io::Result<()> {
+        let composite = parent_path(&frame.path);
+        self.close_until(|open| composite.is_some_and(|path| open.is_composite_at(path)))?;
+
+        self.json.object_field(&frame.path)?;
+        self.json.text_field("internal_name", &frame.path)?;
         self.json
-            .text_field("status", display::node_status(status))?;
-        self.json.text_field("label", label)?;
+            .text_field("status", display::node_status(frame.status))?;
+        self.json.text_field("label", &frame.label)?;
         self.json.object_field("steps")?;
-        self.open.push(OpenObject::Frame { path });
+        self.open.push(OpenObject::Frame { path: frame.path });
         Ok(())
     }
 
     /// Closes open objects until `is_parent` holds for the innermost.
-    fn close_until(&mut self, is_parent: impl Fn(Option<&OpenObject>) -> bool) -> io::Result<()> {
-        while !is_parent(self.open.last()) {
-            if !self.close_last()? {
+    fn close_until(&mut self, is_parent: impl Fn(&OpenObject) -> bool) -> io::Result<()> {
+        while !self.open.last().is_some_and(&is_parent) {
+            let Some(innermost) = self.open.pop() else {
                 let message = "the run log lists a step before its parent section";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-            }
+            };
+            self.close(innermost)?;
         }
         Ok(())
     }
 
-    fn close_last(&mut self) -> io::Result<bool> {
-        match self.open.pop() {
-            None => return Ok(false),
-            Some(OpenObject::Composite(node)) => {
-                self.json.end_object()?;
-                step::write_tail(&mut self.json, &node, &self.names, self.lister)?;
+    fn close_all(&mut self) -> io::Result<()> {
+        while let Some(innermost) = self.open.pop() {
+            self.close(innermost)?;
+        }
+        Ok(())
+    }
+
+    fn close(&mut self, object: OpenObject) -> io::Result<()> {
+        match object {
+            OpenObject::Composite(node) => {
+                step::write_tail(&mut self.json, &node, &self.steps, self.lister)
             }
-            Some(OpenObject::Frame { .. }) => {
+            OpenObject::Frame { .. } => {
                 // Its `steps`, and then the frame itself.
                 self.json.end_object()?;
-                self.json.end_object()?;
+                self.json.end_object()
             }
         }
-        Ok(true)
     }
+}
+
+/// The frame of a step, or the composite of a frame. None for a step at the top of the pipeline.
+fn parent_path(path: &str) -> Option<&str> {
+    path.rsplit_once('.').map(|(parent, _)| parent)
 }
 
 fn write_time<W: Write>(

@@ -21,8 +21,11 @@ use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;
 use crate::record::display;
 
-/// The fields of a task that keep the form that they had in 0.1.0, besides the entries of `with`,
-/// `env`, `catalog` and `resources`. All others are written as the task describes them.
+/// The keys of a task whose entries [`write_task`] groups into one object each.
+const KEYS_WITH_OWN_OBJECT: [&str; 5] = ["with", "env", "pass_env", "catalog", "resources"];
+
+/// The other fields for which [`write_task`] has code of its own, because they must keep the form
+/// that they had in the run logs of version 0.1.0.
 const FIELDS_WITH_OWN_FORM: [&str; 16] = [
     "command",
     "command_type",
@@ -51,7 +54,7 @@ pub(super) fn write<W: Write>(
     json.object_field("run_config")?;
 
     // Up to `execution_plan`, these are the fields of Magnus in its order.
-    write_fields(json, &services(context))?;
+    write_non_null_fields(json, &services(context))?;
     json.text_field("pipeline_file", &context.pipeline_file)?;
     json.text_field("parameters_file", &context.parameters_file)?;
     json.text_field("configuration_file", &context.configuration_file)?;
@@ -64,7 +67,7 @@ pub(super) fn write<W: Write>(
     write_section(json, header.graph, SectionNo(0), "")?;
     json.text_field("dag_hash", &record.graph.to_string())?;
     json.text_field("execution_plan", "chained")?;
-    write_fields(json, &extensions(context))?;
+    write_non_null_fields(json, &extensions(context))?;
     json.end_object()
 }
 
@@ -135,8 +138,11 @@ fn with_address(mut options: Json, address: Option<&ServiceAddress>, url_key: &s
 
 /// The fields that Magnus and runnable do not have.
 fn extensions(context: &RunContext) -> Json {
-    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let submitter = context.submitter.as_ref();
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let submitter = context
+        .submitter
+        .as_ref()
+        .map(|submitter| json!({ "name": submitter.name, "role": non_empty(&submitter.role) }));
     let notifier = context.notifier.as_ref().map(|notifier| {
         let when = if notifier.failures_only {
             "failure"
@@ -150,12 +156,12 @@ fn extensions(context: &RunContext) -> Json {
         .iter()
         .map(|(file, digest)| (file, digest.to_string()));
     json!({
-        "submitter": submitter.map(|submitter| json!({ "name": submitter.name, "role": text(&submitter.role) })),
+        "submitter": submitter,
         "first_submitted": context.first_submit_time.map(|time| time.rfc3339()),
-        "program": text(&context.client),
-        "host": text(&context.client_host),
+        "program": non_empty(&context.client),
+        "host": non_empty(&context.client_host),
         "notifier": notifier,
-        "pipeline_name": text(&context.pipeline_name),
+        "pipeline_name": non_empty(&context.pipeline_name),
         "pipeline_digest": context.pipeline_digest.map(|digest| digest.to_string()),
         "nested_files": (!context.nested_files.is_empty()).then(|| nested.collect::<Json>()),
         "code_snapshot": context.code_snapshot.map(|digest| digest.to_string()),
@@ -175,14 +181,14 @@ fn non_null_fields(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
         .filter(|(_, value)| !value.is_null())
 }
 
-fn write_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
+fn write_non_null_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
     for (key, value) in non_null_fields(object) {
         write_field(json, key, value)?;
     }
     Ok(())
 }
 
-/// Writes a recorded value with the indentation of the document.
+/// Writes a field with indentation. Unlike [`JsonWriter::value`], this also breaks lists into lines.
 pub(super) fn write_field<W: Write>(
     json: &mut JsonWriter<W>,
     key: &str,
@@ -212,6 +218,8 @@ fn write_value<W: Write>(json: &mut JsonWriter<W>, value: &Json) -> io::Result<(
     }
 }
 
+/// `branch` is the path that the steps of the section are under, such as `both.left`. It is empty
+/// for the root section.
 fn write_section<W: Write>(
     json: &mut JsonWriter<W>,
     graph: &Graph,
@@ -253,7 +261,7 @@ fn write_section<W: Write>(
     json.end_object()
 }
 
-/// The first declared head without incoming edges.
+/// The first declared step that starts as soon as its section does.
 fn start_node(section: &Section) -> Option<NodeNo> {
     section
         .nodes()
@@ -329,9 +337,7 @@ fn write_step<W: Write>(
             if !wait.show().is_empty() {
                 write_strings(json, "show", wait.show())?;
             }
-            if !wait.arguments().is_empty() {
-                write_with(json, wait.arguments())?;
-            }
+            write_arguments_if_any(json, wait.arguments())?;
         }
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
@@ -353,37 +359,34 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
 
     write_returns(json, &task.returns)?;
     if let Some(arguments) = &task.arguments {
-        write_with(json, arguments)?;
+        write_arguments(json, arguments)?;
     }
     write_environment(json, &task.environment)?;
     if task.environment.pass_env.is_some() {
-        json.object_field("pass_env")?;
-        write_entries(json, &fields, "pass_env", &[])?;
-        json.end_object()?;
+        write_entries(json, &fields, "pass_env")?;
     }
     if !task.catalog.is_empty() {
-        json.object_field("catalog")?;
-        write_strings(json, "get", &task.catalog.get)?;
-        write_strings(json, "put", &task.catalog.put)?;
-        write_entries(json, &fields, "catalog", &["get", "put"])?;
-        json.end_object()?;
+        write_catalog(json, task, &fields)?;
     }
 
     write_retry_policy(json, task)?;
     if let Some(limit) = task.time_limit {
         json.text_field("timeout", &display::format_span(limit))?;
     }
-    json.object_field("resources")?;
-    write_entries(json, &fields, "resources", &[])?;
-    json.end_object()?;
+    write_entries(json, &fields, "resources")?;
+    write_remaining_fields(json, &fields)
+}
 
-    // The rest is written generically, so a new field of tasks appears without a change here.
-    for field in &fields {
+/// Writes the fields that have no form of their own as [`Task::fields`] describes them. So a new
+/// field of tasks appears in run logs without a change in this file.
+fn write_remaining_fields<W: Write>(
+    json: &mut JsonWriter<W>,
+    fields: &[TaskField<'_>],
+) -> io::Result<()> {
+    for field in fields {
         let name = field.name();
-        let is_written = matches!(
-            field.key,
-            "with" | "env" | "pass_env" | "catalog" | "resources"
-        ) || FIELDS_WITH_OWN_FORM.contains(&name.as_str());
+        let is_written = KEYS_WITH_OWN_OBJECT.contains(&field.key)
+            || FIELDS_WITH_OWN_FORM.contains(&name.as_str());
         if !is_written {
             json.field(&name, field.value.raw_json())?;
         }
@@ -391,21 +394,38 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
     Ok(())
 }
 
-/// Writes the entries of a key into the open object, apart from those that are `written`.
+/// Writes the entries of a key as one object: the field `resources.gpus` as `gpus` in `resources`.
 fn write_entries<W: Write>(
     json: &mut JsonWriter<W>,
     fields: &[TaskField<'_>],
     key: &str,
-    written: &[&str],
 ) -> io::Result<()> {
+    json.object_field(key)?;
     for field in fields.iter().filter(|field| field.key == key) {
+        if let Some(entry) = field.entry {
+            json.field(entry, field.value.raw_json())?;
+        }
+    }
+    json.end_object()
+}
+
+fn write_catalog<W: Write>(
+    json: &mut JsonWriter<W>,
+    task: &Task,
+    fields: &[TaskField<'_>],
+) -> io::Result<()> {
+    json.object_field("catalog")?;
+    // These two are written even if they are empty, in which case `fields` lacks them.
+    write_strings(json, "get", &task.catalog.get)?;
+    write_strings(json, "put", &task.catalog.put)?;
+    for field in fields.iter().filter(|field| field.key == "catalog") {
         if let Some(entry) = field.entry
-            && !written.contains(&entry)
+            && !matches!(entry, "get" | "put")
         {
             json.field(entry, field.value.raw_json())?;
         }
     }
-    Ok(())
+    json.end_object()
 }
 
 fn write_function<W: Write>(json: &mut JsonWriter<W>, function: &Function) -> io::Result<()> {
@@ -576,7 +596,7 @@ fn write_mode<W: Write>(
             write_branches(json, graph, branches, internal_name)
         }
         CompositeMode::Nested { body, arguments } => {
-            write_arguments(json, arguments)?;
+            write_arguments_if_any(json, arguments)?;
             write_body(json, *body, &composite.frame_key(0, *body))
         }
         CompositeMode::Dynamic {
@@ -586,7 +606,7 @@ fn write_mode<W: Write>(
             ..
         } => {
             json.text_field("from", parameter)?;
-            write_arguments(json, arguments)?;
+            write_arguments_if_any(json, arguments)?;
             write_dynamic_sections(json, graph, sections, internal_name)
         }
         CompositeMode::Conditional {
@@ -637,18 +657,21 @@ fn write_dynamic_sections<W: Write>(
     json.end_object()
 }
 
-fn write_arguments<W: Write>(
+fn write_arguments_if_any<W: Write>(
     json: &mut JsonWriter<W>,
     arguments: &[StepArgument],
 ) -> io::Result<()> {
     if arguments.is_empty() {
         Ok(())
     } else {
-        write_with(json, arguments)
+        write_arguments(json, arguments)
     }
 }
 
-fn write_with<W: Write>(json: &mut JsonWriter<W>, arguments: &[StepArgument]) -> io::Result<()> {
+fn write_arguments<W: Write>(
+    json: &mut JsonWriter<W>,
+    arguments: &[StepArgument],
+) -> io::Result<()> {
     json.object_field("with")?;
     for argument in arguments {
         match argument {
@@ -659,7 +682,7 @@ fn write_with<W: Write>(json: &mut JsonWriter<W>, arguments: &[StepArgument]) ->
     json.end_object()
 }
 
-/// The function that reduces the lists of a map.
+/// The function that reduces the lists of a map. It is the first node of the reducer's section.
 fn reducer_of(graph: &Graph, section: SectionNo) -> Option<&str> {
     let NodeKind::Task(task) = graph.section(section).kind(NodeNo(0)) else {
         return None;

@@ -30,7 +30,7 @@ const CHANGED_FILES_MAX: usize = 20;
 pub(super) fn write_head<W: Write>(
     json: &mut JsonWriter<W>,
     node: &NodeRecord,
-    names: &StepIndex<'_>,
+    steps: &StepIndex<'_>,
     header: RunLogHeader<'_>,
 ) -> io::Result<()> {
     let name = node.path.rsplit('.').next().unwrap_or_default();
@@ -38,12 +38,12 @@ pub(super) fn write_head<W: Write>(
     json.text_field("name", name)?;
     json.text_field("internal_name", &node.path)?;
     json.text_field("path", &format_step_path(&node.path))?;
-    if let Some(description) = names.description(&node.path) {
+    if let Some(description) = steps.description(&node.path) {
         json.text_field("description", description)?;
     }
 
     json.text_field("status", display::node_status(node.status))?;
-    let kind = names.kind(&node.path);
+    let kind = steps.kind(&node.path);
     let task = match kind {
         Some(NodeKind::Task(task)) => Some(header.graph.task(task)),
         _ => None,
@@ -53,49 +53,66 @@ pub(super) fn write_head<W: Write>(
     json.text_field("step_type", type_name)?;
     json.text_field("message", &node.reason)?;
     json.field("mock", is_mocked)?;
-    let context = &header.record.context;
-    let last = node.attempts.last();
-    write_snapshot(json, last.and_then(|_| node.code_snapshot(context, None)))?;
-    json.array_field("code_identities")?;
-    let code = last.and_then(|last| node.code_identity(context, header.code, last));
-    if let Some(code) = code {
-        write_code_identity(json, code)?;
-    }
+    write_code(json, node, header)?;
 
-    for (name, value) in &node.outputs {
-        if let Some(kind) = OutputKind::CodeIdentity.name_in(name)
-            && let Some(identifier) = value.as_text()
-        {
-            write_code_identity(json, &CodeIdentity::from_worker(kind, &identifier))?;
-        }
-    }
-
-    json.end_array()?;
     json.array_field("attempts")?;
     let arguments = task.and_then(|task| task.arguments.as_deref());
     for attempt in &node.attempts {
         write_attempt(json, node, attempt, arguments, header)?;
     }
-
     json.end_array()?;
-    json.object_field("user_defined_metrics")?;
-    for (name, value) in &node.outputs {
-        if let Some(metric) = OutputKind::Metric.name_in(name) {
-            json.field(metric, value.raw_json())?;
-        }
-    }
-    json.end_object()?;
+
+    write_metrics(json, node)?;
     json.object_field("branches")
 }
 
-/// Writes the fields after `branches` and closes the step.
+/// Writes which code the last attempt ran: its snapshot, its commit, and what its worker has
+/// reported, such as the digest of an image.
+fn write_code<W: Write>(
+    json: &mut JsonWriter<W>,
+    node: &NodeRecord,
+    header: RunLogHeader<'_>,
+) -> io::Result<()> {
+    let context = &header.record.context;
+    let last_attempt = node.attempts.last();
+    let snapshot =
+        last_attempt.and_then(|last| context.snapshot_at(&node.path, Some(last.started_at)));
+    write_snapshot(json, snapshot)?;
+
+    json.array_field("code_identities")?;
+    let commit = last_attempt.and_then(|last| node.code_identity(context, header.code, last));
+    if let Some(commit) = commit {
+        write_code_identity(json, commit)?;
+    }
+    for (key, value) in &node.outputs {
+        if let Some(kind) = OutputKind::CodeIdentity.name_in(key)
+            && let Some(identifier) = value.as_text()
+        {
+            write_code_identity(json, &CodeIdentity::from_worker(kind, &identifier))?;
+        }
+    }
+    json.end_array()
+}
+
+fn write_metrics<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io::Result<()> {
+    json.object_field("user_defined_metrics")?;
+    for (key, value) in &node.outputs {
+        if let Some(metric) = OutputKind::Metric.name_in(key) {
+            json.field(metric, value.raw_json())?;
+        }
+    }
+    json.end_object()
+}
+
+/// Closes `branches`, writes the fields after it, and closes the step.
 pub(super) fn write_tail<W: Write>(
     json: &mut JsonWriter<W>,
     node: &NodeRecord,
-    names: &StepIndex<'_>,
+    steps: &StepIndex<'_>,
     lister: &dyn ArtifactLister,
 ) -> io::Result<()> {
-    data_catalog::write(json, node, names, lister)?;
+    json.end_object()?;
+    data_catalog::write(json, node, steps, lister)?;
     if let Some(files) = find_output(node, OutputKind::UnstoredFiles) {
         json.field("left_behind", files.raw_json())?;
     }
@@ -199,23 +216,7 @@ fn write_attempt<W: Write>(
         None => write_attempt_parameters(json, attempt, header)?,
     }
 
-    let context = &header.record.context;
-    write_snapshot(
-        json,
-        context.snapshot_at(&node.path, Some(attempt.started_at)),
-    )?;
-    let mut changed = ProjectEdit::names(context.edits_during(attempt));
-    if !changed.is_empty() {
-        json.field("changed_file_count", changed.len())?;
-        changed.truncate(CHANGED_FILES_MAX);
-        json.field("changed_files", serde_json::Value::from(changed))?;
-    }
-    json.key("code_identity")?;
-    match node.code_identity(context, header.code, attempt) {
-        Some(code) => write_code_identity(json, code)?,
-        None => json.raw("null")?,
-    }
-
+    write_attempt_code(json, node, attempt, header)?;
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("usage")?;
@@ -247,6 +248,31 @@ fn write_attempt<W: Write>(
     json.end_object()
 }
 
+/// Writes which code an attempt ran, and which files of the project were edited meanwhile.
+fn write_attempt_code<W: Write>(
+    json: &mut JsonWriter<W>,
+    node: &NodeRecord,
+    attempt: &AttemptRecord,
+    header: RunLogHeader<'_>,
+) -> io::Result<()> {
+    let context = &header.record.context;
+    write_snapshot(
+        json,
+        context.snapshot_at(&node.path, Some(attempt.started_at)),
+    )?;
+    let mut changed = ProjectEdit::names(context.edits_during(attempt));
+    if !changed.is_empty() {
+        json.field("changed_file_count", changed.len())?;
+        changed.truncate(CHANGED_FILES_MAX);
+        json.field("changed_files", serde_json::Value::from(changed))?;
+    }
+    json.key("code_identity")?;
+    match node.code_identity(context, header.code, attempt) {
+        Some(code) => write_code_identity(json, code),
+        None => json.raw("null"),
+    }
+}
+
 fn write_usage<W: Write>(json: &mut JsonWriter<W>, usage: &ResourceUsage) -> io::Result<()> {
     json.begin_object()?;
     json.field("cpu_seconds", usage.cpu_time.0 as f64 / 1e6)?;
@@ -262,8 +288,8 @@ fn write_usage<W: Write>(json: &mut JsonWriter<W>, usage: &ResourceUsage) -> io:
     json.end_object()
 }
 
-/// Writes the parameters of an attempt of a step that has `with`. Long values that the graph or the
-/// initial parameters hold are only named.
+/// Writes the parameters of an attempt of a step that has `with`. The record of the attempt lacks
+/// long values that are already in the graph or the initial parameters; only their names are listed.
 fn write_attempt_arguments<W: Write>(
     json: &mut JsonWriter<W>,
     attempt: &AttemptRecord,
@@ -294,8 +320,8 @@ fn write_omitted_parameters<W: Write>(json: &mut JsonWriter<W>, names: &[&str]) 
 
 /// Writes the parameters of the attempt: the initial ones, overlaid by those it saw in addition.
 ///
-/// Long initial values are replaced by a note. They are at the top of the run log; a list of a
-/// million items would otherwise be repeated a million times.
+/// Long initial values are listed only by name, because the run log has them in
+/// `parameters_at_start`. A list of a million items would otherwise be repeated a million times.
 fn write_attempt_parameters<W: Write>(
     json: &mut JsonWriter<W>,
     attempt: &AttemptRecord,

@@ -12,6 +12,7 @@ use crate::record::NodeRecord;
 
 pub struct StepIndex<'a> {
     graph: &'a Graph,
+    /// For each section, its nodes by name.
     sections: Vec<HashMap<&'a str, NodeNo>>,
 }
 
@@ -32,7 +33,7 @@ impl<'a> StepIndex<'a> {
 
     /// The kind of the node at a dot path.
     pub fn kind(&self, path: &str) -> Option<NodeKind> {
-        let (section, node) = self.find(SectionNo(0), path)?;
+        let (section, node) = self.locate(path)?;
         Some(self.graph.section(section).kind(node))
     }
 
@@ -50,7 +51,7 @@ impl<'a> StepIndex<'a> {
         if self.graph.step_descriptions.is_empty() {
             return None;
         }
-        let (section, node) = self.find(SectionNo(0), path)?;
+        let (section, node) = self.locate(path)?;
         self.graph.step_description(section, node)
     }
 
@@ -67,6 +68,8 @@ impl<'a> StepIndex<'a> {
         }
     }
 
+    /// Resolves a path that is relative to `section`. Names of steps alternate with keys of frames:
+    /// `each.3.fit` is the step `fit` in the frame `3` of the composite `each`.
     fn find(&self, section: SectionNo, path: &str) -> Option<(SectionNo, NodeNo)> {
         let (name, rest) = match path.split_once('.') {
             Some((name, rest)) => (name, Some(rest)),
@@ -81,14 +84,14 @@ impl<'a> StepIndex<'a> {
         let NodeKind::Composite(composite) = kind else {
             return None;
         };
-        let (key, rest) = rest.split_once('.')?;
+        let (key, inner_path) = rest.split_once('.')?;
         let frames = self.graph.composite(composite).frames_with_key(key);
 
-        // Of several generated sections, the newest counts.
+        // All sections that a dynamic step has generated share one key. Prefer the newest.
         frames
             .into_iter()
             .rev()
-            .find_map(|(_, section)| self.find(section, rest))
+            .find_map(|(_, body)| self.find(body, inner_path))
     }
 }
 

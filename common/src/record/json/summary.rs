@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use super::{JsonWriter, write_counts};
 use crate::record::{RunState, RunSummary, display};
 
-/// Writes a summary. The graph and the counts of an interrupted run are only in its log, so they
-/// are null.
+/// Writes a summary. The graph and the counts of an interrupted run are null, because only a
+/// replay of its Raft log would reveal them.
 pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -> io::Result<()> {
     let is_interrupted = summary.state() == RunState::Interrupted;
     json.begin_object()?;

@@ -5,7 +5,8 @@
 
 use std::io::{self, Write};
 
-/// Writes one JSON value, indented by four spaces. Keys and closing calls must match.
+/// Writes one JSON value, indented by four spaces. The caller must give each key a value and end
+/// each object and array; the writer does not check that.
 pub struct JsonWriter<W> {
     out: W,
     depth: usize,
@@ -112,16 +113,24 @@ impl<W: Write> JsonWriter<W> {
         if !self.is_first {
             self.write_newline()?;
         }
+        // The enclosing collection now has at least one value: the one that ends here.
         self.is_first = false;
         self.out.write_all(bracket)
     }
 
     /// Writes the separator in front of the next key or value.
     fn write_separator(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.after_key) || self.depth == 0 {
+        if self.after_key {
+            self.after_key = false;
             return Ok(());
         }
-        if !std::mem::take(&mut self.is_first) {
+        if self.depth == 0 {
+            return Ok(());
+        }
+
+        if self.is_first {
+            self.is_first = false;
+        } else {
             self.out.write_all(b",")?;
         }
         self.write_newline()

@@ -10,8 +10,9 @@ use crate::ids::{LogIndex, NodeNo, SectionNo};
 use crate::record::{NodeRecord, NodeStatus};
 use crate::time::WallTime;
 
-/// How late a step ends. The log index decides first, since waits have no times and the clocks of
-/// workers differ.
+/// Orders steps by how late they end, so the order of the variants matters: a step that has not
+/// ended is later than all that have. Ended steps are compared by log index first, since waits have
+/// no times and the clocks of workers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lateness {
     Ended(Option<LogIndex>, Option<WallTime>),

@@ -3,7 +3,7 @@
 //! A diagram shows one duration for all items of a map. If some ran on Monday and a retry ran the
 //! rest on Friday, that must not be four days, so the two groups are tracked separately.
 
-use super::{end_time, generation_start, start_time};
+use super::{end_time, generation_start, is_reported, start_time};
 use crate::record::{NodeRecord, RunRecord};
 use crate::time::WallTime;
 
@@ -11,7 +11,9 @@ use crate::time::WallTime;
 /// again, so that the pause before the retry is not included.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TimeRange {
+    /// The steps that ran in the latest generation of the run.
     current: Bounds,
+    /// The steps whose results are from earlier generations.
     kept: Bounds,
 }
 
@@ -31,12 +33,12 @@ impl Bounds {
 impl TimeRange {
     pub fn of(node: &NodeRecord, run: &RunRecord) -> TimeRange {
         let since = generation_start(run);
-        // The start of a running attempt is 0 until its worker reports it.
-        let start = start_time(node, since).filter(|start| start.0 > 0);
+        let start = start_time(node, since).filter(|start| is_reported(*start));
         let is_decided = node.status.has_ended() && (start.is_some() || node.approval.is_some());
         let end = if is_decided { end_time(node) } else { None };
         let bounds = Bounds { start, end };
-        if start.or(bounds.end) >= Some(since) {
+        // An approval has no start, so its end tells to which generation it belongs.
+        if start.or(end).is_some_and(|time| time >= since) {
             TimeRange {
                 current: bounds,
                 ..TimeRange::default()

@@ -17,7 +17,7 @@ use dagmar_common::ids::Digest;
 
 use super::BlobStore;
 
-/// How often a cache is scanned while it receives as many bytes as its limit.
+/// A cache is scanned each time that it has grown by its limit divided by this number.
 const SCANS_PER_FILL: u64 = 16;
 /// Blobs used more recently than this are not evicted, even if the cache is over its limit.
 const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
@@ -27,6 +27,17 @@ pub(super) struct CacheLimit {
     bytes_max: AtomicU64,
     /// Bytes added since the last scan.
     added_bytes: AtomicU64,
+}
+
+/// How many bytes to evict.
+#[derive(Clone, Copy)]
+enum Goal {
+    /// Whatever exceeds this size.
+    FitInto(u64),
+    /// This many, or as many as possible.
+    Free(u64),
+    /// This many, or none if the blobs add up to less.
+    FreeAllOrNothing(u64),
 }
 
 /// Blobs that a cache does not evict, because it may have the only copy.
@@ -113,9 +124,9 @@ impl BlobStore {
         let bytes_max = bytes_max.load(Ordering::Relaxed);
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
-            let excess = |total: u64| total.saturating_sub(bytes_max);
+            let goal = Goal::FitInto(bytes_max);
             // The blobs are committed already, so a failed eviction must not fail the commit.
-            if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
+            if let Err(error) = self.shrink(goal, MIN_CACHE_AGE, &HashMap::new()) {
                 tracing::warn!("cannot evict files: {error}");
             }
         }
@@ -126,51 +137,40 @@ impl BlobStore {
         if let Some(cache) = &self.cache {
             cache.bytes_max.store(bytes_max, Ordering::Relaxed);
         }
-        self.evict_except(
-            |total| total.saturating_sub(bytes_max),
-            &HashMap::new(),
-            true,
-        )
+        self.shrink(Goal::FitInto(bytes_max), Duration::ZERO, &HashMap::new())
     }
 
     /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
     /// used blobs stay, because a step may be about to read them.
     pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
-        self.evict_except(|_| bytes, &HashMap::new(), is_idle)
-    }
-
-    /// Evicts `bytes`, but not the `needed` blobs, and nothing if the others add up to less.
-    /// Recently used blobs go too: their readers fetch them again.
-    pub fn make_room(&self, bytes: u64, needed: &HashMap<Digest, u64>) -> Result<(), Error> {
-        self.evict_except(|total| if total < bytes { 0 } else { bytes }, needed, true)
-    }
-
-    fn evict_except(
-        &self,
-        excess: impl Fn(u64) -> u64,
-        needed: &HashMap<Digest, u64>,
-        is_idle: bool,
-    ) -> Result<(), Error> {
-        if self.cache.is_none() {
-            return Ok(());
-        }
         let min_age = if is_idle {
             Duration::ZERO
         } else {
             MIN_CACHE_AGE
         };
-        self.shrink(excess, min_age, needed)
+        self.shrink(Goal::Free(bytes), min_age, &HashMap::new())
     }
 
-    /// `excess` maps the total size of the blobs that are not `needed` to the bytes to evict.
+    /// Evicts `bytes`, but not the `needed` blobs, and nothing if the others add up to less.
+    /// Recently used blobs go too: their readers fetch them again.
+    pub fn make_room(&self, bytes: u64, needed: &HashMap<Digest, u64>) -> Result<(), Error> {
+        self.shrink(Goal::FreeAllOrNothing(bytes), Duration::ZERO, needed)
+    }
+
+    /// Evicts blobs until the goal is reached. Those that are pinned, `needed`, or were used within
+    /// `min_age` stay.
     fn shrink(
         &self,
-        excess: impl Fn(u64) -> u64,
+        goal: Goal,
         min_age: Duration,
         needed: &HashMap<Digest, u64>,
     ) -> Result<(), Error> {
+        if !self.is_cache() {
+            return Ok(());
+        }
+
         let mut blobs = Vec::new();
-        let mut total = 0;
+        let mut total: u64 = 0;
         for blob in self.list()? {
             if needed.contains_key(&blob) {
                 continue;
@@ -185,7 +185,11 @@ impl BlobStore {
         }
 
         blobs.sort();
-        let mut excess = excess(total);
+        let mut excess = match goal {
+            Goal::FitInto(bytes_max) => total.saturating_sub(bytes_max),
+            Goal::FreeAllOrNothing(bytes) if total < bytes => 0,
+            Goal::Free(bytes) | Goal::FreeAllOrNothing(bytes) => bytes,
+        };
         for (used, size, blob) in blobs {
             // The oldest blobs come first: once one is too young to evict, so are the rest.
             if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {

@@ -94,7 +94,7 @@ impl BucketReader {
 pub(super) async fn run_all(transfers: &[Transfer<'_>]) -> Result<(), Error> {
     let ranges = transfers.iter().flat_map(|transfer| {
         let size = transfer.download.size;
-        // An empty object is checked, too.
+        // An empty object gets one empty range, so that a request still checks its version.
         let starts = (0..size.max(1)).step_by(RANGE_BYTES as usize);
         starts.map(move |start| Ok((transfer, start..size.min(start.saturating_add(RANGE_BYTES)))))
     });
@@ -145,8 +145,8 @@ impl Transfer<'_> {
         };
 
         // Not every server evaluates `If-Match`.
-        if !self.is_pinned(&response.meta) {
-            return Err(self.stale("has changed"));
+        if !self.is_pinned_version(&response.meta) {
+            return Err(self.stale_error("has changed"));
         }
         let write_error = |error| Error::storage("write", to, &error);
         let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
@@ -177,7 +177,7 @@ impl Transfer<'_> {
         )))
     }
 
-    fn is_pinned(&self, found: &ObjectMeta) -> bool {
+    fn is_pinned_version(&self, found: &ObjectMeta) -> bool {
         let Download { object, size, .. } = self.download;
         let is_same = match &object.e_tag {
             Some(e_tag) => found.e_tag.as_deref().map(unquoted) == Some(e_tag),
@@ -188,32 +188,33 @@ impl Transfer<'_> {
 
     async fn explain(&self, error: &StoreError) -> Error {
         match error {
-            StoreError::Precondition { .. } => self.stale("has changed"),
+            StoreError::Precondition { .. } => self.stale_error("has changed"),
             StoreError::NotFound { .. } if self.download.object.version.is_some() => {
-                self.stale("was replaced or deleted")
+                self.stale_error("was replaced or deleted")
             }
-            StoreError::NotFound { .. } => self.stale("was deleted"),
-            // If the object has shrunk, a range beyond its end fails with a generic error. Look the
-            // object up to tell that from an outage.
-            _ if self.download.size > RANGE_BYTES
-                && self.download.object.version.is_none()
-                && self
-                    .store
-                    .head(&self.url.key)
-                    .await
-                    .is_ok_and(|current| !self.is_pinned(&current)) =>
-            {
-                self.stale("has changed")
-            }
+            StoreError::NotFound { .. } => self.stale_error("was deleted"),
+            _ if self.has_changed_under_range_request().await => self.stale_error("has changed"),
             _ => self.read_error(error),
         }
+    }
+
+    /// If an object has shrunk, a request for a range beyond its new end fails with a generic
+    /// error. This looks the object up to tell that from an outage.
+    async fn has_changed_under_range_request(&self) -> bool {
+        let is_read_in_ranges = self.download.size > RANGE_BYTES;
+        // A version of an object never changes.
+        if !is_read_in_ranges || self.download.object.version.is_some() {
+            return false;
+        }
+        let current = self.store.head(&self.url.key).await;
+        current.is_ok_and(|current| !self.is_pinned_version(&current))
     }
 
     fn read_error(&self, error: &StoreError) -> Error {
         store_errors::error(&self.url.to_string(), "reading", error)
     }
 
-    fn stale(&self, what: &str) -> Error {
+    fn stale_error(&self, what: &str) -> Error {
         Error::new(
             Code::NotFound,
             format!("{} {what} since the run was submitted", self.url),

@@ -70,6 +70,7 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
         let Some(path) = relative_path(url, &object.location)? else {
             continue;
         };
+        // An entry holds both its path and, in its URL, its whole key.
         name_bytes += path.len() + object.location.as_ref().len();
         if entries.len() == TREE_ENTRIES_MAX || name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large().at(url.to_string()));
@@ -92,7 +93,8 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
     Tree::new(entries).map_err(|error| error.at(url.to_string()))
 }
 
-/// None for the marker of the prefix itself.
+/// The path of an object below the prefix `url`. None for the directory marker of the prefix itself
+/// (see [`drop_parent_markers`]).
 fn relative_path(url: &ObjectUrl, key: &Key) -> Result<Option<String>, Error> {
     let parts: Vec<_> = key.prefix_match(&url.key).into_iter().flatten().collect();
     let names: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
@@ -111,33 +113,30 @@ fn is_empty_file(entry: &Entry) -> bool {
 /// Consoles and Hadoop mark a directory with an empty object, `DIR/` or `DIR`. Both are listed as
 /// `DIR`. This sorts the entries, and removes the markers of directories that are not empty.
 fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), Error> {
+    // Paths are compared by components, so a marker directly precedes the entries below it: `a`,
+    // `a/b`, `a.txt`. If the marker `a/` and a file `a` both exist, the marker comes first.
     entries.sort_unstable_by(|a, b| {
         a.path
             .cmp(&b.path)
             .then_with(|| is_empty_file(b).cmp(&is_empty_file(a)))
     });
-    // A marker now directly precedes the entries below it: `a`, then `a/b`.
-    let mut conflict = None;
-    entries.dedup_by(|next, kept| {
-        if !next.path.starts_with(&kept.path) {
-            return false;
+
+    for (entry, next) in entries.iter().zip(entries.iter().skip(1)) {
+        if next.path.starts_with(&entry.path) && !is_empty_file(entry) {
+            return Err(not_a_directory(url)
+                .with_detail(format!(
+                    "`{}` is both an object and a prefix",
+                    entry.path.display()
+                ))
+                .with_help("rename one of them, or pass a longer prefix"));
         }
-        if !is_empty_file(kept) {
-            conflict.get_or_insert_with(|| kept.path.clone());
-        }
-        // `dedup_by` removes `next`, but it is the marker in `kept` that has to go.
-        std::mem::swap(next, kept);
-        true
-    });
-    let Some(path) = conflict else {
-        return Ok(());
-    };
-    Err(not_a_directory(url)
-        .with_detail(format!(
-            "`{}` is both an object and a prefix",
-            path.display()
-        ))
-        .with_help("rename one of them, or pass a longer prefix"))
+    }
+
+    // `dedup_by` removes the later of two neighbours, so the markers must come last for it.
+    entries.reverse();
+    entries.dedup_by(|parent, child| child.path.starts_with(&parent.path));
+    entries.reverse();
+    Ok(())
 }
 
 /// Turns the markers of empty directories into `EmptyDir` entries. The marker `DIR/` is listed like

@@ -44,7 +44,7 @@ pub enum AllowedPrefixes {
 pub struct ListedObject {
     /// Relative to the prefix, and never empty.
     pub path: String,
-    /// Changes when the object is replaced.
+    /// Together with `modified`, this changes when the object is replaced.
     pub version: String,
     pub modified: WallTime,
 }
@@ -92,13 +92,13 @@ impl WatchedPrefix {
         allowed: &AllowedPrefixes,
         mut select: impl FnMut(ListedObject) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let root = match allowed {
+        let allowed_root = match allowed {
             AllowedPrefixes::Any => Some(self),
             AllowedPrefixes::Below(prefixes) => {
                 prefixes.iter().find(|prefix| prefix.contains(self))
             }
         };
-        match (root, self) {
+        match (allowed_root, self) {
             (Some(_), WatchedPrefix::Bucket(url)) => {
                 runtime()?.block_on(list_bucket(&*url.open_bucket()?, url, select))
             }
@@ -190,7 +190,8 @@ async fn list_bucket<T>(
             continue;
         };
 
-        // The marker `DIR/` is listed as `DIR`. Only a request tells it from an empty object.
+        // The marker `DIR/` is listed like an empty object `DIR`, but a HEAD request does not find
+        // it. This check comes after `select`, so that only selected objects cost a request.
         if object.size > 0 || head(store, url, &object.location).await?.is_some() {
             selected.push(item);
         }
@@ -198,7 +199,8 @@ async fn list_bucket<T>(
     Ok(selected)
 }
 
-/// Opens `path` without following a link below `root`, which a submitter may have made.
+/// Opens `path`, which must start with `root`. Symbolic links below `root` are not followed,
+/// because a submitter may have made them.
 fn open_below(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
     let mut directory = openat(CWD, root, DIRECTORY, Mode::empty())?;
     for name in path.iter().skip(root.iter().count()) {

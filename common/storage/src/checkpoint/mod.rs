@@ -76,8 +76,9 @@ pub struct CheckpointMarker {
 /// The blobs of one checkpoint.
 #[derive(Default)]
 struct Blobs {
-    /// With their sizes.
+    /// The blobs and packs that hold its files, with their sizes.
     contents: BTreeMap<Digest, u64>,
+    /// The blobs that hold the listing of its tree.
     listing: BTreeSet<Digest>,
 }
 
@@ -122,7 +123,8 @@ impl CheckpointSlot {
         root: Option<Digest>,
     ) -> Result<(), Error> {
         if let Some(root) = root {
-            // A tree that cannot be restored must not displace one that can.
+            // This only validates the tree: one that cannot be restored must not displace one that
+            // can.
             self.blobs_of(store, root)?;
             let marker = CheckpointMarker {
                 slot: *self,
@@ -172,7 +174,8 @@ impl CheckpointSlot {
 
         let mut unused = Vec::from_iter(old.listing.difference(&needed.listing).copied());
         for (blob, size) in old.contents {
-            // A forged listing could name any blob of the namespace.
+            // Check the owner before deleting: a forged listing could name any blob of the
+            // namespace.
             if !needed.contents.contains_key(&blob) && self.owns(store, blob, size) {
                 unused.push(blob);
             }
@@ -213,10 +216,12 @@ impl CheckpointSlot {
             };
             Ok(())
         })?;
+        // An empty tree has no path with this slot's tag, so others could share its listing.
         if is_empty {
             return Err(foreign_tree_error(root));
         }
 
+        // A listing has at most two levels, so the root and its leaves are all of it.
         let leaves = tree::visit_node(store, root, &mut |_| {})?;
         blobs.listing.extend(leaves);
         blobs.listing.insert(root);
@@ -224,7 +229,8 @@ impl CheckpointSlot {
     }
 }
 
-/// Follows the checkpoints of all runs except the `removed` ones.
+/// Passes the checkpoints of all runs except the `removed` ones to `references`, which visits their
+/// blobs.
 pub fn follow(
     markers: &[CheckpointMarker],
     removed: &BTreeSet<RunId>,

@@ -2,7 +2,7 @@
 //!
 //! The body is `fence u64`, then any number of `stream u8 | at i64 | omitted u64 | length u32 |
 //! bytes`, little-endian. Stream 1 is stdout, 2 is stderr and 3 is metrics; `at` is in microseconds
-//! since 1970.
+//! since 1970, or 0 if it is unknown.
 
 use std::ops::Range;
 
@@ -15,12 +15,14 @@ use crate::log_segments::{LogStream, LogText};
 const VERSION: u16 = 1;
 pub const FENCE_BYTES: usize = 8;
 const RECORD_HEADER_BYTES: usize = 21;
+const LENGTH_BYTES: usize = 4;
 /// Bytes that a stream writes within this time share a record, and the time of the first of them.
 const RECORD_WINDOW_MICROS: i64 = 1_000;
 
 /// Buffers the next chunk of an attempt.
 #[derive(Debug)]
 pub struct ChunkBuilder {
+    /// The body of the chunk, which always starts with the fence.
     bytes: Vec<u8>,
     last: Option<LastRecord>,
     pub payload: ChunkPayload,
@@ -85,7 +87,7 @@ impl ChunkBuilder {
             bytes,
         } = text;
         let at = at.map_or(0, |at| at.0);
-        let header = match self.last {
+        let header_offset = match self.last {
             Some(last)
                 if last.stream == stream
                     && omitted_bytes == 0
@@ -93,27 +95,30 @@ impl ChunkBuilder {
             {
                 last.header_offset
             }
-            _ => {
-                let header = self.bytes.len();
-                self.bytes.push(stream_number(stream));
-                self.bytes.extend(at.to_le_bytes());
-                self.bytes.extend(omitted_bytes.to_le_bytes());
-                // A placeholder for the length, which is filled in below.
-                self.bytes.extend([0; 4]);
-                self.last = Some(LastRecord {
-                    header_offset: header,
-                    stream,
-                    at,
-                });
-                header
-            }
+            _ => self.start_record(stream, at, omitted_bytes),
         };
 
         self.bytes.extend_from_slice(bytes);
-        let start = header + RECORD_HEADER_BYTES;
-        let length = (self.bytes.len() - start) as u32;
-        self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
+        // Update the record's length, which is the last field of its header.
+        let header_end = header_offset + RECORD_HEADER_BYTES;
+        let length = (self.bytes.len() - header_end) as u32;
+        self.bytes[header_end - LENGTH_BYTES..header_end].copy_from_slice(&length.to_le_bytes());
         self.payload.add(text);
+    }
+
+    /// Appends the header of an empty record, and returns its offset.
+    fn start_record(&mut self, stream: LogStream, at: i64, omitted_bytes: u64) -> usize {
+        let header_offset = self.bytes.len();
+        self.bytes.push(stream_number(stream));
+        self.bytes.extend(at.to_le_bytes());
+        self.bytes.extend(omitted_bytes.to_le_bytes());
+        self.bytes.extend([0; LENGTH_BYTES]);
+        self.last = Some(LastRecord {
+            header_offset,
+            stream,
+            at,
+        });
+        header_offset
     }
 
     /// Writes the chunk to `out`, empties this body, and returns the length of the chunk.
@@ -180,12 +185,9 @@ pub fn complete_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, Envel
 
 /// The fence in a chunk's header, without verifying the checksum.
 pub fn fence_of(header: &[u8; HEADER_BYTES + FENCE_BYTES]) -> Fence {
-    Fence(
-        header[HEADER_BYTES..]
-            .iter()
-            .rev()
-            .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
-    )
+    let mut fence = [0; FENCE_BYTES];
+    fence.copy_from_slice(&header[HEADER_BYTES..]);
+    Fence(u64::from_le_bytes(fence))
 }
 
 /// An iterator over records, in the order in which they were read from the task.
@@ -206,16 +208,21 @@ impl<'a> Iterator for ChunkRecords<'a> {
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
-        let mut others = [LogStream::Stderr, LogStream::Metrics].into_iter();
-        let stream = others
-            .find(|candidate| stream_number(*candidate) == *stream)
-            .unwrap_or(LogStream::Stdout);
         Some(LogText {
-            stream,
+            stream: stream_with_number(*stream),
             at: (at != 0).then_some(WallTime(at)),
             omitted_bytes,
             bytes,
         })
+    }
+}
+
+/// An unknown number, such as the 0 in a redacted chunk, counts as stdout.
+fn stream_with_number(number: u8) -> LogStream {
+    match number {
+        2 => LogStream::Stderr,
+        3 => LogStream::Metrics,
+        _ => LogStream::Stdout,
     }
 }
 

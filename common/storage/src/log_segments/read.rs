@@ -22,6 +22,8 @@ use crate::log_segments::{LogText, chunk};
 
 /// The size of one read; larger than any chunk.
 const READ_BYTES: usize = 1 << 20;
+/// As the end of a range, this means that a segment is read as far as it goes.
+const END_OF_FILE: u64 = u64::MAX;
 
 #[derive(Debug, Error)]
 pub enum LogSegmentError {
@@ -124,22 +126,13 @@ pub fn visit_chunks(
     number: u32,
     visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkPayload),
 ) -> Result<(), LogSegmentError> {
-    let walked = walk(
-        directory,
-        number,
-        0..u64::MAX,
-        &mut |range, fence, records| {
-            let mut payload = chunk::ChunkPayload::default();
-            for text in records {
-                payload.add(text);
-            }
-            visit(range, fence, payload);
-        },
-    );
-    match walked {
-        Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
-        walked => walked,
-    }
+    walk_segment(directory, number, &mut |range, fence, records| {
+        let mut payload = chunk::ChunkPayload::default();
+        for text in records {
+            payload.add(text);
+        }
+        visit(range, fence, payload);
+    })
 }
 
 /// Overwrites the output of these attempts in place, so that other chunks keep their offsets. Skips
@@ -214,6 +207,8 @@ pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogRange>, LogSeg
                 offset: chunk.start,
                 ..LogRange::default()
             };
+            // A worker writes all chunks of an attempt to one segment, so a later chunk only
+            // extends the range.
             let location = location.get_or_insert(first);
             location.length = chunk.end - location.offset;
         }
@@ -227,18 +222,28 @@ fn search_chunks(
     mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::ChunkRecords<'_>),
 ) -> Result<(), LogSegmentError> {
     for segment in segments_in(directory).map_err(LogSegmentError::Read)? {
-        let mut visit = |chunk, fence, records: chunk::ChunkRecords<'_>| {
-            visit(segment, chunk, fence, records);
-        };
-        match walk(directory, segment, 0..u64::MAX, &mut visit) {
-            Ok(()) | Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => {}
-            Err(error) => return Err(error),
-        }
+        walk_segment(directory, segment, &mut |range, fence, records| {
+            visit(segment, range, fence, records);
+        })?;
     }
     Ok(())
 }
 
-/// Visits every chunk that starts in `range`.
+/// Visits all complete chunks of a segment.
+fn walk_segment(
+    directory: &Path,
+    number: u32,
+    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkRecords<'_>),
+) -> Result<(), LogSegmentError> {
+    match walk(directory, number, 0..END_OF_FILE, visit) {
+        // The last chunk is still being written, or its writer has died.
+        Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
+        walked => walked,
+    }
+}
+
+/// Visits the chunks in `range`, which must start at a chunk. If the file ends before the range
+/// does, or either ends within a chunk, the error is `Torn`.
 fn walk(
     directory: &Path,
     number: u32,
@@ -257,15 +262,15 @@ fn walk(
     // each wrote little.
     let size = (range.end - range.start).min(READ_BYTES as u64) as usize;
     let mut buffer = vec![0; size];
-    // `buffer[..filled]` holds the unparsed bytes, which start at the file offset `next`.
+    // `buffer[..filled]` holds the unparsed bytes, which start at the file offset `parsed_to`.
     let mut filled = 0;
-    let mut next = range.start;
+    let mut parsed_to = range.start;
     loop {
-        let remaining = range.end.saturating_sub(next + filled as u64);
+        let offset = parsed_to + filled as u64;
+        let remaining = range.end.saturating_sub(offset);
         let capacity = usize::try_from(remaining)
             .unwrap_or(usize::MAX)
             .min(buffer.len() - filled);
-        let offset = next + filled as u64;
         let read = match file.read_at(&mut buffer[filled..filled + capacity], offset) {
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -277,9 +282,9 @@ fn walk(
         while !rest.is_empty() {
             match chunk::open_first(rest) {
                 Ok((fence, records, remainder)) => {
-                    let start = next + (filled - rest.len()) as u64;
-                    let end = next + (filled - remainder.len()) as u64;
-                    visit(start..end, fence, records);
+                    let start = parsed_to;
+                    parsed_to += (rest.len() - remainder.len()) as u64;
+                    visit(start..parsed_to, fence, records);
                     rest = remainder;
                 }
                 Err(EnvelopeError::Torn { expected_len, .. }) if expected_len > READ_BYTES => {
@@ -291,25 +296,23 @@ fn walk(
             }
         }
 
-        let used = filled - rest.len();
         if read == 0 {
-            // A file truncated between two chunks looks intact; only the range reveals the loss.
-            return match range.end {
-                u64::MAX => Ok(()),
-                end if next + used as u64 == end => Ok(()),
-                end => Err(LogSegmentError::Damaged(
-                    number,
-                    EnvelopeError::Torn {
-                        actual_len: usize::try_from(next - range.start).unwrap_or(usize::MAX),
-                        expected_len: usize::try_from(end - range.start).unwrap_or(usize::MAX),
-                    },
-                )),
-            };
+            break;
         }
 
         // Move the incomplete chunk to the front, to make room for its rest.
-        buffer.copy_within(used..filled, 0);
-        filled -= used;
-        next += used as u64;
+        let unparsed = rest.len();
+        buffer.copy_within(filled - unparsed..filled, 0);
+        filled = unparsed;
     }
+
+    // A file truncated between two chunks looks intact; only the range reveals the loss.
+    if range.end == END_OF_FILE || parsed_to == range.end {
+        return Ok(());
+    }
+    let torn = EnvelopeError::Torn {
+        actual_len: usize::try_from(parsed_to - range.start).unwrap_or(usize::MAX),
+        expected_len: usize::try_from(range.end - range.start).unwrap_or(usize::MAX),
+    };
+    Err(LogSegmentError::Damaged(number, torn))
 }

@@ -20,7 +20,7 @@ use super::{ATTEMPTS_MAX, PART_BYTES, SharedStore, UploadOutcome, joined};
 use crate::files::{self, AtomicFile, Durability};
 use crate::hash;
 
-/// The parts of one file that are in flight.
+/// How many parts of one file are transferred at a time.
 const CONCURRENT_PARTS: usize = 4;
 /// The limit of S3 and GCS for one upload.
 const PARTS_MAX: u64 = 10_000;
@@ -53,7 +53,8 @@ impl SharedStore {
         }
     }
 
-    /// Uploads a blob. For a directory the kernel copies it, or only adds a reference to its blocks.
+    /// Uploads a blob. If the store is a directory, a large blob is copied as a file, which lets
+    /// the kernel do the work or share the blocks of the original.
     pub(super) async fn write_blob(
         &self,
         key: &Key,
@@ -87,10 +88,11 @@ impl SharedStore {
                 None => {}
             }
         }
-        Err(self.final_error(blob, failures).await)
+        Err(self.give_up_fetching(blob, failures).await)
     }
 
-    /// Returns the hash of the copy; None if the file is missing.
+    /// Copies a blob out of a store that is a directory. Returns the hash of the copy, or None if
+    /// the blob is missing.
     async fn copy_out(&self, from: PathBuf, to: PathBuf) -> Result<Option<Digest>, Error> {
         let mut source = match File::open(from) {
             Ok(source) => source,
@@ -116,13 +118,13 @@ impl SharedStore {
         let mut file = File::create(to).map_err(write_error)?;
         let mut hash = Sha256::new();
         let mut requests = VecDeque::new();
-        let mut requested = 0;
+        let mut requested_bytes = 0;
         loop {
-            while requests.len() < CONCURRENT_PARTS && requested < size {
+            while requests.len() < CONCURRENT_PARTS && requested_bytes < size {
                 let store = self.store.clone();
                 let key = self.key(blob);
-                let range = requested..size.min(requested + PART_BYTES);
-                requested = range.end;
+                let range = requested_bytes..size.min(requested_bytes + PART_BYTES);
+                requested_bytes = range.end;
                 let length = range.end - range.start;
                 let request = tokio::spawn(async move { store.get_range(&key, range).await });
                 requests.push_back((length, request));
@@ -173,7 +175,7 @@ fn copy_durably(mut source: File, to: &Path) -> io::Result<()> {
     let copy = AtomicFile::create(to)?;
     io::copy(&mut source, &mut copy.as_file())?;
     copy.commit(Durability::Content)?;
-    // The two directories may be new as well.
+    // Sync the directory entries of `HASH`, `XX` and `blobs`, since all three may be new.
     for path in to.ancestors().take(3) {
         files::sync_parent(path)?;
     }

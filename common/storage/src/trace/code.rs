@@ -28,54 +28,35 @@ pub struct TracedCode {
 }
 
 impl TracedCode {
-    /// `inputs` are sorted. `is_installed` recognizes the files of packages inside the project.
+    /// `inputs` must be sorted. `is_installed` says whether a file belongs to a package that is
+    /// installed inside the project, as in `.venv`.
     pub fn of(
         entry: EntryPoints,
         inputs: &[Input],
         view: &dyn FileView,
         mut is_installed: impl FnMut(&TracedPath) -> bool,
     ) -> TracedCode {
-        let mut modules = Vec::new();
-        let mut are_only_imported = Vec::new();
         // A path has several inputs if the step both imported it and read it as a file.
-        for same in inputs.chunk_by(|a, b| a.path == b.path) {
-            let Some(Input { path, observed }) = same.last() else {
-                continue;
-            };
-            let is_source = || path.as_path().extension() == Some(OsStr::new("py"));
-            let hash = match observed {
-                Observation::Module(hash) => *hash,
-                // Another loader may have imported it, and then it can name tasks.
-                Observation::State(state) if path.is_in_project() && is_source() => {
-                    match state.hash() {
-                        Some(hash) if !is_installed(path) => hash,
-                        _ => continue,
-                    }
-                }
-                _ => continue,
-            };
-
-            modules.push(ImportedModule {
-                path: path.as_path(),
-                hash,
-            });
-            are_only_imported.push(same.len() == 1 && matches!(observed, Observation::Module(_)));
-        }
-
-        if !are_only_imported.contains(&true) || modules.len() > MODULES_MAX {
+        let used: Vec<UsedModule<'_>> = inputs
+            .chunk_by(|a, b| a.path == b.path)
+            .filter_map(|inputs_of_path| UsedModule::of(inputs_of_path, &mut is_installed))
+            .collect();
+        if used.iter().all(|module| module.is_read_as_file) || used.len() > MODULES_MAX {
             return TracedCode::default();
         }
-        let found = fingerprints_in(view, &modules, &entry);
-        // A module that the step has also read as a file counts by its bytes.
-        let counted = found
-            .iter()
-            .zip(are_only_imported)
-            .map(|(fingerprint, counts)| if counts { fingerprint.clone() } else { None });
-        let paths = modules.iter().map(|module| TracedPath::new(module.path));
-        TracedCode {
-            entry,
-            modules: paths.zip(counted).collect(),
+
+        let sources: Vec<_> = used.iter().map(|module| module.source).collect();
+        let fingerprints = fingerprints_in(view, &sources, &entry);
+        let mut modules = Vec::with_capacity(used.len());
+        for (module, fingerprint) in used.iter().zip(fingerprints.iter()) {
+            let fingerprint = if module.is_read_as_file {
+                None
+            } else {
+                fingerprint.clone()
+            };
+            modules.push((TracedPath::new(module.source.path), fingerprint));
         }
+        TracedCode { entry, modules }
     }
 
     pub fn fingerprint(&self, path: &TracedPath) -> Option<&Fingerprint> {
@@ -83,10 +64,12 @@ impl TracedCode {
         fingerprint.as_ref()
     }
 
-    /// The fingerprints that the same step would have with the modules of a view.
+    /// The fingerprints that the same step would have with the modules of a view, in the order of
+    /// `self.modules`.
     pub(super) fn current(&self, view: &dyn FileView) -> Fingerprints {
         let modules = self.modules.iter().map(|(path, _)| {
-            // No source has the default hash, so a missing module makes all definitions count.
+            // A missing module gets the default hash, for which no source will be found. The
+            // analysis then has to assume that the step can reach every definition.
             let hash = view.state(path).and_then(|state| state.hash());
             ImportedModule {
                 path: path.as_path(),
@@ -97,7 +80,8 @@ impl TracedCode {
     }
 
     /// The changes in an edited module that can affect the step. None if the module has no
-    /// fingerprint, so that every edit counts.
+    /// fingerprint, so that every edit counts. `current` returns the result of [`Self::current`],
+    /// which is costly and therefore computed on demand.
     pub(super) fn changes<'f>(
         &self,
         path: &TracedPath,
@@ -125,6 +109,45 @@ impl TracedCode {
         self.modules
             .binary_search_by(|(other, _)| other.cmp(path))
             .ok()
+    }
+}
+
+/// A Python file of the project that a step has imported or read.
+struct UsedModule<'a> {
+    source: ImportedModule<'a>,
+    /// The step may depend on any byte of a file that it has read, so this rules out a fingerprint.
+    is_read_as_file: bool,
+}
+
+impl<'a> UsedModule<'a> {
+    /// Takes the sorted inputs of one path. Returns None if the path is not such a Python file.
+    fn of(
+        inputs: &'a [Input],
+        is_installed: &mut impl FnMut(&TracedPath) -> bool,
+    ) -> Option<UsedModule<'a>> {
+        // `Observation::Module` sorts after `Observation::State`, so an import takes precedence.
+        let Input { path, observed } = inputs.last()?;
+        let is_source = || path.as_path().extension() == Some(OsStr::new("py"));
+        let hash = match observed {
+            Observation::Module(hash) => *hash,
+            // An import through a custom loader looks like a plain read. Such a file must be
+            // analysed too, because it can refer to the tasks of other modules.
+            Observation::State(state) if path.is_in_project() && is_source() => {
+                let hash = state.hash()?;
+                if is_installed(path) {
+                    return None;
+                }
+                hash
+            }
+            _ => return None,
+        };
+        Some(UsedModule {
+            source: ImportedModule {
+                path: path.as_path(),
+                hash,
+            },
+            is_read_as_file: inputs.len() > 1 || matches!(observed, Observation::State(_)),
+        })
     }
 }
 

@@ -16,7 +16,8 @@ const CHANGES_MAX: usize = 20;
 
 /// The files that a step would see. Each method returns None if the view cannot tell.
 pub trait FileView {
-    /// Never [`FileState::Credential`], unless the view has it from a trace.
+    /// A credential file is reported as an ordinary file. Only a view that takes its states from a
+    /// trace can return [`FileState::Credential`].
     fn state(&self, path: &TracedPath) -> Option<FileState>;
 
     /// The sorted entries of a directory.
@@ -31,7 +32,7 @@ pub trait FileView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Modified(TracedPath),
-    /// The step looked for this path in vain, or listed its directory.
+    /// The path exists now, but was missing when the step looked for it or listed its directory.
     Added(TracedPath),
     Removed(TracedPath),
     /// The task or pipeline with this name differs in a module.
@@ -40,7 +41,7 @@ pub enum Change {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The first changes.
+    /// At most `CHANGES_MAX` changes.
     pub changes: Vec<Change>,
     /// The first path about which the view cannot tell.
     pub unknown: Option<TracedPath>,
@@ -56,7 +57,8 @@ impl Comparison {
         Comparison::with_code(inputs, &TracedCode::default(), view, salt)
     }
 
-    /// The same for inputs among which modules count by their fingerprints in `code`.
+    /// Like [`Self::of`], but an edit of a Python module is a change only if it also changes the
+    /// fingerprint that the module has in `code`.
     pub fn with_code<'a>(
         inputs: impl IntoIterator<Item = &'a Input>,
         code: &TracedCode,
@@ -64,22 +66,23 @@ impl Comparison {
         salt: Option<&Salt>,
     ) -> Comparison {
         let mut comparison = Comparison::default();
-        let current = OnceCell::new();
+        // Modules are parsed at most once, and only if the bytes of one of them differ.
+        let fingerprints = OnceCell::new();
+        let current_fingerprints = || fingerprints.get_or_init(|| code.current(view));
         for input in inputs {
-            // Nothing is parsed unless the bytes of a module differ.
-            let refine = |changes: Vec<Change>| match (&input.observed, &changes[..]) {
-                (Observation::Module(_), [Change::Modified(path)]) => code
-                    .changes(path, || current.get_or_init(|| code.current(view)))
-                    .unwrap_or(changes),
-                _ => changes,
+            let Some(mut changes) = input.changes(view, salt) else {
+                comparison.unknown.get_or_insert_with(|| input.path.clone());
+                continue;
             };
-
-            match input.changes(view, salt).map(refine) {
-                Some(changes) => comparison.add(changes),
-                None => {
-                    comparison.unknown.get_or_insert_with(|| input.path.clone());
-                }
+            let is_edited_module = matches!(input.observed, Observation::Module(_))
+                && matches!(changes[..], [Change::Modified(_)]);
+            if is_edited_module
+                && let Some(relevant) = code.changes(&input.path, current_fingerprints)
+            {
+                changes = relevant;
             }
+
+            comparison.add(changes);
             if comparison.changes.len() == CHANGES_MAX {
                 break;
             }
@@ -109,42 +112,38 @@ impl Input {
     /// None if the view cannot tell.
     fn changes(&self, view: &dyn FileView, salt: Option<&Salt>) -> Option<Vec<Change>> {
         let Input { path, observed } = self;
-        let absent_or = |hash: Digest| {
-            let current = view.state(path)?;
-            let is_same = current == FileState::Absent || current.hash() == Some(hash);
-            Some((current, is_same))
-        };
+        if let Observation::Listing(listing) = observed {
+            return listing.changes(path, view);
+        }
 
-        let (current, is_same) = match observed {
-            Observation::Listing(listing) => return listing.changes(path, view),
-            Observation::Module(hash) => {
-                let current = view.state(path)?;
-                let is_same = current.hash() == Some(*hash);
-                (current, is_same)
-            }
-            Observation::AbsentOrEmpty => absent_or(Digest::of(b""))?,
-            Observation::AbsentOrOwn(hash) => absent_or(*hash)?,
-            Observation::State(recorded) => {
-                let current = view.state(path)?;
-                let is_same = recorded.matches(&current, salt)?;
-                (current, is_same)
-            }
+        let current = view.state(path)?;
+        let is_absent = current == FileState::Absent;
+        let is_same = match observed {
+            Observation::State(recorded) => recorded.matches(&current, salt)?,
+            Observation::Module(hash) => current.hash() == Some(*hash),
+            Observation::AbsentOrEmpty => is_absent || current.hash() == Some(Digest::of(b"")),
+            Observation::AbsentOrOwn(hash) => is_absent || current.hash() == Some(*hash),
+            Observation::Listing(_) => unreachable!("listings are compared above"),
         };
+        if is_same {
+            return Some(Vec::new());
+        }
 
-        let change = match (observed, current) {
-            _ if is_same => return Some(Vec::new()),
-            (Observation::State(FileState::Absent) | Observation::AbsentOrEmpty, _) => {
-                Change::Added
+        let path = path.clone();
+        let change = match observed {
+            Observation::State(FileState::Absent) | Observation::AbsentOrEmpty => {
+                Change::Added(path)
             }
-            (_, FileState::Absent) => Change::Removed,
-            _ => Change::Modified,
+            _ if is_absent => Change::Removed(path),
+            _ => Change::Modified(path),
         };
-        Some(vec![change(path.clone())])
+        Some(vec![change])
     }
 }
 
 impl FileState {
-    /// Whether this recorded state is the `current` one. None if that takes the missing salt.
+    /// Whether this recorded state is the `current` one. A credential file cannot be compared
+    /// without the `salt`, in which case the result is None.
     pub fn matches(&self, current: &FileState, salt: Option<&Salt>) -> Option<bool> {
         match (self, current) {
             (FileState::Credential(salted), FileState::File { hash, .. }) => {
@@ -173,7 +172,8 @@ impl Listing {
         Some(added.chain(removed).collect())
     }
 
-    /// The first `names` that count and are missing from the sorted `others`.
+    /// Up to `CHANGES_MAX` of the `names` that are missing from `others`, which must be sorted.
+    /// Names that cannot affect the step are skipped.
     fn only_in<'a>(
         &self,
         names: &'a [EntryName],

@@ -13,7 +13,8 @@ use sha2::{Digest as _, Sha256};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct StepKey {
     pub parts: BTreeMap<KeyPart, Digest>,
-    /// The [`Salt::id`] of the salt in the key and in its trace.
+    /// The [`Salt::id`] of the salt with which the key's secrets and variables, and the credential
+    /// files of its trace, were hashed.
     pub salt: Digest,
 }
 
@@ -25,7 +26,7 @@ pub enum KeyPart {
     Definition(String),
     /// The digest of the container image.
     Image,
-    /// A parameter that the step is given, or has asked for in vain.
+    /// A parameter that the step is given, or one that it asked for and that did not exist.
     Value(String),
     /// The names of all parameters, for a step that sees all of them.
     ValueNames,
@@ -64,11 +65,11 @@ impl StepKey {
             .parts
             .keys()
             .filter(|part| !self.parts.contains_key(part));
-        let changed = self
+        let changed_or_removed = self
             .parts
             .keys()
-            .filter(|name| self.parts.get(name) != other.parts.get(name));
-        changed
+            .filter(|part| self.parts.get(part) != other.parts.get(part));
+        changed_or_removed
             .chain(added)
             .filter(|part| self.salt == other.salt || !part.is_salted())
     }
@@ -79,7 +80,7 @@ impl KeyPart {
         matches!(self, KeyPart::Variable(_) | KeyPart::Secret(_))
     }
 
-    /// The stable encoding.
+    /// These strings are hashed into cache keys, so changing one invalidates cached results.
     fn kind_and_name(&self) -> (&'static str, &str) {
         match self {
             KeyPart::Project => ("project", ""),

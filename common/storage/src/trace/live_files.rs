@@ -20,18 +20,21 @@ use rustix::fs::{AtFlags, Dir, FileType, OFlags, statat};
 use super::{EntryName, FileState, FileView, TracedPath};
 use crate::hash;
 use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
-use crate::regular_file::{FLAGS, checked, open_outside_proc, read};
+use crate::regular_file::{self, FLAGS, open_outside_proc};
 
-/// A smaller file is hashed faster than its record is loaded by a later process.
+/// The hash of a smaller file is not saved to disk: computing it again is faster than loading it.
 const PERSISTED_BYTES_MIN: u64 = 16 << 10;
-/// A memo with more records starts anew.
+/// When the cache in memory or the one on disk grows beyond this many hashes, it is emptied.
 const RECORDS_MAX: usize = 200_000;
 
 /// Hashes files, and reads each version only once. The default remembers nothing on disk.
 #[derive(Default)]
 pub struct FileHashes {
+    /// The cache on disk.
     memo: HashMemo,
+    /// The contents of `memo`, loaded on first use.
     persisted: OnceLock<KnownFiles>,
+    /// The hashes that this process has computed.
     recent: Mutex<HashMap<FileStamp, Digest>>,
     /// New hashes that wait for [`FileHashes::save`]. None if they are written at once.
     unsaved: Option<Mutex<Vec<(FileStamp, Digest)>>>,
@@ -58,8 +61,8 @@ impl FileHashes {
         }
     }
 
-    /// The same for a caller that reads files with the rights of another user: only this call and
-    /// [`save`](Self::save) touch the directory.
+    /// Like [`Self::persisted_in`], for a caller that goes on to read files with the rights of
+    /// another user. Only this call and [`save`](Self::save) touch the directory.
     pub fn loaded_from(directory: &Path) -> FileHashes {
         let hashes = FileHashes::persisted_in(directory);
         // Load the memo now, while the caller still has the rights to read it.
@@ -122,7 +125,7 @@ impl FileHashes {
         }
 
         let started_at = SystemTime::now();
-        let file = checked(open_outside_proc(path, FLAGS)?.into())?;
+        let file = regular_file::checked(open_outside_proc(path, FLAGS)?.into())?;
         let digest = hash(file.try_clone()?)?;
         if FileStamp::of(&file.metadata()?) != stamp {
             return Err(io::Error::other("the file changed while it was read"));
@@ -130,7 +133,8 @@ impl FileHashes {
 
         // File times are coarse, so a file that was just written can change again and keep its
         // stamp. Its hash must not be cached.
-        if stamp.if_settled(started_at) == stamp {
+        let is_settled = stamp.if_settled(started_at) == stamp;
+        if is_settled {
             self.remember(stamp, digest);
         }
         Ok(digest)
@@ -141,7 +145,8 @@ impl FileHashes {
         if recent.len() >= RECORDS_MAX {
             recent.clear();
         }
-        if recent.insert(stamp, digest).is_none() && stamp.size >= PERSISTED_BYTES_MIN {
+        let is_new = recent.insert(stamp, digest).is_none();
+        if is_new && stamp.size >= PERSISTED_BYTES_MIN {
             match &self.unsaved {
                 Some(unsaved) => {
                     unsaved
@@ -193,7 +198,8 @@ impl FileView for LiveFiles<'_> {
 
     fn source(&self, path: &TracedPath, _: Digest) -> Option<Vec<u8>> {
         let file = open_outside_proc(&self.project.join(path.as_path()), FLAGS).ok()?;
-        read(checked(file.into()).ok()?, SOURCE_BYTES_MAX).ok()
+        let file = regular_file::checked(file.into()).ok()?;
+        regular_file::read(file, SOURCE_BYTES_MAX).ok()
     }
 }
 

@@ -33,7 +33,7 @@ use crate::metered::{self, MeteredRecord};
 use crate::tree::Tree;
 use crate::{BlobSource, Charge};
 
-/// Python's bytecode stands for its source, so this directory is neither an input nor an output.
+/// Python derives bytecode from the source, so this directory is neither an input nor an output.
 pub const BYTECODE_DIR: &str = "__pycache__";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -57,6 +57,7 @@ pub struct Trace {
     pub doubts: Vec<Doubt>,
     /// Present if the attempt has succeeded.
     pub result: Option<TracedResult>,
+    /// Reserves the memory of a loaded record. It is not stored.
     pub charge: Charge,
 }
 
@@ -65,6 +66,7 @@ pub struct Trace {
 pub struct SharedInputs {
     /// Sorted by path.
     pub inputs: Vec<Input>,
+    /// Reserves the memory of a loaded record. It is not stored.
     pub charge: Charge,
 }
 
@@ -84,8 +86,9 @@ pub enum Observation {
     /// The step imported this source as a Python module of the project. It may have come from the
     /// run's snapshot instead of the disk.
     Module(Digest),
-    /// The step looked for the file in vain, and then wrote this content. Nothing shows that it
-    /// would replace any other.
+    /// The step found the file missing, and then wrote it with the content that has this hash. The
+    /// observation holds while the file is missing or has that content. Given a different file, the
+    /// step might have used it instead of writing its own.
     AbsentOrOwn(Digest),
 }
 
@@ -97,7 +100,8 @@ pub enum FileState {
         size: u64,
         is_executable: bool,
     },
-    /// A credential file, by the salted hash of its hash. It is never stored or shown.
+    /// A credential file, whose content is never stored or shown. The digest is the hash of the
+    /// content, hashed again with the [`Salt`].
     Credential(Digest),
     Directory,
     /// A symbolic link, with the bytes of its target.
@@ -139,6 +143,7 @@ pub struct Write {
     pub mode: u16,
 }
 
+/// A reason why a step might give another result even though all inputs in its trace are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Doubt {
     /// The step changed a file that it had read, or appended to it. The input has the old state,
@@ -161,7 +166,8 @@ pub enum Doubt {
 pub struct TracedResult {
     /// The outputs of the attempt, without its trace and its cache status.
     pub outputs: Vec<OutputValue>,
-    /// The names in the step's `returns`, which another call of its function may not have.
+    /// The names in the step's `returns`. Another step that calls the same function can reuse this
+    /// result, but may name the values differently.
     pub returns: Vec<String>,
     /// A blob with the attempt's stdout and stderr.
     pub log: Option<Digest>,
@@ -265,6 +271,7 @@ impl SharedInputs {
 }
 
 impl Listing {
+    /// Whether adding or removing an entry with this name can affect the step.
     pub fn counts(&self, name: &EntryName) -> bool {
         let is_path_file = name.as_bytes().ends_with(b".pth");
         let is_selected = match self.filter {

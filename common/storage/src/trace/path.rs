@@ -11,8 +11,9 @@ use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use dagmar_common::data::display_path;
 
-/// A path without symbolic links above its last name. It is relative inside the project, empty for
-/// the project itself, and absolute outside, so `project.join(path)` finds it in any workspace.
+/// A path in which only the last component can be a symbolic link. It is relative inside the
+/// project, empty for the project itself, and absolute outside, so `project.join(path)` finds it in
+/// any workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
 pub struct TracedPath(Vec<u8>);
 
@@ -69,7 +70,8 @@ impl PartialOrd for TracedPath {
     }
 }
 
-/// Traces arrive with imported runs, and must not disguise a path as part of the project.
+/// Rejects paths that are not in normal form. Traces of imported runs are untrusted, and a path
+/// such as `../x` would pass [`TracedPath::is_in_project`].
 impl<C> Decode<C> for TracedPath {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let bytes: Vec<u8> = Decode::decode(decoder)?;

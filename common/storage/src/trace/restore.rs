@@ -46,20 +46,17 @@ struct PlannedWrite {
 }
 
 impl Restoration {
-    /// Plans the `writes` of a trace, whose stored contents are `stored`. `is_held` says whether
-    /// the catalog has the content that is at a path now. `salt` is that of the trace, if known.
+    /// Plans the `writes` of a trace, which must be sorted by path. `stored` has the contents that
+    /// the step wrote. `is_in_catalog` says whether the catalog has a copy of the content that is
+    /// at a path now. `salt` is that of the trace, if known.
     pub fn plan(
         writes: &[Write],
         stored: &Tree,
         view: &dyn FileView,
         salt: Option<&Salt>,
-        is_held: &dyn Fn(&TracedPath, Digest) -> bool,
+        is_in_catalog: &dyn Fn(&TracedPath, Digest) -> bool,
     ) -> Result<Restoration, Conflict> {
         let mut restoration = Restoration::default();
-        let is_deleted = |path: &TracedPath| {
-            let index = writes.binary_search_by(|write| write.path.cmp(path));
-            index.is_ok_and(|index| writes[index].state == FileState::Absent)
-        };
         for write in writes {
             let path = &write.path;
             let unknown = || Conflict::Unknown(path.clone());
@@ -68,48 +65,24 @@ impl Restoration {
                 continue;
             }
 
-            // Can the write be repeated? It must be inside the project, and a file must be stored.
-            let entry = stored.get(path.as_path()).filter(|entry| {
-                entry.content().is_some_and(|content| {
-                    content.is_available() && write.state.hash() == Some(content.hash)
-                })
-            });
-            let needs_content = !matches!(
-                write.state,
-                FileState::Absent | FileState::Directory | FileState::Link(_)
-            );
-            let is_project = path.as_path() == Path::new("");
-            let lacks_content = needs_content && entry.is_none();
-            if !path.is_in_project() || is_project || lacks_content {
+            let stored_file = stored_file(write, stored);
+            if !is_repeatable(write, stored_file) {
                 return Err(Conflict::NotStored(path.clone()));
             }
-
-            // Would it destroy anything? A file may go if the catalog has a copy, and a directory
-            // if the step deleted all its entries too.
-            let lost = match &current {
-                FileState::Absent | FileState::Link(_) => None,
-                FileState::File { hash, .. } if is_held(path, *hash) => None,
-                FileState::Directory => {
-                    let names = view.list(path).ok_or_else(unknown)?;
-                    names
-                        .iter()
-                        .filter(|name| name.as_os_str() != BYTECODE_DIR)
-                        .map(|name| path.join(name))
-                        .find(|child| !is_deleted(child))
-                }
-                _ => Some(path.clone()),
-            };
-
-            if let Some(lost) = lost {
-                return Err(Conflict::WouldLose(lost));
+            match &current {
+                FileState::Absent | FileState::Link(_) => {}
+                FileState::File { hash, .. } if is_in_catalog(path, *hash) => {}
+                FileState::Directory => check_entries_are_deleted(path, writes, view)?,
+                _ => return Err(Conflict::WouldLose(path.clone())),
             }
+
             // Unpacking replaces a file or a link atomically. Any other change needs a free path.
-            let is_replaced = entry.is_some() && current != FileState::Directory;
+            let is_replaced = stored_file.is_some() && current != FileState::Directory;
             restoration.writes.push(PlannedWrite {
                 write: write.clone(),
                 needs_removal: current != FileState::Absent && !is_replaced,
             });
-            restoration.files.extend(entry.cloned());
+            restoration.files.extend(stored_file.cloned());
         }
         Ok(restoration)
     }
@@ -166,6 +139,43 @@ impl Restoration {
         }
         Ok(())
     }
+}
+
+/// The entry of `stored` that has the content of a write, if that content is available.
+fn stored_file<'a>(write: &Write, stored: &'a Tree) -> Option<&'a Entry> {
+    let entry = stored.get(write.path.as_path())?;
+    let content = entry.content()?;
+    (content.is_available() && write.state.hash() == Some(content.hash)).then_some(entry)
+}
+
+fn is_repeatable(write: &Write, stored_file: Option<&Entry>) -> bool {
+    let is_below_project = write.path.is_in_project() && write.path.as_path() != Path::new("");
+    let needs_content = !matches!(
+        write.state,
+        FileState::Absent | FileState::Directory | FileState::Link(_)
+    );
+    is_below_project && (!needs_content || stored_file.is_some())
+}
+
+/// A directory may be removed only if the step also deleted every entry that it has now.
+fn check_entries_are_deleted(
+    directory: &TracedPath,
+    sorted_writes: &[Write],
+    view: &dyn FileView,
+) -> Result<(), Conflict> {
+    let names = view
+        .list(directory)
+        .ok_or_else(|| Conflict::Unknown(directory.clone()))?;
+    for name in names.iter().filter(|name| name.as_os_str() != BYTECODE_DIR) {
+        let path = directory.join(name);
+        let is_deleted = sorted_writes
+            .binary_search_by(|write| write.path.cmp(&path))
+            .is_ok_and(|index| sorted_writes[index].state == FileState::Absent);
+        if !is_deleted {
+            return Err(Conflict::WouldLose(path));
+        }
+    }
+    Ok(())
 }
 
 /// The place of a path in the canonical directory `project`. Fails if a link leads out of it.

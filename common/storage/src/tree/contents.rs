@@ -51,7 +51,7 @@ impl<'a> ContentReader<'a> {
     }
 
     pub fn read(&mut self, content: &FileContent) -> Result<Vec<u8>, Error> {
-        match self.locate(content)? {
+        match self.fetch(content)? {
             Opened::Bytes(bytes) => Ok(bytes),
             Opened::Blob(mut file) => {
                 let mut bytes = Vec::new();
@@ -64,7 +64,7 @@ impl<'a> ContentReader<'a> {
 
     /// Opens a file that holds exactly this content.
     pub fn open(&mut self, content: &FileContent) -> Result<File, Error> {
-        match self.locate(content)? {
+        match self.fetch(content)? {
             Opened::Blob(file) => Ok(file),
             Opened::Bytes(bytes) => temp_file_with(&bytes).map_err(read_error(content.hash)),
         }
@@ -73,66 +73,47 @@ impl<'a> ContentReader<'a> {
     /// Writes the content to a file, as a reflink where the file system supports it. `path` is
     /// used in error messages.
     pub fn copy(&mut self, content: &FileContent, mut to: &File, path: &Path) -> Result<(), Error> {
-        let written = match self.locate(content)? {
+        let written = match self.fetch(content)? {
             Opened::Blob(mut file) => io::copy(&mut file, &mut to).map(drop),
             Opened::Bytes(bytes) => to.write_all(&bytes),
         };
         written.map_err(|error| Error::storage("write", path, &error))
     }
 
-    fn locate(&mut self, content: &FileContent) -> Result<Opened, Error> {
-        let FileContent { hash, size, .. } = *content;
-        let (pack, offset) = match &content.location {
-            FileLocation::Packed { pack, offset } => (pack.blob, *offset),
-            FileLocation::Blob => return self.open_blob(content),
-            FileLocation::Unstored if size == 0 => return Ok(Opened::Bytes(Vec::new())),
+    fn fetch(&mut self, content: &FileContent) -> Result<Opened, Error> {
+        match &content.location {
+            FileLocation::Packed { pack, offset } => match self.open_pack(pack.blob) {
+                Ok(file) => read_from_pack(file, pack.blob, *offset, content).map(Opened::Bytes),
+                // The files of a missing pack may exist as blobs of their own.
+                Err(error) if error.code == Code::NotFound => {
+                    self.open_blob(content).map_err(|_| error)
+                }
+                Err(error) => Err(error),
+            },
+            FileLocation::Blob => self.open_blob(content),
+            FileLocation::Unstored if content.size == 0 => Ok(Opened::Bytes(Vec::new())),
             FileLocation::Unstored => {
-                return Err(
-                    Error::new(Code::NotFound, format!("file {hash:.12} is unavailable"))
-                        .with_detail(HASH_ONLY),
-                );
+                let message = format!("file {:.12} is unavailable", content.hash);
+                Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY))
             }
             FileLocation::Bucket(object) => {
-                return Err(Error::new(
-                    Code::NotFound,
-                    format!("{} is not in the catalog", object.url),
-                )
-                .with_detail("inputs in buckets are pinned, not copied"));
+                let message = format!("{} is not in the catalog", object.url);
+                Err(Error::new(Code::NotFound, message)
+                    .with_detail("inputs in buckets are pinned, not copied"))
             }
-        };
+        }
+    }
 
+    /// A failure is cached too, so that a missing pack is not requested for each of its files.
+    fn open_pack(&mut self, pack: Digest) -> Result<&File, Error> {
         if self.packs.len() >= OPEN_PACKS_MAX && !self.packs.contains_key(&pack) {
             self.packs.clear();
         }
-        let file = match self
+        let opened = self
             .packs
             .entry(pack)
-            .or_insert_with(|| self.source.open_blob(pack))
-        {
-            Ok(file) => file,
-            Err(error) => {
-                let error = error.clone();
-                // The files of a missing pack may exist as blobs of their own.
-                if error.code == Code::NotFound
-                    && let Ok(opened) = self.open_blob(content)
-                {
-                    return Ok(opened);
-                }
-                return Err(error);
-            }
-        };
-
-        // A listing could claim any hash for any part of a pack.
-        let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
-        match file.read_exact_at(&mut bytes, offset.into()) {
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                Err(read_error(pack)(error))
-            }
-            Ok(()) if bytes.len() as u64 == size && Digest::of(&bytes) == hash => {
-                Ok(Opened::Bytes(bytes))
-            }
-            _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),
-        }
+            .or_insert_with(|| self.source.open_blob(pack));
+        opened.as_ref().map_err(Error::clone)
     }
 
     fn open_blob(&self, content: &FileContent) -> Result<Opened, Error> {
@@ -146,6 +127,23 @@ impl<'a> ContentReader<'a> {
 
 pub(super) const HASH_ONLY: &str =
     "the step that produced it has `store_copy: false`, so only its hash was recorded";
+
+/// Reads and verifies a packed file. Its offset, size and hash come from an untrusted listing.
+fn read_from_pack(
+    pack_file: &File,
+    pack: Digest,
+    offset: u32,
+    content: &FileContent,
+) -> Result<Vec<u8>, Error> {
+    let FileContent { hash, size, .. } = *content;
+    // The limit keeps a forged size from causing a huge allocation.
+    let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
+    match pack_file.read_exact_at(&mut bytes, offset.into()) {
+        Ok(()) if bytes.len() as u64 == size && Digest::of(&bytes) == hash => Ok(bytes),
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(read_error(pack)(error)),
+        _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),
+    }
+}
 
 fn temp_file_with(bytes: &[u8]) -> io::Result<File> {
     let mut file = tempfile::tempfile()?;
@@ -184,12 +182,16 @@ impl<'a> StoredContents<'a> {
 
     /// The place of this content in a pack.
     pub fn packed(&self, hash: Digest) -> Option<&FileContent> {
-        self.packed.get_or_init(|| self.index()).get(&hash)
+        self.packed
+            .get_or_init(|| self.find_packed_files())
+            .get(&hash)
     }
 
     /// The places of all packed files, by hash.
     pub fn into_packed(mut self) -> HashMap<Digest, FileContent> {
-        self.packed.take().unwrap_or_else(|| self.index())
+        self.packed
+            .take()
+            .unwrap_or_else(|| self.find_packed_files())
     }
 
     fn is_listing_node(&self, blob: Digest) -> bool {
@@ -200,7 +202,7 @@ impl<'a> StoredContents<'a> {
         read.is_ok() && format::is_node_header(&start)
     }
 
-    fn index(&self) -> HashMap<Digest, FileContent> {
+    fn find_packed_files(&self) -> HashMap<Digest, FileContent> {
         let nodes = self
             .store
             .list()

@@ -28,13 +28,13 @@ use crate::{BlobSource, regular_file};
 
 const VERSION: u16 = 1;
 const LEAF_ENTRIES_MIN: usize = 256;
-/// After the minimum, one path in this many ends a leaf.
+/// Once a leaf has its minimum length, one path in this many starts the next leaf.
 const LEAF_BOUNDARY_ODDS: u16 = 1_024;
 const LEAF_ENTRIES_MAX: usize = 4_096;
 const BRANCH_LEAVES_MAX: usize = TREE_ENTRIES_MAX.div_ceil(LEAF_ENTRIES_MIN);
 /// More than the largest leaf or branch of a valid tree.
 const NODE_BYTES_MAX: u64 = 64 << 20;
-/// A node is in memory as it was read, and decoded.
+/// A node that is being loaded is in memory twice: as bytes, and in decoded form.
 const NODE_COPIES: usize = 2;
 
 #[derive(Encode, Decode)]
@@ -134,9 +134,9 @@ pub(super) struct EntryReader {
     leaves: vec::IntoIter<Digest>,
     is_prefetched: bool,
     entries: vec::IntoIter<Entry>,
-    /// The number of entries that are in memory.
-    pub loaded: usize,
-    /// For the leaf that is in memory.
+    /// How many entries were loaded from the current leaf, including those already returned.
+    pub loaded_entries: usize,
+    /// Reserves the memory of the current leaf.
     charge: Charge,
     validator: Validator,
 }
@@ -148,18 +148,15 @@ impl EntryReader {
             leaves: vec::IntoIter::default(),
             is_prefetched: false,
             entries: vec::IntoIter::default(),
-            loaded: 0,
+            loaded_entries: 0,
             charge: Charge::default(),
             validator: Validator::default(),
         };
-        let leaves = match read_node(source, root)? {
-            (Node::Leaf(leaf), charge) => {
-                reader.load(leaf, charge)?;
-                return Ok(reader);
-            }
-            (Node::Branch(leaves), _) => leaves,
-        };
-        reader.leaves = related_leaves(&leaves, path).into_iter();
+        let (node, charge) = read_node(source, root)?;
+        match node {
+            Node::Leaf(leaf) => reader.load(leaf, charge)?,
+            Node::Branch(leaves) => reader.leaves = related_leaves(&leaves, path).into_iter(),
+        }
         Ok(reader)
     }
 
@@ -170,7 +167,8 @@ impl EntryReader {
             }
             // The leaf is used up. Release its memory before reserving that of the next one.
             self.charge = Charge::default();
-            if !std::mem::replace(&mut self.is_prefetched, true) && self.leaves.len() > 0 {
+            if !self.is_prefetched && self.leaves.len() > 0 {
+                self.is_prefetched = true;
                 source.prefetch(self.leaves.as_slice())?;
             }
             let Some(blob) = self.leaves.next() else {
@@ -195,24 +193,25 @@ impl EntryReader {
                 related.push(entry);
             }
         }
-        self.loaded = related.len();
+        self.loaded_entries = related.len();
         self.entries = related.into_iter();
         self.charge = charge;
         Ok(())
     }
 }
 
-/// The leaves of a branch that can have entries at, above or below `path`.
+/// The leaves of a branch that can have entries at, above or below `path`. A leaf covers the paths
+/// from its own first path up to that of the next leaf.
 fn related_leaves(leaves: &[(Vec<u8>, Digest)], path: &Path) -> Vec<Digest> {
     let mut related = Vec::new();
     for (index, (first, blob)) in leaves.iter().enumerate() {
         let start = path_of(first);
         let end = leaves.get(index + 1).map(|(next, _)| path_of(next));
         // Ancestors matter too: a file or a link at `a` decides what `a/b` means.
-        let covers_ancestor = path
+        let covers_path_or_ancestor = path
             .ancestors()
             .any(|ancestor| start <= ancestor && end.is_none_or(|end| ancestor < end));
-        if covers_ancestor || start.starts_with(path) {
+        if covers_path_or_ancestor || start.starts_with(path) {
             related.push(*blob);
         }
     }
@@ -263,15 +262,17 @@ fn has_valid_lengths(body: &[u8]) -> bool {
     const LEAF_VARIANT: u32 = 0;
     // A node starts with its variant and the length of its first list. In a leaf that list has the
     // packs, and the number of entries follows it.
-    match encoding::decode_first::<(u32, usize)>(body) {
-        Ok(((LEAF_VARIANT, packs), _)) => {
-            packs <= LEAF_ENTRIES_MAX
-                && encoding::decode_first::<(u32, Vec<Pack>, usize)>(body)
-                    .is_ok_and(|((_, _, entries), _)| entries <= LEAF_ENTRIES_MAX)
-        }
-        Ok(((_, leaves), _)) => leaves <= BRANCH_LEAVES_MAX,
-        Err(_) => false,
+    let Ok(((variant, first_length), _)) = encoding::decode_first::<(u32, usize)>(body) else {
+        return false;
+    };
+    if variant != LEAF_VARIANT {
+        return first_length <= BRANCH_LEAVES_MAX;
     }
+    if first_length > LEAF_ENTRIES_MAX {
+        return false;
+    }
+    encoding::decode_first::<(u32, Vec<Pack>, usize)>(body)
+        .is_ok_and(|((_variant, _packs, entry_count), _)| entry_count <= LEAF_ENTRIES_MAX)
 }
 
 /// The files of a blob that is a leaf; none for any other blob.

@@ -75,12 +75,20 @@ impl From<&DataRef> for LayerContent {
 /// content, and vice versa.
 pub struct Overlay {
     path: PathBuf,
+    /// Yields the entries of all layers by path, and for equal paths from the lowest layer up.
     heads: BinaryHeap<Head>,
-    /// The entries at or above the current path, each with the lowest layer that it leaves visible.
-    above: Vec<(Box<Path>, usize)>,
-    /// The last visible entry. The next one hides it if it is at or below it.
+    /// The results of `next_candidate` that are at or above the current path, outermost first.
+    ancestors: Vec<Ancestor>,
+    /// The last candidate, which is held back until the next one shows whether it is visible.
     pending: Option<Entry>,
-    loaded: usize,
+    /// The number of entries that all open trees together have in memory.
+    loaded_entries: usize,
+}
+
+struct Ancestor {
+    path: Box<Path>,
+    /// At and below `path`, lower layers than this one are hidden by a file or a link.
+    lowest_visible_layer: usize,
 }
 
 /// The next entry of a layer.
@@ -90,6 +98,7 @@ struct Head {
     rest: Rest,
 }
 
+/// What a layer has after its [`Head`].
 enum Rest {
     None,
     /// A tree is opened only when the overlay reaches its path.
@@ -135,46 +144,58 @@ impl Overlay {
         Ok(Overlay {
             path: path.to_owned(),
             heads,
-            above: Vec::new(),
+            ancestors: Vec::new(),
             pending: None,
-            loaded: 0,
+            loaded_entries: 0,
         })
     }
 
     pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
-        while let Some(Head { entry, layer, rest }) = self.heads.pop() {
-            self.advance(source, &entry.path, layer, rest)?;
-            // Forget the entries that are not ancestors of this one.
-            while let Some((upper, _)) = self.above.last()
-                && !entry.path.starts_with(upper)
-            {
-                self.above.pop();
-            }
-
-            // Layers below `floor` are hidden here, because a file has replaced their directory.
-            let floor = self.above.last().map_or(0, |(_, floor)| *floor);
-            if layer < floor || entry.path.as_os_str().is_empty() {
-                continue;
-            }
-            // Directories merge with lower layers, whereas files and links hide them.
-            let floor = if entry.kind == EntryKind::EmptyDir {
-                floor
-            } else {
-                layer
-            };
-
-            self.above.push((entry.path.clone(), floor));
-            // Return entries one step late, since only the next entry shows whether one is hidden.
-            let previous = self
+        while let Some(candidate) = self.next_candidate(source)? {
+            // A candidate replaces the previous one if it has the same path in a higher layer, or
+            // if it needs that path as its directory.
+            let visible = self
                 .pending
                 .take()
-                .filter(|pending| !entry.path.starts_with(&pending.path));
-            self.pending = Some(entry);
-            if previous.is_some() {
-                return Ok(previous);
+                .filter(|previous| !candidate.path.starts_with(&previous.path));
+            self.pending = Some(candidate);
+            if visible.is_some() {
+                return Ok(visible);
             }
         }
         Ok(self.pending.take())
+    }
+
+    /// The next entry that is not below a file or a link of a higher layer.
+    fn next_candidate(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
+        while let Some(Head { entry, layer, rest }) = self.heads.pop() {
+            self.advance(source, &entry.path, layer, rest)?;
+            while let Some(ancestor) = self.ancestors.last()
+                && !entry.path.starts_with(&ancestor.path)
+            {
+                self.ancestors.pop();
+            }
+
+            let lowest_visible_layer = self
+                .ancestors
+                .last()
+                .map_or(0, |ancestor| ancestor.lowest_visible_layer);
+            let is_root_placeholder = entry.path.as_os_str().is_empty();
+            if layer < lowest_visible_layer || is_root_placeholder {
+                continue;
+            }
+
+            self.ancestors.push(Ancestor {
+                path: entry.path.clone(),
+                // Directories merge with lower layers, whereas files and links hide them.
+                lowest_visible_layer: match entry.kind {
+                    EntryKind::EmptyDir => lowest_visible_layer,
+                    EntryKind::File(_) | EntryKind::Link(_) => layer,
+                },
+            });
+            return Ok(Some(entry));
+        }
+        Ok(None)
     }
 
     /// Queues the entry of a layer that follows the one at `current`.
@@ -188,14 +209,17 @@ impl Overlay {
         let mut open = match rest {
             Rest::None => return Ok(()),
             Rest::Closed(tree) => {
-                let inner = self.path.strip_prefix(current).unwrap_or(Path::new(""));
+                // `current` is the placeholder, so it is the path of the layer. A layer that lies
+                // below `self.path` is read as a whole.
+                let path_in_tree = self.path.strip_prefix(current).unwrap_or(Path::new(""));
                 Box::new(OpenTree {
                     base: current.into(),
-                    reader: EntryReader::open(source, tree.root, inner)?,
+                    reader: EntryReader::open(source, tree.root, path_in_tree)?,
                 })
             }
             Rest::Open(open) => {
-                self.loaded -= open.reader.loaded;
+                // The reader may move on to another leaf, so its entries are counted anew below.
+                self.loaded_entries -= open.reader.loaded_entries;
                 open
             }
         };
@@ -204,8 +228,8 @@ impl Overlay {
         let Some(Entry { path, kind }) = reader.next(source)? else {
             return Ok(());
         };
-        self.loaded += reader.loaded;
-        if self.loaded > LOADED_ENTRIES_MAX {
+        self.loaded_entries += reader.loaded_entries;
+        if self.loaded_entries > LOADED_ENTRIES_MAX {
             return Err(too_large_together());
         }
 

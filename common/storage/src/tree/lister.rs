@@ -111,7 +111,7 @@ impl ArtifactLister for StoreLister<'_> {
     ) -> Result<(), Error> {
         // Merge the two sorted listings. Only the left one is loaded; the right one is streamed.
         let left_tree = overlay(self.source, left, Path::new(""))?;
-        let mut left = left_tree.entries().iter().peekable();
+        let mut left_entries = left_tree.entries().iter().peekable();
         let mut report = |path: &Path, kinds: [Option<&EntryKind>; 2]| {
             visit(PathDifference {
                 path,
@@ -119,19 +119,19 @@ impl ArtifactLister for StoreLister<'_> {
             });
         };
 
-        self.for_each_visible(right, &mut |right| {
-            while let Some(removed) = left.next_if(|left| left.path < right.path) {
+        self.for_each_visible(right, &mut |entry| {
+            while let Some(removed) = left_entries.next_if(|left| left.path < entry.path) {
                 report(&removed.path, [Some(&removed.kind), None]);
             }
-            let earlier = left
-                .next_if(|left| left.path == right.path)
+            let left_kind = left_entries
+                .next_if(|left| left.path == entry.path)
                 .map(|left| &left.kind);
-            if !earlier.is_some_and(|earlier| has_same_content(earlier, &right.kind)) {
-                report(&right.path, [earlier, Some(&right.kind)]);
+            if !left_kind.is_some_and(|kind| has_same_content(kind, &entry.kind)) {
+                report(&entry.path, [left_kind, Some(&entry.kind)]);
             }
             Ok(())
         })?;
-        for removed in left {
+        for removed in left_entries {
             report(&removed.path, [Some(&removed.kind), None]);
         }
         Ok(())

@@ -54,7 +54,9 @@ pub const LINKS_MAX: usize = 40;
 
 #[derive(Clone, Default)]
 pub struct Tree {
+    /// Sorted by path. No entry is at or below the path of another one.
     entries: Vec<Entry>,
+    /// Reserves the memory of a loaded tree in the budget of its source.
     charge: Charge,
 }
 
@@ -204,7 +206,7 @@ impl Tree {
         self.entries.iter().map(Entry::memory_bytes).sum()
     }
 
-    /// Keeps the tree's memory reserved, for a caller that takes it apart.
+    /// A guard that keeps the memory of the entries reserved after [`Self::into_entries`].
     pub fn charge(&self) -> Charge {
         self.charge.clone()
     }
@@ -246,14 +248,10 @@ impl Tree {
     pub fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
-            // Nothing is below a link, so a link on the path is the last entry that is not after it.
-            let before =
-                &self.entries[..self.entries.partition_point(|entry| *entry.path <= *path)];
-            let above = before.last().filter(|entry| path.starts_with(&entry.path));
             let Some(Entry {
                 path: link,
                 kind: EntryKind::Link(target),
-            }) = above
+            }) = self.entry_at_or_above(&path)
             else {
                 return Some(path);
             };
@@ -264,6 +262,16 @@ impl Tree {
             }
         }
         None
+    }
+
+    /// The entry whose path is `path` or one of its ancestors.
+    fn entry_at_or_above(&self, path: &Path) -> Option<&Entry> {
+        // Whatever sorts between an ancestor and `path` is below that ancestor. No entry is below
+        // another one, so only the last entry up to `path` can be an ancestor.
+        let end = self.entries.partition_point(|entry| *entry.path <= *path);
+        self.entries[..end]
+            .last()
+            .filter(|entry| path.starts_with(&entry.path))
     }
 
     /// The total size of the files.
@@ -317,7 +325,7 @@ impl Tree {
         Digest(hash.finalize().into())
     }
 
-    /// The hash of the paths alone, and of which are directories.
+    /// A hash that covers only the paths, and whether each is an empty directory.
     pub fn paths_hash(&self) -> Digest {
         let mut hash = Sha256::new();
         for Entry { path, kind } in &self.entries {
@@ -353,7 +361,8 @@ impl Tree {
     }
 }
 
-/// Rewrites a path that is at or below `link`, so that it no longer leads through that link.
+/// Rewrites a path that is at or below `link`, so that it no longer leads through that link. If the
+/// link `a/latest` has the target `../v3`, then `a/latest/model` becomes `v3/model`.
 pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
     let mut resolved = link.parent().unwrap_or(link).to_owned();
     let below_link = path.components().skip(link.iter().count());

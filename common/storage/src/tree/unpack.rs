@@ -66,20 +66,20 @@ impl<'a> Unpacker<'a> {
             options: *self,
             root,
             reader,
-            dir: None,
-            downloads: Vec::new(),
+            last_dir: None,
+            queued_downloads: Vec::new(),
         };
         for entry in tree.entries() {
             job.write(entry)?;
         }
-        job.download()
+        job.flush_downloads()
     }
 
     /// The space that the tree adds to the directory.
     fn footprint(&self, tree: &Tree, root: &Path) -> Footprint {
         // In an empty directory there is no need for a `stat` of each entry.
         let is_empty = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_none());
-        let size_in_place = |path: &Path| {
+        let existing_size = |path: &Path| {
             if is_empty {
                 None
             } else {
@@ -98,12 +98,12 @@ impl<'a> Unpacker<'a> {
                 .ancestors()
                 .skip(1)
                 .take_while(|dir| !previous.starts_with(dir));
-            for _ in new_dirs.filter(|dir| size_in_place(dir).is_none()) {
+            for _ in new_dirs.filter(|dir| existing_size(dir).is_none()) {
                 footprint.add_entry(0);
             }
 
             let size = entry.content().map_or(0, |content| content.size);
-            match size_in_place(&entry.path) {
+            match existing_size(&entry.path) {
                 None => footprint.add_entry(size),
                 // The file stays, or frees its space when it is replaced.
                 Some(old) => footprint.add(Footprint {
@@ -140,14 +140,44 @@ fn check_identities(tree: &Tree) -> Result<(), Error> {
     Ok(())
 }
 
+/// The state of one call of [`Unpacker::unpack`].
+///
+/// In its methods, `path` is the path of an entry in the tree, which error messages show. A
+/// *resolved* path has the links of the destination followed, and is relative to `root`. A
+/// `location` is an absolute path on disk.
 struct Job<'a> {
     options: Unpacker<'a>,
-    /// Canonical.
+    /// The canonical path of the destination.
     root: PathBuf,
     reader: ContentReader<'a>,
-    /// The last directory: its path in the tree, and without links relative to `root`.
-    dir: Option<(PathBuf, PathBuf)>,
-    downloads: Vec<Download>,
+    /// The last result of `make_dir`, which consecutive entries mostly share.
+    last_dir: Option<ResolvedDir>,
+    queued_downloads: Vec<Download>,
+}
+
+struct ResolvedDir {
+    in_tree: PathBuf,
+    resolved: PathBuf,
+}
+
+/// How something on disk is in the way of an entry.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    /// Both are files or links.
+    OtherContent,
+    /// One is a directory, and the other is not.
+    OtherType,
+}
+
+impl Obstacle {
+    /// For something that was `found` where a file or a link belongs.
+    fn for_file(found: &fs::Metadata) -> Obstacle {
+        if found.is_dir() {
+            Obstacle::OtherType
+        } else {
+            Obstacle::OtherContent
+        }
+    }
 }
 
 impl Job<'_> {
@@ -157,109 +187,120 @@ impl Job<'_> {
         match kind {
             EntryKind::EmptyDir => self.make_dir(path, path).map(drop),
             EntryKind::File(content) => {
-                let real = self.make_dir(parent, path)?.join(name);
-                self.write_file(path, &self.root.join(real), content)
+                let resolved = self.make_dir(parent, path)?.join(name);
+                self.write_file(path, &self.root.join(resolved), content)
             }
             EntryKind::Link(target) => {
-                // Behind another link, this one may be less deep than its name.
-                let real = self.make_dir(parent, path)?.join(name);
-                if !stays_inside(&real, target) {
+                // A link that stays inside the tree can still leave the destination. If `a` is an
+                // existing link to `.`, then `a/up -> ..` would be created as `up -> ..`.
+                let resolved = self.make_dir(parent, path)?.join(name);
+                if !stays_inside(&resolved, target) {
                     return Err(escapes_directory(path));
                 }
-                self.write_link(path, &self.root.join(real), target)
+                self.write_link(path, &self.root.join(resolved), target)
             }
         }
     }
 
-    /// Creates a directory, and returns its path without links. `entry` is named in errors.
-    fn make_dir(&mut self, dir: &Path, entry: &Path) -> Result<PathBuf, Error> {
-        // Consecutive entries mostly share their directory, so continue from the last one.
-        let (mut real, rest) = match &self.dir {
-            Some((last, real)) if last == dir => return Ok(real.clone()),
-            Some((last, real)) if dir.starts_with(last) => (real.clone(), last.iter().count()),
+    /// Creates `dir` and its ancestors for the entry at `path`. Returns the resolved path of `dir`.
+    fn make_dir(&mut self, dir: &Path, path: &Path) -> Result<PathBuf, Error> {
+        let (mut resolved, known_components) = match &self.last_dir {
+            Some(last) if last.in_tree == dir => return Ok(last.resolved.clone()),
+            Some(last) if dir.starts_with(&last.in_tree) => {
+                (last.resolved.clone(), last.in_tree.iter().count())
+            }
             _ => (PathBuf::new(), 0),
         };
 
-        for name in dir.iter().skip(rest) {
-            real.push(name);
-            let path = self.root.join(&real);
-            let to_error = |error| Error::storage("make", &path, &error);
-            match fs::create_dir(&path) {
+        for name in dir.iter().skip(known_components) {
+            resolved.push(name);
+            let location = self.root.join(&resolved);
+            let to_error = |error| Error::storage("make", &location, &error);
+            match fs::create_dir(&location) {
+                Ok(()) => continue,
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                created => {
-                    created.map_err(to_error)?;
-                    continue;
-                }
+                Err(error) => return Err(to_error(error)),
             }
 
             // The name exists. Replace a file, and follow a link only if it stays inside the root.
-            if !path.is_dir() {
-                self.remove_obstacle(entry, &path, Existing::ReplaceAll)?;
-                fs::create_dir(&path).map_err(to_error)?;
-            } else if path.is_symlink() {
-                let target = path.canonicalize().map_err(to_error)?;
+            if !location.is_dir() {
+                self.check_may_replace(path, &location, Obstacle::OtherType)?;
+                self.remove(&location)?;
+                fs::create_dir(&location).map_err(to_error)?;
+            } else if location.is_symlink() {
+                let target = location.canonicalize().map_err(to_error)?;
                 let inside = target
                     .strip_prefix(&self.root)
-                    .map_err(|_| escapes_directory(entry))?;
-                real = inside.to_owned();
+                    .map_err(|_| escapes_directory(path))?;
+                resolved = inside.to_owned();
             }
         }
-        self.dir = Some((dir.to_owned(), real.clone()));
-        Ok(real)
+        self.last_dir = Some(ResolvedDir {
+            in_tree: dir.to_owned(),
+            resolved: resolved.clone(),
+        });
+        Ok(resolved)
     }
 
-    fn write_file(&mut self, name: &Path, path: &Path, content: &FileContent) -> Result<(), Error> {
-        let to_error = |error| Error::storage("write", path, &error);
-        let is_private = self.options.existing == Existing::ReplaceAll;
-        // A private directory is overwritten without looking. But a file of which only the hash was
-        // recorded cannot be written, so it has to be there already.
-        let found = if is_private && content.is_available() {
-            None
-        } else {
-            fs::symlink_metadata(path).ok()
-        };
-
-        // A wrong executable bit is corrected by replacing the file, since `chmod` would also change
-        // its hard links. It is no reason to fail, because some file systems do not store the bit.
-        let can_replace = self.options.existing != Existing::Keep && content.is_available();
-        if let Some(found) = &found
-            && (!can_replace || is_executable(found) == content.is_executable)
-            && has_content(path, found, content)
-        {
-            return Ok(());
-        }
-
+    fn write_file(
+        &mut self,
+        path: &Path,
+        location: &Path,
+        content: &FileContent,
+    ) -> Result<(), Error> {
         if !content.is_available() {
-            let message = format!("artifact `{}` is unavailable", display_path(name));
-            return Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY));
+            return check_already_exists(path, location, content);
         }
-        if let Some(found) = found {
-            self.check(name, path, needed_to_replace(&found))?;
-        }
-
-        if is_private {
-            let mode = if content.is_executable { 0o777 } else { 0o666 };
-            let create = || {
-                File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(mode)
-                    .open(path)
-            };
-
-            let file = match create() {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                    self.remove_obstacle(name, path, Existing::ReplaceAll)?;
-                    create()
-                }
-                created => created,
-            };
-            return self.fill(&file.map_err(to_error)?, path, content, true);
+        if self.options.existing == Existing::ReplaceAll {
+            return self.write_directly(location, content);
         }
 
-        // A concurrent reader must never see a partial file.
-        let file = AtomicFile::create(path).map_err(to_error)?;
-        self.fill(file.as_file(), file.temp_path(), content, false)?;
+        if let Ok(found) = fs::symlink_metadata(location) {
+            // A wrong executable bit is corrected by replacing the file, since `chmod` would also
+            // change its hard links. If files must be kept, the bit is ignored instead of causing a
+            // conflict, because some file systems do not store it.
+            let is_mode_acceptable = self.options.existing == Existing::Keep
+                || is_executable(&found) == content.is_executable;
+            if is_mode_acceptable && has_content(location, &found, content) {
+                return Ok(());
+            }
+            self.check_may_replace(path, location, Obstacle::for_file(&found))?;
+        }
+        self.write_atomically(location, content)
+    }
+
+    /// Writes a file in a directory that nobody else uses, replacing whatever is there.
+    fn write_directly(&mut self, location: &Path, content: &FileContent) -> Result<(), Error> {
+        let mode = if content.is_executable { 0o777 } else { 0o666 };
+        let create = || {
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(location)
+        };
+        let created = match create() {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                self.remove(location)?;
+                create()
+            }
+            created => created,
+        };
+        let file = created.map_err(|error| Error::storage("write", location, &error))?;
+        self.copy_or_queue_download(&file, location, content)?;
+        if self.queued_downloads.len() == DOWNLOAD_BATCH {
+            self.flush_downloads()?;
+        }
+        Ok(())
+    }
+
+    /// Writes through a temporary file, so that a concurrent reader never sees a partial one.
+    fn write_atomically(&mut self, location: &Path, content: &FileContent) -> Result<(), Error> {
+        let to_error = |error| Error::storage("write", location, &error);
+        let file = AtomicFile::create(location).map_err(to_error)?;
+        self.copy_or_queue_download(file.as_file(), file.temp_path(), content)?;
+        // A download cannot wait for a full batch, because its file is about to be renamed.
+        self.flush_downloads()?;
         if content.is_executable {
             file.as_file()
                 .set_permissions(Permissions::from_mode(0o755))
@@ -268,37 +309,32 @@ impl Job<'_> {
         file.commit(Durability::None).map(drop).map_err(to_error)
     }
 
-    /// Writes the content. With `may_defer`, a download may wait for a batch, so the file must stay
-    /// at `path`; a temporary file that is about to be renamed does not.
-    fn fill(
+    /// Fills `file`, which is at `location`. Content from a bucket arrives in `flush_downloads`.
+    fn copy_or_queue_download(
         &mut self,
         file: &File,
-        path: &Path,
+        location: &Path,
         content: &FileContent,
-        may_defer: bool,
     ) -> Result<(), Error> {
         if let FileLocation::Bucket(object) = &content.location {
-            let object = object.clone();
-            let size = content.size;
-            self.downloads.push(Download {
-                object,
-                size,
-                to: path.to_owned(),
+            self.queued_downloads.push(Download {
+                object: object.clone(),
+                size: content.size,
+                to: location.to_owned(),
             });
-            let is_due = !may_defer || self.downloads.len() == DOWNLOAD_BATCH;
-            return if is_due { self.download() } else { Ok(()) };
+            return Ok(());
         }
 
-        self.reader.copy(content, file, path)?;
+        self.reader.copy(content, file, location)?;
         if let Some(time) = self.options.modified {
             file.set_modified(time)
-                .map_err(|error| Error::storage("write", path, &error))?;
+                .map_err(|error| Error::storage("write", location, &error))?;
         }
         Ok(())
     }
 
-    fn download(&mut self) -> Result<(), Error> {
-        let downloads = std::mem::take(&mut self.downloads);
+    fn flush_downloads(&mut self) -> Result<(), Error> {
+        let downloads = std::mem::take(&mut self.queued_downloads);
         if downloads.is_empty() {
             Ok(())
         } else {
@@ -306,39 +342,42 @@ impl Job<'_> {
         }
     }
 
-    fn write_link(&mut self, name: &Path, path: &Path, target: &Path) -> Result<(), Error> {
-        if fs::read_link(path).is_ok_and(|found| found == target) {
+    fn write_link(&mut self, path: &Path, location: &Path, target: &Path) -> Result<(), Error> {
+        if fs::read_link(location).is_ok_and(|found| found == target) {
             return Ok(());
         }
-        if let Ok(found) = fs::symlink_metadata(path) {
-            let needed = needed_to_replace(&found);
-            self.remove_obstacle(name, path, needed)?;
+        if let Ok(found) = fs::symlink_metadata(location) {
+            self.check_may_replace(path, location, Obstacle::for_file(&found))?;
+            self.remove(location)?;
         }
-        symlink(target, path).map_err(|error| Error::storage("write", path, &error))
+        symlink(target, location).map_err(|error| Error::storage("write", location, &error))
     }
 
-    fn remove_obstacle(&mut self, name: &Path, path: &Path, needed: Existing) -> Result<(), Error> {
-        self.check(name, path, needed)?;
-        // Deferred downloads and the last directory may be inside it.
-        self.download()?;
-        self.dir = None;
-        remove_file_or_dir(path).map_err(|error| Error::storage("remove", path, &error))
+    fn remove(&mut self, location: &Path) -> Result<(), Error> {
+        // Queued downloads and `last_dir` may refer to paths below `location`.
+        self.flush_downloads()?;
+        self.last_dir = None;
+        remove_file_or_dir(location).map_err(|error| Error::storage("remove", location, &error))
     }
 
-    /// Fails unless the options allow replacing what is at `path`.
-    fn check(&self, name: &Path, path: &Path, needed: Existing) -> Result<(), Error> {
-        let reason = match (self.options.existing, needed) {
-            (Existing::ReplaceAll, _) | (Existing::ReplaceFiles, Existing::ReplaceFiles) => {
+    fn check_may_replace(
+        &self,
+        path: &Path,
+        location: &Path,
+        obstacle: Obstacle,
+    ) -> Result<(), Error> {
+        let reason = match (self.options.existing, obstacle) {
+            (Existing::ReplaceAll, _) | (Existing::ReplaceFiles, Obstacle::OtherContent) => {
                 return Ok(());
             }
-            (_, Existing::ReplaceAll) => "one is a file and the other is a directory",
-            (_, _) => "the existing file has different content",
+            (_, Obstacle::OtherType) => "one is a file and the other is a directory",
+            (Existing::Keep, Obstacle::OtherContent) => "the existing file has different content",
         };
 
         let message = format!(
             "cannot write `{}`: it conflicts with {}",
-            display_path(name),
-            path.display()
+            display_path(path),
+            location.display()
         );
         Err(Error::new(Code::BadProject, message)
             .with_detail(reason)
@@ -346,13 +385,13 @@ impl Job<'_> {
     }
 }
 
-/// The weakest policy that allows replacing what was found at a path.
-fn needed_to_replace(found: &fs::Metadata) -> Existing {
-    if found.is_dir() {
-        Existing::ReplaceAll
-    } else {
-        Existing::ReplaceFiles
+/// A file of which only the hash was recorded cannot be written, so it has to be there already.
+fn check_already_exists(path: &Path, location: &Path, content: &FileContent) -> Result<(), Error> {
+    if fs::symlink_metadata(location).is_ok_and(|found| has_content(location, &found, content)) {
+        return Ok(());
     }
+    let message = format!("artifact `{}` is unavailable", display_path(path));
+    Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY))
 }
 
 fn remove_file_or_dir(path: &Path) -> io::Result<()> {

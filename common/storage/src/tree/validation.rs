@@ -16,7 +16,7 @@ use super::{Entry, EntryKind, invalid, too_large};
 #[derive(Default)]
 pub(super) struct Validator {
     previous: Option<PathBuf>,
-    entries: usize,
+    entry_count: usize,
     name_bytes: usize,
 }
 
@@ -43,11 +43,12 @@ impl Validator {
         }
 
         self.name_bytes += entry.name_bytes();
-        self.entries += 1;
-        if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
+        self.entry_count += 1;
+        if self.entry_count > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large());
         }
 
+        // This reuses the allocation of the previous path.
         path.as_ref()
             .clone_into(self.previous.get_or_insert_default());
         Ok(())

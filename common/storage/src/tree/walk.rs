@@ -27,18 +27,21 @@ pub struct Walk {
     pub may_follow: Box<dyn Fn(&Path) -> bool>,
     /// Deeper paths are skipped.
     pub max_depth: usize,
-    /// None before the first call.
-    open: Option<Vec<OpenDir>>,
+    has_started: bool,
+    /// The directories from the root down to the one that is being listed.
+    open_dirs: Vec<OpenDir>,
 }
 
 struct OpenDir {
     path: PathBuf,
     /// The entries that were not reported yet, in reverse order.
     entries: Vec<(OsString, FileType)>,
-    /// The innermost followed link on the path. Links below it cannot point above it.
-    followed: PathBuf,
-    /// The target of that link, if the link leads directly to this directory.
-    target: Option<PathBuf>,
+    /// The innermost link at or above `path` that the walk has followed, or else the empty path of
+    /// the root. A link in this directory is kept as a link only if it stays below this boundary,
+    /// because `..` leads from there to one place on disk and to another in the tree.
+    link_boundary: PathBuf,
+    /// The canonical path of this directory, if `path` itself is a link. It serves to find cycles.
+    link_target: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -89,24 +92,33 @@ impl Walk {
             excluded: &[],
             may_follow: Box::new(|_| false),
             max_depth: usize::MAX,
-            open: None,
+            has_started: false,
+            open_dirs: Vec::new(),
         }
     }
 
-    fn advance(&mut self, open: &mut Vec<OpenDir>) -> Result<Option<(PathBuf, Found)>, Error> {
-        while let Some(parent) = open.last_mut() {
+    fn advance(&mut self) -> Result<Option<(PathBuf, Found)>, Error> {
+        if !self.has_started {
+            self.has_started = true;
+            // The root itself is never reported, even if it is empty.
+            let root = Path::new("");
+            self.enter(root, root.to_owned(), None)
+                .map_err(|error| self.error(root, &error))?;
+        }
+
+        while let Some(parent) = self.open_dirs.last_mut() {
             let Some((name, kind)) = parent.entries.pop() else {
-                open.pop();
+                self.open_dirs.pop();
                 continue;
             };
             let path = parent.path.join(name);
-            let followed = parent.followed.clone();
+            let link_boundary = parent.link_boundary.clone();
             let found = if kind.is_file() {
                 Ok(Some(Found::File))
             } else if kind.is_dir() {
-                self.enter(open, &path, followed, None)
+                self.enter(&path, link_boundary, None)
             } else if kind.is_symlink() {
-                self.visit_link(open, &path, &followed)
+                self.visit_link(&path, &link_boundary)
             } else {
                 Ok(Some(Found::Unsupported(Unsupported::Special)))
             };
@@ -122,15 +134,10 @@ impl Walk {
         Ok(None)
     }
 
-    fn visit_link(
-        &self,
-        open: &mut Vec<OpenDir>,
-        path: &Path,
-        followed: &Path,
-    ) -> io::Result<Option<Found>> {
+    fn visit_link(&mut self, path: &Path, link_boundary: &Path) -> io::Result<Option<Found>> {
         let location = self.root.join(path);
         let target = fs::read_link(&location)?;
-        if stays_inside(path.strip_prefix(followed).unwrap_or(path), &target) {
+        if stays_inside(path.strip_prefix(link_boundary).unwrap_or(path), &target) {
             return Ok(Some(Found::Link(target)));
         }
 
@@ -158,22 +165,25 @@ impl Walk {
         // The walk would never end if the link leads to one of its own ancestors, or to a directory
         // that we have already entered through another link on this path.
         if parent.starts_with(&target)
-            || open.iter().any(|dir| dir.target.as_ref() == Some(&target))
+            || self
+                .open_dirs
+                .iter()
+                .any(|dir| dir.link_target.as_ref() == Some(&target))
         {
             return unsupported(Unsupported::Cyclic);
         }
-        self.enter(open, path, path.to_owned(), Some(target))
+        self.enter(path, path.to_owned(), Some(target))
     }
 
-    /// Pushes a directory onto `open`. Only an empty one is reported, since entries imply the rest.
+    /// Makes the entries of a directory the next ones to visit. The directory itself is returned
+    /// only if it is empty, because a tree has no entries for other directories.
     fn enter(
-        &self,
-        open: &mut Vec<OpenDir>,
+        &mut self,
         path: &Path,
-        followed: PathBuf,
-        target: Option<PathBuf>,
+        link_boundary: PathBuf,
+        link_target: Option<PathBuf>,
     ) -> io::Result<Option<Found>> {
-        if open.len() >= self.max_depth {
+        if self.open_dirs.len() >= self.max_depth {
             return Ok(None);
         }
         let is_excluded = |name: &OsStr| self.excluded.iter().any(|excluded| name == *excluded);
@@ -185,6 +195,7 @@ impl Walk {
                 entries.push((name, entry.file_type()?));
             }
             if entries.len() > TREE_ENTRIES_MAX {
+                // `Self::error` turns this kind into the error about too many files.
                 return Err(ErrorKind::FileTooLarge.into());
             }
         }
@@ -193,11 +204,11 @@ impl Walk {
             return Ok(Some(Found::EmptyDir));
         }
         entries.sort_unstable_by(|(a, _), (b, _)| b.cmp(a));
-        open.push(OpenDir {
+        self.open_dirs.push(OpenDir {
             path: path.to_owned(),
             entries,
-            followed,
-            target,
+            link_boundary,
+            link_target,
         });
         Ok(None)
     }
@@ -216,13 +227,6 @@ impl Iterator for Walk {
     type Item = Result<(PathBuf, Found), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let is_first = self.open.is_none();
-        let mut open = self.open.replace(Vec::new()).unwrap_or_default();
-        if is_first && let Err(error) = self.enter(&mut open, Path::new(""), PathBuf::new(), None) {
-            return Some(Err(self.error(Path::new(""), &error)));
-        }
-        let next = self.advance(&mut open);
-        self.open = Some(open);
-        next.transpose()
+        self.advance().transpose()
     }
 }

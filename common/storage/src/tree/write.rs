@@ -56,19 +56,21 @@ pub trait BlobSink {
 pub struct PackSize(u64);
 
 impl PackSize {
-    /// Few requests. No pack needs a multipart upload.
+    /// Large packs, which save requests but are still too small to need a multipart upload.
     pub const DATA: PackSize = PackSize(4 << 20);
-    /// Little to upload after an edit, for trees that are written without [`TreeWriter::reuse`].
+    /// Small packs, so that an edit causes a small upload even without [`TreeWriter::reuse`].
     pub const CODE: PackSize = PackSize(256 << 10);
 
-    fn ends_after(self, length: u64, hash: Digest, size: u64) -> bool {
-        let [a, b, c, d, ..] = hash.0;
-        // A file ends the pack with a probability of `size / self.0`. That gives one boundary for
-        // each `self.0` bytes on average, whatever the sizes of the files.
-        let is_boundary = u64::from(u32::from_le_bytes([a, b, c, d])) % self.0 < size;
-        let length_min = self.0 / 4;
-        let length_max = self.0 * 7 / 4;
-        length >= length_max || (is_boundary && length >= length_min)
+    /// Whether a pack ends after the file that has just brought it to `pack_length` bytes.
+    fn ends_after(self, pack_length: u64, file_hash: Digest, file_size: u64) -> bool {
+        let PackSize(typical) = self;
+        let [a, b, c, d, ..] = file_hash.0;
+        // A file ends the pack with a probability of `file_size / typical`. That gives one boundary
+        // for each `typical` bytes on average, whatever the sizes of the files.
+        let is_boundary = u64::from(u32::from_le_bytes([a, b, c, d])) % typical < file_size;
+        let length_min = typical / 4;
+        let length_max = typical * 7 / 4;
+        pack_length >= length_max || (is_boundary && pack_length >= length_min)
     }
 }
 
@@ -88,15 +90,17 @@ pub struct TreeWriter<'a> {
     slots: HashMap<Digest, Slot>,
     /// Earlier packs, then new ones. The open pack gets the next index.
     packs: Vec<PackState>,
+    /// The index in `packs` of each earlier pack.
     earlier_packs: HashMap<Digest, u32>,
     open_pack: Vec<u8>,
     /// Large files that were not read, because their hashes were known.
-    assumed: HashSet<Digest>,
+    unread_large_files: HashSet<Digest>,
     reuses_only_whole_packs: bool,
 }
 
 #[derive(Clone, Copy)]
 struct Slot {
+    /// An index into `TreeWriter::packs`, or the length of that list for the open pack.
     pack: u32,
     offset: u32,
 }
@@ -116,13 +120,13 @@ impl<'a> TreeWriter<'a> {
             packs: Vec::new(),
             earlier_packs: HashMap::new(),
             open_pack: Vec::new(),
-            assumed: HashSet::new(),
+            unread_large_files: HashSet::new(),
             reuses_only_whole_packs: false,
         }
     }
 
-    /// Makes the tree retain no bytes but its own. The remaining files of a pack are packed again,
-    /// apart from the new files, which are the most likely to change once more.
+    /// Reuses an earlier pack only if the tree needs all of it, so that the tree never keeps the
+    /// content of a deleted file in the store.
     pub fn reusing_only_whole_packs(self) -> Self {
         TreeWriter {
             reuses_only_whole_packs: true,
@@ -170,7 +174,7 @@ impl<'a> TreeWriter<'a> {
             .metadata()
             .map_err(|error| Error::storage("read", &path, &error))?;
         let (hash, size) = self.store(&path, file, metadata.len())?;
-        self.add_stored(path, hash, size, metadata.mode() & 0o100 != 0)?;
+        self.add_file_entry(path, hash, size, metadata.mode() & 0o100 != 0)?;
         Ok(hash)
     }
 
@@ -182,7 +186,7 @@ impl<'a> TreeWriter<'a> {
         is_executable: bool,
     ) -> Result<(), Error> {
         let (hash, size) = self.pack(&path, bytes, bytes.len() as u64)?;
-        self.add_stored(path, hash, size, is_executable)
+        self.add_file_entry(path, hash, size, is_executable)
     }
 
     /// Adds a file whose hash is known. It is read in [`finish`](Self::finish), and only if the
@@ -195,12 +199,12 @@ impl<'a> TreeWriter<'a> {
         is_executable: bool,
     ) -> Result<(), Error> {
         if size > PACKED_FILE_BYTES_MAX {
-            self.assumed.insert(hash);
+            self.unread_large_files.insert(hash);
         }
-        self.add_stored(path, hash, size, is_executable)
+        self.add_file_entry(path, hash, size, is_executable)
     }
 
-    fn add_stored(
+    fn add_file_entry(
         &mut self,
         path: PathBuf,
         hash: Digest,
@@ -238,6 +242,7 @@ impl<'a> TreeWriter<'a> {
         self.pack(path, file, size)
     }
 
+    /// Appends up to `size` bytes of a file to the open pack. Returns their hash and their number.
     fn pack(&mut self, path: &Path, file: impl Read, size: u64) -> Result<(Digest, u64), Error> {
         let start = self.open_pack.len();
         self.open_pack.reserve(size as usize);
@@ -286,13 +291,92 @@ impl<'a> TreeWriter<'a> {
         mut self,
         reopen: &mut dyn FnMut(&Path) -> io::Result<File>,
     ) -> Result<StoredTree, Error> {
-        let mut missing = self.check_reuse()?;
+        let mut kept_packs = self.earlier_packs_worth_keeping();
+        let missing_blobs = self.find_missing_blobs(&kept_packs)?;
+        kept_packs.retain(|pack| !missing_blobs.contains(pack));
+        self.forget_earlier_packs_except(&kept_packs);
         if self.reuses_only_whole_packs {
+            // The open pack has the new files, which are the most likely to change again. Keep them
+            // apart from the unchanged files that are about to be repacked.
             self.close_pack()?;
         }
-        // Store the files that were added by hash, or whose earlier pack was just given up.
+
         let mut entries = std::mem::take(&mut self.entries);
-        for Entry { path, kind } in &entries {
+        self.store_remaining_files(&entries, missing_blobs, reopen)?;
+        self.close_pack()?;
+        self.set_pack_locations(&mut entries);
+        // Free this memory before the listing is encoded.
+        drop(self.slots);
+        Tree::new(entries)?.store_listing(self.sink)
+    }
+
+    /// The earlier packs of which the tree uses at least half, or with `reuses_only_whole_packs`
+    /// everything. The unused bytes of a pack are retained and downloaded along with the tree.
+    fn earlier_packs_worth_keeping(&self) -> HashSet<Digest> {
+        // Earlier packs have the lowest indices, so a new pack is beyond the end of this list.
+        let mut used_ranges = vec![Vec::new(); self.earlier_packs.len()];
+        for content in self.entries.iter().filter_map(Entry::content) {
+            if let Some(slot) = self.slots.get(&content.hash)
+                && let Some(ranges) = used_ranges.get_mut(slot.pack as usize)
+            {
+                ranges.push((slot.offset, content.size));
+            }
+        }
+
+        let mut worth_keeping = HashSet::new();
+        for (PackState { pack, .. }, mut ranges) in self.packs.iter().zip(used_ranges) {
+            // Identical files share their bytes in the pack, and must count once.
+            ranges.sort_unstable();
+            ranges.dedup();
+            let used_bytes: u64 = ranges.iter().map(|(_offset, size)| size).sum();
+            let required_bytes = if self.reuses_only_whole_packs {
+                pack.size
+            } else {
+                pack.size.div_ceil(2)
+            };
+            if used_bytes >= u64::from(required_bytes) {
+                worth_keeping.insert(pack.blob);
+            }
+        }
+        worth_keeping
+    }
+
+    /// Asks the sink, in one call, which of these packs and of the unread large files it lacks.
+    fn find_missing_blobs(&mut self, packs: &HashSet<Digest>) -> Result<HashSet<Digest>, Error> {
+        let blobs: Vec<Digest> = packs
+            .iter()
+            .chain(&self.unread_large_files)
+            .copied()
+            .collect();
+        if blobs.is_empty() {
+            return Ok(HashSet::new());
+        }
+        Ok(HashSet::from_iter(self.sink.missing(&blobs)?))
+    }
+
+    /// Removes the slots in all other earlier packs, so that their files are packed again.
+    fn forget_earlier_packs_except(&mut self, kept: &HashSet<Digest>) {
+        let is_forgotten: Vec<bool> = self
+            .packs
+            .iter()
+            .map(|state| state.is_earlier && !kept.contains(&state.pack.blob))
+            .collect();
+        let open_pack_index = self.packs.len();
+        self.slots.retain(|_, slot| {
+            let index = slot.pack as usize;
+            index == open_pack_index || !is_forgotten[index]
+        });
+    }
+
+    /// Stores the large files that are among `missing_blobs`, and the small files that have no
+    /// slot, either because they were added by hash or because their earlier pack was not kept.
+    fn store_remaining_files(
+        &mut self,
+        entries: &[Entry],
+        mut missing_blobs: HashSet<Digest>,
+        reopen: &mut dyn FnMut(&Path) -> io::Result<File>,
+    ) -> Result<(), Error> {
+        for Entry { path, kind } in entries {
             let EntryKind::File(FileContent {
                 hash,
                 size,
@@ -303,26 +387,25 @@ impl<'a> TreeWriter<'a> {
                 continue;
             };
 
-            let is_small = *size <= PACKED_FILE_BYTES_MAX;
-            let is_needed = if is_small {
-                !self.slots.contains_key(hash)
-            } else {
-                missing.remove(hash)
-            };
-
-            if is_needed {
-                let file = reopen(path).map_err(|error| Error::storage("read", path, &error))?;
-                if !is_small {
-                    self.sink.put_hashed(*hash, *size, file, path)?;
-                } else if self.store(path, file, *size)? != (*hash, *size) {
+            let mut open = || reopen(path).map_err(|error| Error::storage("read", path, &error));
+            if *size > PACKED_FILE_BYTES_MAX {
+                // Removing the hash keeps a second file with this content from being stored too.
+                if missing_blobs.remove(hash) {
+                    self.sink.put_hashed(*hash, *size, open()?, path)?;
+                }
+            } else if !self.slots.contains_key(hash) {
+                let packed = self.pack(path, open()?, *size)?;
+                if packed != (*hash, *size) {
                     return Err(changed_while_stored(path));
                 }
             }
         }
+        Ok(())
+    }
 
-        self.close_pack()?;
-        // All packs have their hashes now, so the small files get their final locations.
-        for entry in &mut entries {
+    /// Replaces the provisional locations of small files. All packs must be closed.
+    fn set_pack_locations(&self, entries: &mut [Entry]) {
+        for entry in entries {
             if let EntryKind::File(content) = &mut entry.kind
                 && content.location == FileLocation::Blob
                 && let Some(Slot { pack, offset }) = self.slots.get(&content.hash).copied()
@@ -334,51 +417,6 @@ impl<'a> TreeWriter<'a> {
                 }
             }
         }
-        drop(self.slots);
-        Tree::new(entries)?.store_listing(self.sink)
-    }
-
-    /// Gives up the earlier packs that are gone, and those of which this tree needs less than half:
-    /// readers would mostly fetch, and the tree mostly retain, bytes that are not its own. Returns
-    /// the large files that the destination lacks.
-    fn check_reuse(&mut self) -> Result<HashSet<Digest>, Error> {
-        let mut used = vec![Vec::new(); self.earlier_packs.len()];
-        for content in self.entries.iter().filter_map(Entry::content) {
-            if let Some(slot) = self.slots.get(&content.hash)
-                && let Some(members) = used.get_mut(slot.pack as usize)
-            {
-                members.push((slot.offset, content.size));
-            }
-        }
-
-        let mut needed = HashSet::new();
-        for (PackState { pack, .. }, mut members) in self.packs.iter().zip(used) {
-            // Identical files share their bytes in the pack, and must count once.
-            members.sort_unstable();
-            members.dedup();
-            let share = if self.reuses_only_whole_packs { 1 } else { 2 };
-            if share * members.iter().map(|(_, size)| size).sum::<u64>() >= pack.size.into() {
-                needed.insert(pack.blob);
-            }
-        }
-
-        // Ask the destination, in one call, about every blob that we hope not to store.
-        let assumed: Vec<Digest> = needed.iter().chain(&self.assumed).copied().collect();
-        let missing = if assumed.is_empty() {
-            Vec::new()
-        } else {
-            self.sink.missing(&assumed)?
-        };
-
-        let missing = HashSet::from_iter(missing);
-        // A file that loses its slot here is packed again by `finish`.
-        let is_lost = |PackState { pack, is_earlier }: &PackState| {
-            *is_earlier && (!needed.contains(&pack.blob) || missing.contains(&pack.blob))
-        };
-        let lost: Vec<bool> = self.packs.iter().map(is_lost).collect();
-        self.slots
-            .retain(|_, slot| lost.get(slot.pack as usize) != Some(&true));
-        Ok(missing)
     }
 }
 

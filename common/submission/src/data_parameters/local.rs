@@ -37,7 +37,7 @@ pub(super) struct LocalInput {
 
 #[derive(Default)]
 struct Listing {
-    /// In the order of a tree.
+    /// Sorted by path, like the entries of a tree.
     files: Vec<ListedFile>,
     /// Links and empty directories.
     others: Vec<Entry>,
@@ -62,35 +62,24 @@ impl LocalInput {
         let path = location
             .canonicalize()
             .map_err(|error| match error.kind() {
-                ErrorKind::NotFound if given.contains("://") => {
-                    Error::new(Code::Usage, format!("unsupported URL `{given}`"))
-                        .with_help("use a path, or a URL that starts with s3://, gs:// or az://")
-                }
-                ErrorKind::NotFound => {
-                    Error::new(Code::NotFound, format!("`{given}` does not exist"))
-                        .with_detail(format!(
-                            "relative paths start at {}",
-                            display_path(&project.working_dir())
-                        ))
-                        .with_help(format!("-p {}=PATH", sanitize(parameter)))
-                }
+                ErrorKind::NotFound => not_found_error(project, parameter, &given),
                 _ => Error::storage("read", &location, &error),
             })?;
         let metadata = fs::metadata(&path).map_err(read_error(&path))?;
-        let wrong_type = |found: &str, expected: &str, kind: &str| {
+        let wrong_type = |found: &str, expected: &str, suggested_type: &str| {
             Error::new(
                 Code::Usage,
                 format!("`{given}` is a {found}, not a {expected}"),
             )
             .with_help(format!(
-                "pass a {expected}, or declare the parameter with `type: {kind}`"
+                "pass a {expected}, or declare the parameter with `type: {suggested_type}`"
             ))
         };
 
+        if !metadata.is_dir() && !metadata.is_file() {
+            return Err(Unsupported::Special.error(Path::new(&given)));
+        }
         let listing = match kind {
-            _ if !metadata.is_dir() && !metadata.is_file() => {
-                return Err(Unsupported::Special.error(Path::new(&given)));
-            }
             ParameterKind::Dir if metadata.is_dir() => Some(Listing::of(&path, project)?),
             ParameterKind::Dir => return Err(wrong_type("file", "directory", "file")),
             _ if metadata.is_dir() => return Err(wrong_type("directory", "file", "dir")),
@@ -162,7 +151,7 @@ impl LocalInput {
         let mut sink = MeteredSink {
             inner: sink,
             meter,
-            sizes: known.blob_sizes(),
+            remembered_sizes: known.blob_sizes(),
         };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for content in known.packed() {
@@ -187,20 +176,24 @@ impl LocalInput {
             let hash = writer.add_file(path.into(), file)?;
 
             // Remember a large file at once, so that an interrupted upload need not hash it again.
-            // Small files are left out: reading them again makes them form the same packs.
+            // A small file is not remembered yet. The next attempt then packs the small files in
+            // the same order, and so produces the packs that the destination already has.
             if stamp.size > PACKED_FILE_BYTES_MAX {
                 self.memo.append(stamp, hash);
             }
             stamps.push(stamp);
         }
 
+        // The memo of a large directory takes much memory, which `finish` needs as well.
         drop(known);
         for entry in others {
             writer.add_entry(entry)?;
         }
         let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
 
-        // The packs may never arrive, but the next writer asks for each one before it reuses it.
+        // `stamps` and the files of the tree are both sorted by path, so they pair up. It does no
+        // harm to remember packs of an upload that fails later, because `TreeWriter` checks that a
+        // pack exists before reusing it.
         self.memo.replace(
             stamps
                 .into_iter()
@@ -218,14 +211,14 @@ impl Listing {
 
         // Skip the state directory by its path as well, because `DAGMAR_DIR` can rename it.
         let state_dir = project.state().canonicalize().ok();
-        let state = state_dir
+        let state_in_input = state_dir
             .as_ref()
             .and_then(|state| state.strip_prefix(root).ok());
         let mut listing = Listing::default();
         let mut name_bytes = 0;
         for found in walk {
             let (path, found) = found?;
-            if state.is_some_and(|state| path.starts_with(state)) {
+            if state_in_input.is_some_and(|state| path.starts_with(state)) {
                 continue;
             }
             name_bytes += path.as_os_str().len();
@@ -271,6 +264,19 @@ impl Listing {
     }
 }
 
+fn not_found_error(project: &ProjectDir, parameter: &str, given: &str) -> Error {
+    if given.contains("://") {
+        return Error::new(Code::Usage, format!("unsupported URL `{given}`"))
+            .with_help("use a path, or a URL that starts with s3://, gs:// or az://");
+    }
+    Error::new(Code::NotFound, format!("`{given}` does not exist"))
+        .with_detail(format!(
+            "relative paths start at {}",
+            display_path(&project.working_dir())
+        ))
+        .with_help(format!("-p {}=PATH", sanitize(parameter)))
+}
+
 /// The metadata of a file, or of the target of a link.
 fn target_metadata(location: &Path) -> Result<Metadata, Error> {
     fs::metadata(location).map_err(|error| match error.kind() {
@@ -279,18 +285,23 @@ fn target_metadata(location: &Path) -> Result<Metadata, Error> {
     })
 }
 
-/// Adds remembered blobs to the work if the destination turns out to lack them.
+/// Corrects the total of a [`Meter`]. That total starts without the files that the memo knows, so
+/// their blobs are added to it if the destination turns out to lack them.
 struct MeteredSink<'a> {
     inner: &'a mut dyn BlobSink,
     meter: &'a Meter<'a>,
-    sizes: HashMap<Digest, u64>,
+    remembered_sizes: HashMap<Digest, u64>,
 }
 
 impl BlobSink for MeteredSink<'_> {
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let missing = self.inner.missing(blobs)?;
-        self.meter
-            .add_work(missing.iter().filter_map(|blob| self.sizes.get(blob)).sum());
+        self.meter.add_work(
+            missing
+                .iter()
+                .filter_map(|blob| self.remembered_sizes.get(blob))
+                .sum(),
+        );
         Ok(missing)
     }
 

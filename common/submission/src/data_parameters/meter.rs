@@ -14,7 +14,12 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Meter<'a> {
     notices: &'a Notices,
-    state: Mutex<(DataProgress, Instant)>,
+    state: Mutex<State>,
+}
+
+struct State {
+    progress: DataProgress,
+    reported_at: Instant,
 }
 
 impl<'a> Meter<'a> {
@@ -28,7 +33,10 @@ impl<'a> Meter<'a> {
         };
         Meter {
             notices,
-            state: Mutex::new((progress, Instant::now())),
+            state: Mutex::new(State {
+                progress,
+                reported_at: Instant::now(),
+            }),
         }
     }
 
@@ -45,8 +53,10 @@ impl<'a> Meter<'a> {
     }
 
     fn update(&self, change: impl FnOnce(&mut DataProgress)) {
-        let (progress, reported_at) =
-            &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let State {
+            progress,
+            reported_at,
+        } = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
         change(progress);
         if progress.has_ended || reported_at.elapsed() >= REPORT_INTERVAL {
             *reported_at = Instant::now();

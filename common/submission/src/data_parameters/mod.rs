@@ -8,7 +8,6 @@
 mod local;
 mod meter;
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
@@ -27,17 +26,19 @@ use meter::Meter;
 
 use crate::{ProjectDir, SubmissionBuilder};
 
-/// A smaller file stays in the code snapshot, because it may be a part of the code as well.
+/// Inputs inside the project are normally left out of the code snapshot. A file of up to this size
+/// stays in it, because it may be a part of the code as well.
 const PROJECT_FILE_BYTES_MAX: u64 = 1_000_000;
 
-/// Further inputs of one parameter stay in the snapshot too, since the context of a run is limited.
+/// How many inputs of one parameter can be left out of the code snapshot. Their paths are recorded
+/// in the context of the run, whose size is limited.
 const DATA_PATHS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataMode {
     Upload,
     /// Computes the references, and stores nothing.
-    DryRun,
+    HashOnly,
     /// Stores only the listings of directories, from which the items of a map are predicted.
     Listings,
 }
@@ -47,6 +48,18 @@ enum Input {
     Local(LocalInput),
     BucketFile(FileContent),
     BucketDir(Tree),
+}
+
+/// A parameter whose inputs have been listed, but not stored yet.
+struct ListedParameter<'a> {
+    name: &'a str,
+    value: &'a mut Value,
+    /// The project, seen from the directory at which the relative paths in `markers` start.
+    project: &'a ProjectDir,
+    /// In the order in which they occur in `value`.
+    markers: &'a [Marker],
+    /// One for each marker.
+    inputs: Vec<Input>,
 }
 
 impl SubmissionBuilder<'_> {
@@ -65,74 +78,54 @@ impl SubmissionBuilder<'_> {
         let given_data = std::mem::take(&mut pipeline.given_data);
         let declared = decode_parameters(&pipeline.graph).unwrap_or_default();
         let base = self.project.at(&pipeline.context.base_dir);
-        let mut in_base = self.clone();
-        in_base.project = &base;
 
         // All inputs are listed first, so that no upload precedes an error about a path.
         let mut listed = Vec::new();
         for (name, value) in &mut pipeline.parameters {
             let name = &**name;
-            // The item of a single step may have replaced the value.
+            // Compare the value too: since compilation, `select_step` may have replaced it with the
+            // item of a map.
             let is_given =
                 |given: &&GivenData| given.parameter() == name && given.value() == &*value;
             let Some(markers) = given_data.iter().find(is_given).map(GivenData::markers) else {
                 continue;
             };
 
-            // A retry from another directory reads the same defaults as its run.
+            // A default path starts at the directory of the run, even in a retry from elsewhere. A
+            // path that the user has given starts at the user's directory.
             let is_default = is_default(name, value, &declared, &pipeline.context);
-            let builder = if is_default { &in_base } else { self };
-            let inputs = builder.list(name, markers).map_err(in_parameter(name))?;
-            builder.record_paths(name, markers, &mut pipeline.context.data_paths);
-            listed.push((builder, name, markers, inputs, value));
+            let project = if is_default { &base } else { self.project };
+            let inputs = list_inputs(project, name, markers).map_err(in_parameter(name))?;
+            record_data_paths(project, name, markers, &mut pipeline.context);
+            listed.push(ListedParameter {
+                name,
+                value,
+                project,
+                markers,
+                inputs,
+            });
         }
 
-        for (builder, name, markers, inputs, value) in listed {
-            let mut references = builder
-                .store(name, markers, inputs, mode)
-                .map_err(in_parameter(name))?
-                .into_iter();
-            let mut next = || references.next().ok_or_else(skipped_upload);
-            *value = match value.as_text() {
-                Some(_) => next()?.to_value(),
-                None => replace_markers(value, |_, _| next())?,
-            };
+        for ListedParameter {
+            name,
+            value,
+            project,
+            markers,
+            inputs,
+        } in listed
+        {
+            let references = self
+                .store_inputs(project, name, markers, inputs, mode)
+                .map_err(in_parameter(name))?;
+            *value = with_references(value, references)?;
         }
         Ok(())
     }
 
-    /// The first input of a parameter has its name, and the others `NAME/1` and so on.
-    fn record_paths(&self, name: &str, markers: &[Marker], paths: &mut BTreeMap<String, String>) {
-        let prefix = format!("{name}/");
-        paths.retain(|key, _| key != name && !key.starts_with(&prefix));
-        let found = markers.iter().filter_map(|marker| match marker {
-            Marker::Path { location, .. } => data_path(self.project, location),
-            Marker::Pickle { .. } => None,
-        });
-        let numbered_keys = (1..DATA_PATHS_MAX).map(|number| format!("{prefix}{number}"));
-        let keys = std::iter::once(name.to_owned()).chain(numbered_keys);
-        paths.extend(keys.zip(found));
-    }
-
-    fn list(&self, parameter: &str, markers: &[Marker]) -> Result<Vec<Input>, Error> {
-        let local = |kind, path: &str| {
-            LocalInput::list(self.project, parameter, kind, path).map(Input::Local)
-        };
-        let list = |marker: &Marker| match marker {
-            Marker::Pickle { file, .. } => local(ParameterKind::File, file),
-            Marker::Path { location, kind } if !bucket::is_url(location) => local(*kind, location),
-            Marker::Path {
-                location,
-                kind: ParameterKind::Dir,
-            } => bucket::pin_dir(location).map(Input::BucketDir),
-            Marker::Path { location, .. } => bucket::pin_file(location).map(Input::BucketFile),
-        };
-        markers.iter().map(list).collect()
-    }
-
-    /// Stores the inputs of one parameter in one upload.
-    fn store(
+    /// Stores the inputs of one parameter in one upload. Returns a reference for each marker.
+    fn store_inputs(
         &self,
+        project: &ProjectDir,
         parameter: &str,
         markers: &[Marker],
         inputs: Vec<Input>,
@@ -140,46 +133,31 @@ impl SubmissionBuilder<'_> {
     ) -> Result<Vec<DataRef>, Error> {
         let meter = Meter::new(&self.notices, parameter, mode);
         let on_progress = |bytes| meter.advance(bytes);
-        let mut listed = Some(inputs);
+        let mut unused_inputs = Some(inputs);
         let mut references = Vec::new();
         let mut listings = Vec::new();
+        // The service calls this again if blobs were deleted during the upload. The first call
+        // consumes the inputs, which can be too large to clone, so a later call lists them anew.
         let mut write = |sink: &mut dyn BlobSink| {
-            // A repeated upload lists the inputs again, because a listing can be too large to copy.
-            let inputs = match listed.take() {
+            let inputs = match unused_inputs.take() {
                 Some(inputs) => inputs,
-                None => self.list(parameter, markers)?,
+                None => list_inputs(project, parameter, markers)?,
             };
             references.clear();
             for (marker, input) in markers.iter().zip(inputs) {
-                let name = match marker {
-                    Marker::Path { location, .. } => reference_name(self.project, location),
-                    Marker::Pickle { .. } => None,
-                };
-                let name = name.unwrap_or_else(|| parameter.into());
-                let (reference, listing) = match input {
-                    Input::Local(input) => input.store(name, sink, &meter)?,
-                    Input::BucketFile(content) => (DataRef::File { name, content }, None),
-                    Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
-                };
-
+                let (reference, listing) =
+                    store_input(project, parameter, marker, input, sink, &meter)?;
+                references.push(reference);
                 if mode == DataMode::Listings {
                     listings.extend(listing);
                 }
-                references.push(match marker {
-                    Marker::Path { .. } => reference,
-                    Marker::Pickle { type_name, .. } => DataRef::Object {
-                        type_name: type_name.clone(),
-                        blob: reference.hash(),
-                        size: reference.size(),
-                    },
-                });
             }
             Ok(())
         };
 
         match mode {
             DataMode::Upload => self.service.upload(&on_progress, &mut write)?,
-            DataMode::DryRun | DataMode::Listings => write(&mut HashOnly(&on_progress))?,
+            DataMode::HashOnly | DataMode::Listings => write(&mut HashOnly(&on_progress))?,
         }
         for listing in listings {
             self.service.upload(&|_| {}, &mut |sink| {
@@ -187,6 +165,86 @@ impl SubmissionBuilder<'_> {
             })?;
         }
         Ok(references)
+    }
+}
+
+fn list_inputs(
+    project: &ProjectDir,
+    parameter: &str,
+    markers: &[Marker],
+) -> Result<Vec<Input>, Error> {
+    let local =
+        |kind, path: &str| LocalInput::list(project, parameter, kind, path).map(Input::Local);
+    let list = |marker: &Marker| match marker {
+        Marker::Pickle { file, .. } => local(ParameterKind::File, file),
+        Marker::Path { location, kind } if !bucket::is_url(location) => local(*kind, location),
+        Marker::Path {
+            location,
+            kind: ParameterKind::Dir,
+        } => bucket::pin_dir(location).map(Input::BucketDir),
+        Marker::Path { location, .. } => bucket::pin_file(location).map(Input::BucketFile),
+    };
+    markers.iter().map(list).collect()
+}
+
+/// Records which inputs of the parameter `name` the code snapshot must leave out, under the keys
+/// `NAME`, `NAME/1`, `NAME/2` and so on. They replace any paths inherited from an earlier run.
+fn record_data_paths(
+    project: &ProjectDir,
+    name: &str,
+    markers: &[Marker],
+    context: &mut RunContext,
+) {
+    let paths = &mut context.data_paths;
+    let prefix = format!("{name}/");
+    paths.retain(|key, _| key != name && !key.starts_with(&prefix));
+    let found = markers.iter().filter_map(|marker| match marker {
+        Marker::Path { location, .. } => data_path(project, location),
+        Marker::Pickle { .. } => None,
+    });
+    let numbered_keys = (1..DATA_PATHS_MAX).map(|number| format!("{prefix}{number}"));
+    let keys = std::iter::once(name.to_owned()).chain(numbered_keys);
+    paths.extend(keys.zip(found));
+}
+
+/// Stores the input of one marker. Returns its reference and, for a directory, its listing.
+fn store_input(
+    project: &ProjectDir,
+    parameter: &str,
+    marker: &Marker,
+    input: Input,
+    sink: &mut dyn BlobSink,
+    meter: &Meter<'_>,
+) -> Result<(DataRef, Option<Tree>), Error> {
+    let name = match marker {
+        Marker::Path { location, .. } => reference_name(project, location),
+        Marker::Pickle { .. } => None,
+    };
+    let name = name.unwrap_or_else(|| parameter.into());
+    let (stored, listing) = match input {
+        Input::Local(input) => input.store(name, sink, meter)?,
+        Input::BucketFile(content) => (DataRef::File { name, content }, None),
+        Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
+    };
+    let reference = match marker {
+        Marker::Path { .. } => stored,
+        Marker::Pickle { type_name, .. } => DataRef::Object {
+            type_name: type_name.clone(),
+            blob: stored.hash(),
+            size: stored.size(),
+        },
+    };
+    Ok((reference, listing))
+}
+
+/// Replaces the markers of a value with `references`, in order. A text value is the path or URL of
+/// a `file` or `dir` parameter, and is replaced as a whole.
+fn with_references(value: &Value, references: Vec<DataRef>) -> Result<Value, Error> {
+    let mut references = references.into_iter();
+    let mut next = || references.next().ok_or_else(skipped_upload);
+    match value.as_text() {
+        Some(_) => Ok(next()?.to_value()),
+        None => replace_markers(value, |_, _| next()),
     }
 }
 
@@ -220,7 +278,9 @@ fn in_parameter(name: &str) -> impl Fn(Error) -> Error {
     }
 }
 
-/// The last component as it was given: the target of a link may be named by its hash.
+/// The name of an input: the last component of its path or URL. Links are not followed, because
+/// their targets often have meaningless names, as in `weights.bin -> blobs/3fa9`. Only a path
+/// without a name of its own, such as `.`, is resolved.
 fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
     let name = if bucket::is_url(location) {
         let path = location.split_once('?').map_or(location, |(path, _)| path);
@@ -239,7 +299,7 @@ fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
     Some(PathBuf::from(name)).filter(|name| is_plain_path(name))
 }
 
-/// The path within the project of an input that its code snapshots leave out.
+/// The path of an input relative to the project, if code snapshots should leave the input out.
 pub(crate) fn data_path(project: &ProjectDir, location: &str) -> Option<String> {
     let path = project.working_dir().join(location).canonicalize().ok()?;
     let metadata = path.metadata().ok()?;

@@ -66,14 +66,16 @@ pub fn record(
         gaps.add(format!("all files ({FILES_VARIABLE} is 0)"));
         None
     } else {
-        take(service, project, &graph, context, limits, &mut gaps)
+        take_snapshot(service, project, &graph, context, limits, &mut gaps)
     };
 
-    let (snapshot, identity) = recorded.unwrap_or_else(|| {
+    let (snapshot, identity) = if let Some((snapshot, identity)) = recorded {
+        (Some(snapshot), identity)
+    } else {
         let mut identity = git::head(root);
         identity.add_doubt("the project was not recorded");
         (None, identity)
-    });
+    };
     if let Some(warning) = gaps.warning() {
         notices.warn(warning);
     }
@@ -89,14 +91,16 @@ pub fn record(
     Ok(())
 }
 
-fn take(
+/// Returns the root digest of the stored snapshot and its commit, or None if nothing was stored.
+/// Whatever is left out is added to `gaps`.
+fn take_snapshot(
     service: &dyn RunService,
     project: &ProjectDir,
     graph: &Graph,
     context: &RunContext,
     limits: SnapshotLimits,
     gaps: &mut Gaps,
-) -> Option<(Option<Digest>, CodeIdentity)> {
+) -> Option<(Digest, CodeIdentity)> {
     let memo_directory = service.local_worker()?.state_directory().join(MEMO_DIR);
     let root = project.root();
     let listed_at = SystemTime::now();
@@ -105,18 +109,20 @@ fn take(
     let exclusions = Exclusions::of(project, graph, context);
     let files = list(checkout.as_ref(), &exclusions, limits, gaps)?;
     stale_bytecode::remove(root, &files);
-    let is_complete = gaps.unexpected.is_empty();
+    let is_listing_complete = gaps.unexpected.is_empty();
     let secrets = SecretValues::of(root, graph);
     let has_secret = |path: &Path| {
-        checkout
+        // Search only the files that a step may have written, and not the user's code.
+        let is_tracked = checkout
             .as_ref()
-            .is_none_or(|checkout| !checkout.tracked.contains(path))
-            && path != Path::new(&context.pipeline_file)
-            && secrets.occur_in(&root.join(path), limits.file_bytes)
+            .is_some_and(|checkout| checkout.tracked.contains(path));
+        let is_code = is_tracked || path == Path::new(&context.pipeline_file);
+        !is_code && secrets.occur_in(&root.join(path), limits.file_bytes)
     };
 
     let mut written = None;
-    // From here until the run has started, `rm` and garbage collection wait.
+    // An upload makes `dagmar rm` and garbage collection wait until the run has started, so the
+    // blobs cannot be deleted before the run refers to them.
     let uploaded = service.upload(&|_| {}, &mut |sink| {
         let memo = HashMemo::new(&memo_directory, root);
         let writer = SnapshotWriter {
@@ -139,11 +145,11 @@ fn take(
     skipped.report(gaps);
     let mut identity = lookup.finish(STATUS_TIMEOUT);
     let outputs = DeclaredOutputs::of(graph, context);
-    git::check_tracked(&mut identity, checkout.as_ref(), &stored.tree, &outputs);
-    if !is_complete {
+    git::add_doubt_if_untracked(&mut identity, checkout.as_ref(), &stored.tree, &outputs);
+    if !is_listing_complete {
         identity.add_doubt("the project was recorded in part");
     }
-    Some((Some(stored.reference.root), identity))
+    Some((stored.reference.root, identity))
 }
 
 /// The files to record, sorted by path. None if the tracked files alone exceed the limits.
@@ -176,7 +182,8 @@ fn list(
         gaps.add_unexpected(format!("{names} (unreadable)"));
     }
 
-    if let Some(names) = list_paths(remove_unhashable(&mut files, limits)) {
+    let too_large = remove_unhashable(&mut files, limits);
+    if let Some(names) = list_paths(too_large) {
         let size = format_bytes(limits.hashed_bytes);
         gaps.add_unexpected(format!(
             "{names} (large files exceed {size}, the limit of {HASHED_SIZE_VARIABLE})"
@@ -200,7 +207,8 @@ fn describe_limit(exceeded: Exceeded) -> String {
     }
 }
 
-/// Removes the largest files until the others can be hashed within the limit, and returns them.
+/// Removes the largest files until the others can be hashed within the limit, and returns the
+/// removed paths. This changes the order of `files`.
 fn remove_unhashable(files: &mut Vec<(PathBuf, Metadata)>, limits: SnapshotLimits) -> Vec<PathBuf> {
     let is_large = |(_, metadata): &mut (PathBuf, Metadata)| {
         metadata.is_file() && metadata.len() > limits.file_bytes
@@ -275,7 +283,7 @@ struct SnapshotWriter<'a> {
     root: &'a Path,
     files: &'a [(PathBuf, Metadata)],
     limits: SnapshotLimits,
-    /// No later than the metadata of `files` was read.
+    /// A time before the metadata of `files` was read.
     listed_at: SystemTime,
     memo: HashMemo,
     /// Whether a step may have written a secret of the pipeline into a file.
@@ -291,8 +299,9 @@ impl SnapshotWriter<'_> {
         };
         let known = self.memo.load();
 
-        // A remembered file may change or vanish just when it has to be stored again. Without the
-        // memo, each file is opened only once.
+        // If the store lacks a file that the memo knows, the file is read after all, and writing
+        // fails if it has changed or vanished by then. So try again without the memo, which takes
+        // each file as it is found.
         let written = self.write_with(&mut sink, &known);
         let (stored, skipped) =
             written.or_else(|_| self.write_with(&mut sink, &KnownFiles::default()))?;
@@ -303,7 +312,7 @@ impl SnapshotWriter<'_> {
             })
         };
 
-        // Rewrite the memo only if it has something to learn.
+        // The memo is out of date if files have moved to new packs, or if it lacks a hash.
         if sink.has_written || remembered().any(|(stamp, _)| known.hash(stamp).is_none()) {
             self.memo.replace(remembered());
         }
@@ -315,7 +324,7 @@ impl SnapshotWriter<'_> {
         sink: &mut dyn BlobSink,
         known: &KnownFiles,
     ) -> Result<(StoredTree, Skipped), Error> {
-        // Nothing of a removed run may live on in the packs of later ones.
+        // Removing a run must free its files. A partly reused pack would keep them in the store.
         let mut writer = TreeWriter::new(sink, PackSize::CODE).reusing_only_whole_packs();
         for content in known.packed() {
             writer.reuse(&content);
@@ -323,23 +332,14 @@ impl SnapshotWriter<'_> {
         let mut skipped = Skipped::default();
         for (path, metadata) in self.files {
             let path = path.clone();
-            let hash = known.hash(FileStamp::of(metadata));
-            // The content of a remembered file has been searched before.
-            let is_credential = match hash {
-                Some(_) => has_credential_name(&path),
-                None => {
-                    let is_stored = metadata.is_file() && metadata.len() <= self.limits.file_bytes;
-                    is_credential(self.root, &path) || (is_stored && (self.has_secret)(&path))
-                }
-            };
-
-            if is_credential {
+            let known_hash = known.hash(FileStamp::of(metadata));
+            if self.holds_credentials(&path, metadata, known_hash) {
                 skipped.credentials.push(path);
                 continue;
             }
             let size = metadata.len();
             let is_executable = metadata.mode() & 0o100 != 0;
-            match self.read(&path, metadata, hash) {
+            match self.source_of(&path, metadata, known_hash) {
                 Ok(Source::Link(target)) if stays_inside(&path, &target) => {
                     let kind = EntryKind::Link(target.into());
                     writer.add_entry(Entry {
@@ -372,25 +372,45 @@ impl SnapshotWriter<'_> {
         Ok((stored, skipped))
     }
 
-    fn read(&self, path: &Path, metadata: &Metadata, known: Option<Digest>) -> io::Result<Source> {
+    fn holds_credentials(&self, path: &Path, metadata: &Metadata, known: Option<Digest>) -> bool {
+        // The memo has only files of earlier snapshots, whose contents have passed this check.
+        if known.is_some() {
+            return has_credential_name(path);
+        }
+        let is_stored = metadata.is_file() && metadata.len() <= self.limits.file_bytes;
+        is_credential(self.root, path) || (is_stored && (self.has_secret)(path))
+    }
+
+    fn source_of(
+        &self,
+        path: &Path,
+        metadata: &Metadata,
+        known: Option<Digest>,
+    ) -> io::Result<Source> {
+        if metadata.is_symlink() {
+            return fs::read_link(self.root.join(path)).map(Source::Link);
+        }
         let open = || regular_file::open(&self.root.join(path));
+        let is_too_large = metadata.len() > self.limits.file_bytes;
         Ok(match known {
-            _ if metadata.is_symlink() => Source::Link(fs::read_link(self.root.join(path))?),
-            Some(known) if metadata.len() > self.limits.file_bytes => Source::HashOnly(known),
+            Some(known) if is_too_large => Source::HashOnly(known),
             // Hash only the listed length, because a file such as a log may still be growing.
-            None if metadata.len() > self.limits.file_bytes => {
-                Source::HashOnly(hash(open()?.take(metadata.len()))?)
-            }
+            None if is_too_large => Source::HashOnly(hash(open()?.take(metadata.len()))?),
             Some(known) => Source::Remembered(known),
             None => Source::Open(open()?),
         })
     }
 }
 
+/// What the entry of a listed file is made from.
 enum Source {
+    /// The target of a link.
     Link(PathBuf),
+    /// The hash from the memo. The file is read only if the store lacks it.
     Remembered(Digest),
+    /// A file that the memo does not know.
     Open(File),
+    /// The hash of a file that is too large to store.
     HashOnly(Digest),
 }
 

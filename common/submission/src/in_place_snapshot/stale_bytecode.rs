@@ -37,6 +37,7 @@ pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
     }
 }
 
+/// Maps `DIRECTORY/__pycache__/train.cpython-312.pyc` to `DIRECTORY/train.py`.
 fn source_path(directory: &Path, bytecode: &Path) -> Option<PathBuf> {
     let name = bytecode.file_name()?.to_str()?;
     let (module, _tag) = name.strip_suffix(".pyc")?.split_once('.')?;
@@ -49,7 +50,8 @@ fn hides_edit(bytecode: &Path, source: &Metadata) -> io::Result<bool> {
         return Ok(false);
     }
 
-    // After the magic number come the flags, the mtime and the size (PEP 552).
+    // After the magic number come the flags, the mtime and the size (PEP 552). The flags are 0 if
+    // Python validates the bytecode by these two values, and not by a hash.
     let mut header = [0; 16];
     regular_file::open(bytecode)?.read_exact(&mut header)?;
     let trusted = [0, source.mtime() as u32, source.len() as u32].map(u32::to_le_bytes);

@@ -1,7 +1,9 @@
 //! Lists the files of a project, for an upload or for the record of a run in place (decision 0104).
 //!
 //! Tracked files come from the index of git, and the others from a walk. `git status` would list
-//! the same files, but it cannot be stopped, and it needs a repository.
+//! the same files, but it cannot be stopped at a limit, and it needs a repository.
+//!
+//! In this module a `path` is relative to the project, and a `location` is absolute.
 
 mod secrets_and_data;
 #[cfg(test)]
@@ -30,14 +32,15 @@ const GENERATED_NAMES: [&str; 2] = ["node_modules", "__pycache__"];
 const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
 /// A directory with one of these is a virtual environment or a cache.
 const GENERATED_MARKERS: [&str; 3] = [VIRTUAL_ENVIRONMENT_MARKER, "conda-meta", "CACHEDIR.TAG"];
-/// Outside git, the other hidden directories are taken for the state of tools.
+/// The only hidden directory that is recorded outside git. Others are assumed to belong to tools.
 const CONFIGURATION_DIR: &str = ".config";
 /// The walk visits at most this many directory entries for each file that the limits allow,
 /// because directories and ignored files take time too.
 const ENTRIES_PER_FILE: usize = 5;
 const ENTRIES_MIN: usize = 10_000;
 
-/// Decides what a list lacks besides ignored files, data, and untracked files with secrets.
+/// What the files are listed for. Every list leaves out ignored files, the data of parameters, and
+/// untracked files with secrets. The purpose decides what else is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// The files leave the machine, and steps get no others. Left out are untracked credentials
@@ -65,7 +68,7 @@ pub struct ProjectFiles {
     /// The credential files that an upload leaves out.
     pub credentials: BTreeSet<PathBuf>,
     pub unreadable: Vec<(PathBuf, io::Error)>,
-    /// Why it is not certain which files of an upload are tracked.
+    /// Set for an upload if an index of git is unreadable, so that its tracked files are unknown.
     pub index_error: Option<git2::Error>,
     /// Whether the directory of the run is listed although the project ignores it.
     pub is_base_ignored: bool,
@@ -85,7 +88,8 @@ impl ProjectFiles {
         let mut found = lister.found;
         found.exceeded = exceeded;
         found.files.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        // The index still lists the files of a directory that has become a link.
+        // Drop duplicates, and paths below another listed path. The latter occur if a tracked
+        // directory was replaced by a link, since the index still has its files.
         found
             .files
             .dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
@@ -127,7 +131,9 @@ enum Verdict {
     Repository,
     /// Left out of the walk, without telling the user.
     Skip,
+    /// Left out, and reported in [`ProjectFiles::excluded`].
     Exclude,
+    /// Left out, and reported in [`ProjectFiles::credentials`].
     Credential,
 }
 
@@ -151,21 +157,26 @@ impl<'a> Lister<'a> {
 
     fn add_project(&mut self, checkout: Option<&Checkout>) -> Result<(), Exceeded> {
         let base = Path::new("");
-        if let Some(checkout) = checkout {
-            self.add_tracked(base, checkout)
-                .inspect_err(|_| self.found.files.clear())?;
+        if let Some(checkout) = checkout
+            && let Err(exceeded) = self.add_tracked(base, checkout)
+        {
+            self.found.files.clear();
+            return Err(exceeded);
         }
 
         // Over a limit, drop all untracked files rather than keep whichever the walk found first.
-        let tracked = self.found.files.len();
-        self.add_untracked(base, checkout)
-            .inspect_err(|_| self.found.files.truncate(tracked))?;
-        self.add_ignored_base()
-            .inspect_err(|_| self.found.files.truncate(tracked))
+        let tracked_count = self.found.files.len();
+        let added = self
+            .add_untracked(base, checkout)
+            .and_then(|()| self.add_run_directory_if_ignored());
+        if added.is_err() {
+            self.found.files.truncate(tracked_count);
+        }
+        added
     }
 
     /// A run from an ignored directory needs its files, so they are listed like a project outside git.
-    fn add_ignored_base(&mut self) -> Result<(), Exceeded> {
+    fn add_run_directory_if_ignored(&mut self) -> Result<(), Exceeded> {
         let base = Path::new(&self.exclusions.base_dir);
         if !base
             .ancestors()
@@ -184,6 +195,7 @@ impl<'a> Lister<'a> {
             self.found.index_error = Some(error);
         }
 
+        // A record leaves out virtual environments even if they have been committed.
         let environments: Vec<&Path> = checkout
             .tracked
             .iter()
@@ -209,7 +221,9 @@ impl<'a> Lister<'a> {
         if self.is_upload() {
             return true;
         }
-        let is_derived = path.iter().any(|name| is_state(name) || is_generated(name));
+        let is_derived = path
+            .iter()
+            .any(|name| is_git_or_state_dir(name) || is_generated(name));
         !is_derived && !self.exclusions.is_private(&location)
     }
 
@@ -249,19 +263,21 @@ impl<'a> Lister<'a> {
             return self.add_untracked(&directory, None);
         }
 
-        let first = self.found.files.len();
+        let count_before = self.found.files.len();
         self.add_repository(&directory)?;
 
-        // An outer rule such as `clone/*` matches all the files, but not their directory.
-        // libgit2 does not look at the directories above a file that a `!` rule matches.
+        // A rule of the outer repository such as `clone/*` ignores all files of the clone, but not
+        // its directory, so the walk has entered it. Such a clone is taken out of an upload again.
+        // The ancestors of each file are checked too, because libgit2 reports a file that matches a
+        // `!` rule as not ignored even if its directory is.
         let is_ignored = |path: &Path| {
             path.ancestors()
                 .take_while(|above| *above != directory)
                 .any(|above| outer.libgit2_ignores(above))
         };
-        let added = &self.found.files[first..];
+        let added = &self.found.files[count_before..];
         if self.is_upload() && added.iter().all(|(path, _)| is_ignored(path)) {
-            self.found.files.truncate(first);
+            self.found.files.truncate(count_before);
             self.found.excluded.insert(directory);
         }
         Ok(())
@@ -275,7 +291,7 @@ impl<'a> Lister<'a> {
             return Ok(());
         }
 
-        let depth = scope.rules.len();
+        let outer_rule_count = scope.rules.len();
         if has(IGNORE_FILE) {
             let location = self.root.join(directory);
             let rules = IgnoreFile::new(&location, &location.join(IGNORE_FILE));
@@ -298,7 +314,7 @@ impl<'a> Lister<'a> {
             }
         }
 
-        scope.rules.truncate(depth);
+        scope.rules.truncate(outer_rule_count);
         Ok(())
     }
 
@@ -307,10 +323,11 @@ impl<'a> Lister<'a> {
         let name = path.file_name().unwrap_or_default();
         let is_dir = kind.is_dir();
 
+        // `DAGMAR_DIR` allows further state directories, such as `.dagmar-anna`.
         let is_other_state = is_dir && name.as_bytes().starts_with(STATE_DIR.as_bytes());
         // Tracked files are added from the index, and data is stored with its parameter.
         if scope.is_in_index(path, kind)
-            || is_state(name)
+            || is_git_or_state_dir(name)
             || is_other_state
             || self.is_state_or_data(&location)
         {
@@ -335,9 +352,10 @@ impl<'a> Lister<'a> {
             if scope.libgit2_ignores(path) {
                 return Verdict::Exclude;
             }
-            // Git may track some files of a directory, so the warning names the others.
-            let is_judged_whole = !is_dir || !is_in_git || is_repository;
-            if is_judged_whole && is_credential(self.root, path) {
+            // Tracked files are uploaded even from a directory such as `.aws`. If there may be any,
+            // the walk enters the directory, so that the warning names only the untracked files.
+            let may_have_tracked_files = is_dir && is_in_git && !is_repository;
+            if !may_have_tracked_files && is_credential(self.root, path) {
                 return Verdict::Credential;
             }
             if is_hidden && !is_in_git {
@@ -427,7 +445,7 @@ pub fn has_vanished(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-fn is_state(name: &OsStr) -> bool {
+fn is_git_or_state_dir(name: &OsStr) -> bool {
     name == GIT_DIR || name == STATE_DIR
 }
 
@@ -440,7 +458,7 @@ impl<'a> Scope<'a> {
         let rules = checkout
             .iter()
             .flat_map(|checkout| &checkout.outer_ignore_files)
-            .map(|(directory, path)| IgnoreFile::new(directory, path))
+            .map(|file| IgnoreFile::new(&file.base, &file.path))
             .collect();
         Scope {
             base,
@@ -449,12 +467,13 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// The checkout, with a path of the project as it names it.
+    /// The checkout, and `path` relative to the directory of that checkout. None outside git.
     fn locate<'p>(&self, path: &'p Path) -> Option<(&'a Checkout, &'p Path)> {
         Some((self.checkout?, path.strip_prefix(self.base).ok()?))
     }
 
-    /// Whether the index has this entry, as a file or as a submodule.
+    /// Whether the index has this entry with the same type: a directory as a submodule, and
+    /// anything else as a file.
     fn is_in_index(&self, path: &Path, kind: FileType) -> bool {
         self.locate(path).is_some_and(|(checkout, path)| {
             checkout.tracked.contains(path) && checkout.submodules.contains(path) == kind.is_dir()
@@ -470,14 +489,14 @@ impl<'a> Scope<'a> {
 
     fn ignores(&mut self, location: &Path, kind: FileType) -> bool {
         // As in git, the innermost file with a matching rule decides.
-        let mut verdicts = self.rules.iter_mut().rev();
-        verdicts
-            .find_map(|file| file.verdict(location, kind))
+        let mut innermost_first = self.rules.iter_mut().rev();
+        innermost_first
+            .find_map(|file| file.ignores(location, kind))
             .unwrap_or(false)
     }
 
-    /// A second opinion, for files that would leave the machine. `rules` do not know
-    /// `core.ignoreCase`, and end at a line that is not UTF-8.
+    /// An upload asks libgit2 in addition to [`Self::ignores`], which can miss an ignored file: it
+    /// does not know `core.ignoreCase`, and stops reading rules at a line that is not UTF-8.
     fn libgit2_ignores(&self, path: &Path) -> bool {
         self.locate(path)
             .is_some_and(|(checkout, path)| checkout.may_ignore(path))
@@ -494,7 +513,7 @@ impl IgnoreFile {
     }
 
     /// Whether the path is ignored; None if no rule matches it.
-    fn verdict(&mut self, location: &Path, kind: FileType) -> Option<bool> {
+    fn ignores(&mut self, location: &Path, kind: FileType) -> Option<bool> {
         let rules = self.compiled.get_or_insert_with(|| {
             let mut builder = GitignoreBuilder::new(&self.directory);
             // Opening a named pipe would block. Like git, this skips malformed rules.

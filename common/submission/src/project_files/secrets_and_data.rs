@@ -12,22 +12,24 @@ use dagmar_common::graph::{Graph, SecretSource};
 use crate::data_parameters::data_path;
 use crate::{ProjectDir, python_packages};
 
-/// The files of a project that are not code, by their absolute paths.
+/// How a run changes which files of its project are listed: its secrets and data are left out, and
+/// a few paths are included although git ignores them.
 pub struct Exclusions<'a> {
     pub(crate) project: &'a ProjectDir,
     /// The directory of the run, relative to the project. It is included even if it is ignored.
     pub(crate) base_dir: String,
-    /// Likewise, the files that environments are built from.
+    /// Files such as `uv.lock`, relative to the project. They are included even if ignored.
     pub(crate) uv_files: BTreeSet<PathBuf>,
+    /// The absolute paths of the files and directories from which steps read secrets.
     secrets: BTreeSet<PathBuf>,
-    /// Files and directories that steps get as parameters.
+    /// The absolute paths of the files and directories that steps get as parameters.
     data: Vec<PathBuf>,
 }
 
 impl<'a> Exclusions<'a> {
     pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
         let base = project.at(&context.base_dir);
-        // A default is data even while another value replaces it.
+        // The default input of a parameter is not code, even if this run uses another input.
         let defaults = graph
             .parameters
             .iter()
@@ -82,7 +84,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
     });
     let paths: BTreeSet<PathBuf> = declared.collect();
 
-    // A symlink may point to another file of the project.
+    // If one of the paths is a link, its target holds the secrets and must be left out too.
     let real = paths.iter().filter_map(|path| path.canonicalize().ok());
     real.chain(paths.clone()).collect()
 }

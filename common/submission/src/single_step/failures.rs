@@ -18,8 +18,8 @@ use dagmar_common::value::Value;
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The path of the section, with a dot at its end; empty for the whole run.
-    section: String,
-    status: RunStatus,
+    section_prefix: String,
+    run_status: RunStatus,
     /// The frame that is being read and its enclosing frames, outermost first.
     frames: Vec<Frame>,
     reported: Vec<Failure>,
@@ -33,22 +33,23 @@ struct Frame {
 
 #[derive(Debug)]
 struct Failure {
-    /// The path of the failed step.
+    /// The path of the failed step, which starts with `Failures::section_prefix`.
     path: Arc<str>,
     json: String,
 }
 
 impl Failures {
-    pub fn for_step(step: &str, status: RunStatus) -> Failures {
+    pub fn for_step(step: &str, run_status: RunStatus) -> Failures {
         let section = step.rfind('.').map_or("", |dot| &step[..=dot]);
         Failures {
-            section: section.to_owned(),
-            status,
+            section_prefix: section.to_owned(),
+            run_status,
             ..Failures::default()
         }
     }
 
-    /// Takes the entries of the run log in order.
+    /// Must be called for the entries of the run log in their order, in which a composite or a
+    /// frame precedes the steps in it.
     pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
             RunLogEntry::Frame(frame) => {
@@ -60,7 +61,8 @@ impl Failures {
                 });
             }
             RunLogEntry::Node(node)
-                if node.status == NodeStatus::Failed && node.path.starts_with(&self.section) =>
+                if node.status == NodeStatus::Failed
+                    && node.path.starts_with(&self.section_prefix) =>
             {
                 // A composite is reported only if no step in it has failed.
                 self.reported
@@ -102,16 +104,17 @@ impl Failures {
         section: SectionNo,
         step: NodeNo,
     ) -> Option<PrecedingSteps> {
-        let is_cleanup = is_finalizer(graph, section, step);
+        let is_cleanup = is_cleanup_step(graph, section, step);
         let reported = self.failures_of(&preceding_step_names(graph, section, step));
         if !is_cleanup && reported.is_empty() {
             return None;
         }
 
-        let state = match self.status {
+        let state = match self.run_status {
             RunStatus::Cancelled => "cancelled",
-            RunStatus::Failed if !reported.is_empty() => "failed",
+            // A failure handler runs only after a failure, even if the run went on to succeed.
             _ if !is_cleanup => "failed",
+            RunStatus::Failed if !reported.is_empty() => "failed",
             _ => "succeeded",
         };
 
@@ -127,7 +130,7 @@ impl Failures {
         let mut failures = Vec::new();
         let mut total_bytes = 0;
         for failure in &self.reported {
-            let path_in_section = &failure.path[self.section.len()..];
+            let path_in_section = &failure.path[self.section_prefix.len()..];
             let step_name = path_in_section.split('.').next().unwrap_or_default();
             if !step_names.contains(&step_name) {
                 continue;
@@ -147,12 +150,12 @@ impl Failures {
 /// otherwise the steps that name it in `on_failure`.
 fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<&str> {
     let steps = graph.section(section);
-    let is_cleanup = is_finalizer(graph, section, step);
+    let is_cleanup = is_cleanup_step(graph, section, step);
 
     let mut names = Vec::new();
     for node in steps.nodes() {
         let precedes = if is_cleanup {
-            !is_finalizer(graph, section, node)
+            !is_cleanup_step(graph, section, node)
         } else {
             let edges = steps.edges(node);
             edges.iter().any(|edge| edge == (EdgeKind::OnFailure, step))
@@ -164,7 +167,7 @@ fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<
     names
 }
 
-fn is_finalizer(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
+fn is_cleanup_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
     graph
         .condition(section, node)
         .is_some_and(|condition| condition.finalizer.is_some())

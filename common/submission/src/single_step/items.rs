@@ -19,7 +19,8 @@ use dagmar_storage::{BlobSource, BlobStore, StoredItems};
 
 use super::Values;
 
-/// The parameters that hold an item and its parts; none if a parameter of the map is missing.
+/// The values that a map gives to the steps of the item at `index`. `outer` has the values that the
+/// map itself sees. The result is empty if they lack one from which the items are computed.
 pub(super) fn item_values(
     items: &MapItems,
     index: u32,

@@ -22,7 +22,7 @@ use dagmar_common::ids::{Digest, NodeNo, RunId, TaskNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::run_filter::ListRunsQuery;
-use dagmar_common::record::{RunLogEntry, unfold};
+use dagmar_common::record::{RunLogEntry, RunSummary, unfold};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
@@ -44,7 +44,7 @@ pub struct RecordedStep {
 
 impl SubmissionBuilder<'_> {
     /// Reads the inputs of a step in the run that `reference` refers to, and adds their values to
-    /// `source`. Its explicit parameters override them.
+    /// `source`. Parameters that the user has set with `-p` override them.
     pub fn inherit_step_inputs(
         &self,
         source: &mut PipelineSource,
@@ -84,25 +84,20 @@ impl SubmissionBuilder<'_> {
         Ok(RecordedStep { run, inputs })
     }
 
-    /// Skips single-step runs, so that `@latest` keeps referring to the run that supplied their
-    /// inputs.
+    /// The newest run, preferably of the pipeline in `file`. Single-step runs are skipped if there
+    /// is a larger one, so that `@latest` keeps referring to the run that supplied their inputs.
     fn latest_full_run(&self, file: &str) -> Result<Option<RunId>, Error> {
         let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
-        // A run is listed under the name of its pipeline, or else under its file.
-        let mut is_of_file = BTreeMap::new();
+        // Reading a run log is slow, so the newest run of each pipeline decides for all its runs.
+        let mut pipeline_is_in_file = BTreeMap::new();
         for run in &runs {
-            is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {
-                if run.pipeline == file {
-                    return true;
-                }
-                let run_log = self.service.run_log(&run.run_id);
-                run_log.is_ok_and(|log| log.record.context.pipeline_file == file)
-            });
+            pipeline_is_in_file
+                .entry(run.pipeline.clone())
+                .or_insert_with(|| self.was_compiled_from(run, file));
         }
 
-        // Each of the two filters applies only if it leaves a run.
-        if is_of_file.values().any(|is_match| *is_match) {
-            runs.retain(|run| is_of_file[&run.pipeline]);
+        if pipeline_is_in_file.values().any(|is_match| *is_match) {
+            runs.retain(|run| pipeline_is_in_file[&run.pipeline]);
         }
         if runs.iter().any(|run| run.counts.total() > 1) {
             runs.retain(|run| run.counts.total() != 1);
@@ -110,20 +105,30 @@ impl SubmissionBuilder<'_> {
         Ok(runs.into_iter().next().map(|run| run.run_id))
     }
 
+    fn was_compiled_from(&self, run: &RunSummary, file: &str) -> bool {
+        // The summary has the file only if the pipeline has no name.
+        if run.pipeline == file {
+            return true;
+        }
+        let run_log = self.service.run_log(&run.run_id);
+        run_log.is_ok_and(|log| log.record.context.pipeline_file == file)
+    }
+
     /// Reduces the pipeline that was compiled from `source` to one step, by default its only one.
     pub fn select_step(
         &self,
         source: &PipelineSource,
         pipeline: CompiledPipeline,
-        step: Option<&str>,
+        path: Option<&str>,
         recorded: Option<RecordedStep>,
     ) -> Result<CompiledPipeline, Error> {
         let full_graph = graph::decode(&pipeline.graph)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        let (from, inputs) = recorded
-            .map(|recorded| (recorded.run, recorded.inputs))
-            .unzip();
-        let mut inputs = inputs.unwrap_or_default();
+        let (from, mut inputs) = match recorded {
+            Some(RecordedStep { run, inputs }) => (Some(run), inputs),
+            None => (None, StepInputs::default()),
+        };
+        // The names that the user has set with `-p NAME=VALUE`.
         let explicit: Vec<&str> = source
             .arguments
             .iter()
@@ -134,27 +139,17 @@ impl SubmissionBuilder<'_> {
             .overrides
             .extend(explicit.iter().copied().map(Arc::from));
         let mut step =
-            SingleStep::extract(&full_graph, step, pipeline.parameters, inputs, self.service)?;
+            SingleStep::extract(&full_graph, path, pipeline.parameters, inputs, self.service)?;
         step.set_arguments(&explicit);
         step.check_arguments(&full_graph, from.as_ref())?;
         if self.options.is_interactive {
             step.make_interactive();
         }
 
-        match (from, self.service.local_worker()) {
+        match &from {
+            Some(run) => self.check_overwrites(&step, run)?,
             // Without artifacts of an earlier run, the step uses the files that are there.
-            (None, _) => step.task().catalog.is_optional = true,
-            (Some(from), Some(worker)) if self.runs_in_place() => {
-                let find = |name: &str| {
-                    let found = step.parameters.iter().find(|(other, _)| **other == *name);
-                    found.map(|(_, value)| value.clone())
-                };
-                // A step that cannot be bound fails without getting any files.
-                if let Ok(bound) = Arc::new(step.graph.tasks[0].clone()).bind(&find) {
-                    worker.check_step_inputs(&bound.task, &step.parameters, &from)?;
-                }
-            }
-            (Some(_), _) => {}
+            None => step.task().catalog.is_optional = true,
         }
 
         let context = RunContext {
@@ -172,14 +167,35 @@ impl SubmissionBuilder<'_> {
             ..pipeline
         })
     }
+
+    /// Fails if the artifacts that the step got in the run `from` would overwrite unsaved files in
+    /// the working tree.
+    fn check_overwrites(&self, step: &SingleStep, from: &RunId) -> Result<(), Error> {
+        let Some(worker) = self.service.local_worker() else {
+            return Ok(());
+        };
+        if !self.runs_in_place() {
+            return Ok(());
+        }
+        let find = |name: &str| {
+            let found = step.parameters.iter().find(|(other, _)| **other == *name);
+            found.map(|(_, value)| value.clone())
+        };
+        // A step whose placeholders cannot be filled in will fail before it gets any files.
+        if let Ok(bound) = Arc::new(step.graph.tasks[0].clone()).bind(&find) {
+            worker.check_step_inputs(&bound.task, &step.parameters, from)?;
+        }
+        Ok(())
+    }
 }
 
 /// What a step got in an earlier run. The default is a step that gets nothing.
 #[derive(Debug, Default)]
 pub struct StepInputs {
-    /// Parameters of the run and outputs of earlier steps, the later of two equal names last.
+    /// Parameters of the run and outputs of earlier steps. If a name repeats, its last value wins.
     pub values: Values,
-    /// The names of values that take precedence over those which composites provide.
+    /// The names whose values were recorded or set with `-p`. An enclosing composite does not
+    /// replace them, as a map otherwise would with its item.
     pub overrides: Vec<Arc<str>>,
     /// The snapshot of the project that the step had.
     pub snapshot: Option<Digest>,
@@ -191,8 +207,9 @@ impl StepInputs {
     /// Reads the inputs of one attempt of a step, by default of its last.
     pub fn recorded(run_log: RunLog, path: &str, attempt: Option<u32>) -> Result<Self, Error> {
         let graph = run_log.decode_graph()?;
-        let completed = only_task_of_frame(&graph, path);
-        let path = completed.as_deref().unwrap_or(path);
+        // `each[3]` is short for the only task of that item.
+        let full_path = only_task_of_frame(&graph, path);
+        let path = full_path.as_deref().unwrap_or(path);
         let RunLog {
             record, entries, ..
         } = run_log;
@@ -216,24 +233,14 @@ impl StepInputs {
             Some(number) => step
                 .attempt(number)
                 .ok_or_else(|| no_such_attempt(run, path, number))?,
-            None => step.attempts.last().ok_or_else(|| {
-                Error::new(
-                    Code::NotFound,
-                    format!("{} did not run in {run}", format_step_path(path)),
-                )
-                .with_help(format!("dagmar show {run}"))
-                .with_help(
-                    "dagmar run FILE --step NAME -p NAME=VALUE    runs the step with explicit \
-                     values",
-                )
-            })?,
+            None => step.attempts.last().ok_or_else(|| did_not_run(run, path))?,
         };
 
-        let context = &record.context;
-        let snapshot = step.code_snapshot(context, attempt);
+        let snapshot = step.code_snapshot(&record.context, attempt);
         let recorded = under_scope_names(&graph, path, &chosen.parameters);
         let overrides = recorded.iter().map(|(name, _)| name.clone()).collect();
         let merged = record.initial_parameters.iter().cloned().chain(recorded);
+        // Artifacts are recorded among the parameters, under names of their own kind.
         let (artifacts, values) = merged.partition(|(name, _)| OutputKind::File.matches(name));
         Ok(StepInputs {
             values,
@@ -245,7 +252,19 @@ impl StepInputs {
     }
 }
 
-/// The recorded parameters of a step. An entry `a: $b` of its `with` is renamed from `a` to `b`.
+fn did_not_run(run: &RunId, path: &str) -> Error {
+    let message = format!("{} did not run in {run}", format_step_path(path));
+    Error::new(Code::NotFound, message)
+        .with_help(format!("dagmar show {run}"))
+        .with_help(
+            "dagmar run FILE --step NAME -p NAME=VALUE    runs the step with explicit values",
+        )
+}
+
+/// Renames the recorded parameters of a step to the names under which the step looks them up.
+///
+/// For `with: {a: $b}` the run log has the value as `a`, but a new run must provide it as `b`. An
+/// entry of `with` that refers to no other value is dropped, because the task itself defines it.
 fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) -> Values {
     let step = graph
         .resolve_path(path)
@@ -295,10 +314,11 @@ impl SingleStep {
         parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
+        let is_head = true;
         root.node(
             pipeline.section(section).name(node),
             NodeKind::Task(TaskNo(0)),
-            true,
+            is_head,
         );
         let mut task = location.task.clone();
         if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
@@ -325,7 +345,8 @@ impl SingleStep {
         &mut self.graph.tasks[0]
     }
 
-    /// Lets `-p` set an entry of `with` by its own name, unless the pipeline has such a parameter.
+    /// Lets `-p a=1` replace the entry `a: $b` of the step's `with`, unless the pipeline declares a
+    /// parameter `a`. `explicit` has the names that were set with `-p`.
     fn set_arguments(&mut self, explicit: &[&str]) {
         let Graph {
             tasks,
@@ -366,27 +387,14 @@ impl SingleStep {
         let step = self.graph.root().name(NodeNo(0));
         let mut error = Error::new(Code::Usage, format!("{step} needs values from other steps"));
         for (name, source) in &missing {
-            let mut steps = pipeline.steps();
-            let producer = steps
-                .find(|(_, task)| task.returns.iter().any(|returned| returned.name == *source));
-            let name = if parameter::is_hidden(name) {
-                "an argument".into()
-            } else {
-                format!("`{name}`")
-            };
-
-            error = error.with_detail(match producer {
-                Some((path, _)) => {
-                    format!("{name} comes from the step {}", format_step_path(&path))
-                }
-                None => format!("{name} comes from `{source}`"),
-            });
+            error = error.with_detail(describe_origin(pipeline, name, source));
         }
 
         let error = match from {
             Some(run) => error.with_detail(format!("the step had other inputs in {run}")),
             None => error.with_help("add --from RUN to use the inputs that it had in that run"),
         };
+        // Suggest `-p` only for a name that `set_arguments` would accept.
         let settable = missing.iter().find(|(name, _)| {
             !parameter::is_hidden(name)
                 && pipeline
@@ -408,6 +416,22 @@ impl SingleStep {
         task.cache = None;
         // Debuggers do not work under the tracer.
         task.trace = false;
+    }
+}
+
+/// Says where the entry `name: $source` of a step's `with` gets its value in the whole pipeline.
+fn describe_origin(pipeline: &Graph, name: &str, source: &str) -> String {
+    let mut steps = pipeline.steps();
+    let producer =
+        steps.find(|(_, task)| task.returns.iter().any(|returned| returned.name == source));
+    let argument = if parameter::is_hidden(name) {
+        "an argument".to_owned()
+    } else {
+        format!("`{name}`")
+    };
+    match producer {
+        Some((path, _)) => format!("{argument} comes from the step {}", format_step_path(&path)),
+        None => format!("{argument} comes from `{source}`"),
     }
 }
 

@@ -11,7 +11,8 @@ const LISTED_STEPS_MAX: usize = 20;
 pub(super) struct TaskLocation<'g> {
     pub node: (SectionNo, NodeNo),
     pub task: &'g Task,
-    /// The frames around the task, outermost first.
+    /// The composites around the task, outermost first, each with the number of the frame that
+    /// contains the task: `each` and 3 for `each[3].ask`.
     pub frames: Vec<(&'g Composite, u32)>,
 }
 
@@ -39,8 +40,8 @@ pub(super) fn only_task_of_frame(graph: &Graph, path: &str) -> Option<String> {
     matches!(body.kind(node), NodeKind::Task(_)).then(|| format!("{path}.{}", body.name(node)))
 }
 
-/// The error for a `step` such as `each` or `each[3]`, which contains tasks but is none. It suggests
-/// the first step of `body`, below `frame_path`.
+/// The error for a `step` such as `each` or `each[3]`, which contains tasks but is not a task. It
+/// suggests the first step in the frame at `frame_path`, whose section is `body`.
 fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> Error {
     let body = graph.section(body);
     let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
@@ -52,6 +53,7 @@ fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> E
     Error::new(Code::Usage, message).with_help(format!("--step '{inner}'    runs one of them"))
 }
 
+/// Finds the task at the step path `step`. A frame whose only step is a task stands for that task.
 pub(super) fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
     let path = parse_step_path(step)?;
     let path = only_task_of_frame(graph, &path).unwrap_or(path);
@@ -81,7 +83,8 @@ pub(super) fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g
                     break;
                 };
                 section = body;
-                // A reducer has no item.
+                // Frames are listed for the values that they give the task, such as the item of a
+                // map. The frame of a reducer has no item.
                 if composite.reducer() != Some(body) {
                     frames.push((composite, frame));
                 }
@@ -97,18 +100,21 @@ pub(super) fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g
             _ => break,
         }
     }
+    Err(no_such_task(graph, step))
+}
 
+fn no_such_task(graph: &Graph, step: &str) -> Error {
     let root = graph.root();
     let names: Vec<&str> = root
         .nodes()
         .map(|node| root.name(node))
         .take(LISTED_STEPS_MAX)
         .collect();
-    Err(Error::new(
+    Error::new(
         Code::NotFound,
         format!("the pipeline has no task {}", sanitize(step)),
     )
-    .with_detail(format!("available steps: {}", names.join(", "))))
+    .with_detail(format!("available steps: {}", names.join(", ")))
 }
 
 pub(super) fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {

@@ -6,15 +6,16 @@
 
 use std::sync::Arc;
 
-use dagmar_common::context::{RunContext, TriggerKind};
+use dagmar_common::context::{RunContext, RunDeployment, TriggerKind};
 use dagmar_common::ids::{ClusterId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
 
 use crate::command::SubmitRun;
 use crate::deployment::{
-    AdmittedRun, PipelineRefusal, PipelineRun, TriggerEvent, UnassignedSuccess,
+    AdmittedRun, DeployedPipeline, PipelineRefusal, PipelineRun, TriggerEvent, UnassignedSuccess,
 };
 use crate::effect::{ApplyOutput, Effect, Refusal, RunEvent};
 use crate::rules::EntryContext;
@@ -23,8 +24,15 @@ use crate::state::run_quota::RunQuotaStatus;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 
+/// Whether a new run has a slot in its deployed pipeline, or waits for one.
+enum Admission {
+    Active,
+    Queued,
+}
+
 impl State {
-    /// Refuses a submission with a ticket unless that due run may start now.
+    /// Refuses a submission with a ticket unless that due run may start now. If it turns out to
+    /// have run already, the due run is also dropped, so that the leader does not submit it again.
     pub(super) fn check_ticket(
         &mut self,
         namespace: &Namespace,
@@ -43,10 +51,14 @@ impl State {
             pipeline.current == deployment.version
                 && pipeline.startable().any(|due| due.ticket == ticket)
         });
-        if is_due && !self.drop_if_fulfilled(namespace, submit, context, ticket) {
-            return Ok(());
+        if !is_due {
+            return Err(Refusal::Pipeline(PipelineRefusal::NotDue));
         }
-        Err(Refusal::Pipeline(PipelineRefusal::NotDue))
+        let was_dropped = self.drop_if_fulfilled(namespace, submit, context, ticket);
+        if was_dropped {
+            return Err(Refusal::Pipeline(PipelineRefusal::NotDue));
+        }
+        Ok(())
     }
 
     /// Refuses a new run whose idempotency key has started another one.
@@ -67,8 +79,8 @@ impl State {
         }
     }
 
-    /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
-    /// ended after the backup from which this state was restored.
+    /// Drops a due run that has run already, and returns whether it did so. The id of the run is
+    /// derived from its scheduled time or partition, so such a repetition finds its id taken.
     fn drop_if_fulfilled(
         &mut self,
         namespace: &Namespace,
@@ -79,19 +91,11 @@ impl State {
         let Some(deployment) = &context.deployment else {
             return false;
         };
-        let id = &submit.run;
-        let (status, submitted) = match (self.runs.by_id[namespace].get(id), submit.history.run) {
-            (None, None) => return false,
-            (None, Some(archived)) => archived,
-            (Some(RunLocation::Live(slot)), _) => {
-                (RunStatus::Running, self.runs.get(*slot).submitted)
-            }
-            (Some(RunLocation::Archived(row)), _) => {
-                let summary = self.runs.archived[namespace].summary(*row);
-                (summary.status, summary.submitted)
-            }
+        let Some((status, submitted)) = self.earlier_run_with_id(namespace, submit) else {
+            return false;
         };
 
+        // Only a restore from a backup sets the id of the cluster.
         let is_restored = self.cluster != ClusterId::default();
         let dropped = self.deployments[namespace].change(&deployment.pipeline, |pipeline, _| {
             let partition = context
@@ -99,7 +103,10 @@ impl State {
                 .as_ref()
                 .map(|partition| PartitionNo(partition.number));
             match partition {
+                // A clock that was ahead has started this scheduled time already.
                 None if deployment.trigger() == TriggerKind::Schedule => {}
+                // The partition ran after the backup was taken, so only the history knows of the
+                // run. The history lookup does not tell which version it used.
                 Some(number)
                     if is_restored
                         && status != RunStatus::Running
@@ -107,7 +114,7 @@ impl State {
                         && pipeline.latest_run(number).is_none() =>
                 {
                     let run = PipelineRun {
-                        id: id.clone(),
+                        id: submit.run.clone(),
                         status,
                         version: 0,
                         submitted,
@@ -123,58 +130,45 @@ impl State {
         dropped.unwrap_or(false)
     }
 
+    /// The status and the submission time of the run that has the id which `submit` asks for.
+    fn earlier_run_with_id(
+        &self,
+        namespace: &Namespace,
+        submit: &SubmitRun,
+    ) -> Option<(RunStatus, WallTime)> {
+        match self.runs.by_id[namespace].get(&submit.run) {
+            None => submit.history.run,
+            Some(RunLocation::Live(slot)) => {
+                Some((RunStatus::Running, self.runs.get(*slot).submitted))
+            }
+            Some(RunLocation::Archived(row)) => {
+                let summary = self.runs.archived[namespace].summary(*row);
+                Some((summary.status, summary.submitted))
+            }
+        }
+    }
+
     /// Lets a new run start, or queues it behind the other runs of its deployed pipeline.
     pub(super) fn admit_or_queue(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get(slot);
-        let context = &run.context.fields;
-        let is_queued = context.deployment.as_ref().and_then(|deployment| {
+        let Some(deployment) = &run.context.fields.deployment else {
+            return self.admit_within_quota(slot, entry);
+        };
+
+        let kept_keys = self.ruleset.idempotency_keys as usize;
+        let admission =
             self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
-                let due = deployment
-                    .ticket
-                    .and_then(|ticket| pipeline.take_due(ticket));
                 if let Some(key) = &deployment.idempotency_key
                     && run.generation == 0
                 {
-                    pipeline.remember_key(
-                        key,
-                        run.id.clone(),
-                        self.ruleset.idempotency_keys as usize,
-                    );
+                    pipeline.remember_key(key, run.id.clone(), kept_keys);
                 }
-
-                // The retry of an old run may number its partition by another period.
-                let version = pipeline.versions.get(&deployment.version);
-                let is_same_period =
-                    version.is_none_or(|version| version.period == pipeline.settings.period());
-                let partition = if is_same_period {
-                    context.partition.as_ref()
-                } else {
-                    None
-                };
-                let admitted = AdmittedRun {
-                    id: run.id.clone(),
-                    partition: partition.map(|partition| PartitionNo(partition.number)),
-                    backfill: due.as_ref().and_then(|due| due.backfill),
-                    is_mocked: context.is_mocked(),
-                    sees_whole_partition: partition
-                        .is_some_and(|partition| partition.end_time <= Some(entry.wall)),
-                };
-                pipeline.record(&admitted, pipeline_run(run));
-                // `check_ticket` has made sure that a due run may start. Any other run queues, and
-                // `settle_pipelines` admits it when there is a slot.
-                let runs = if due.is_some() {
-                    &mut pipeline.active
-                } else {
-                    &mut pipeline.queued
-                };
-                runs.insert(run.number, admitted);
-                due.is_none()
-            })
-        });
-        if is_queued == Some(true) {
-            self.runs.get_mut(slot).awaits_admission = true;
-        } else {
-            self.admit_within_quota(slot, entry);
+                add_to_pipeline(pipeline, run, deployment, entry.wall)
+            });
+        match admission {
+            Some(Admission::Queued) => self.runs.get_mut(slot).awaits_admission = true,
+            // A pipeline that has been removed holds no run back.
+            Some(Admission::Active) | None => self.admit_within_quota(slot, entry),
         }
     }
 
@@ -203,7 +197,8 @@ impl State {
         for (namespace, name) in Vec::from_iter(unsettled) {
             let room = self.deployments[&namespace].shared_room(&self.ruleset);
             let admitted = self.deployments[&namespace].change(&name, |pipeline, last_ticket| {
-                pipeline.advance_backfills(last_ticket, kept, room);
+                pipeline.advance_backfills(last_ticket, room);
+                pipeline.forget_old_backfills(kept);
                 pipeline.admit_queued()
             });
             for run in admitted.unwrap_or_default() {
@@ -259,18 +254,31 @@ impl State {
             {
                 pipeline.results.record(run.status, run.submitted, ended);
             }
-            let is_early = admitted
+            // A downstream partition is triggered only once. If the schedule will run this
+            // partition again, with all of its data, that later run has to be the trigger.
+            let completed_partition = admitted
                 .partition
-                .is_some_and(|partition| pipeline.will_schedule(partition));
-            Some((admitted, is_early))
+                .filter(|partition| !pipeline.will_schedule(*partition));
+            Some((admitted, completed_partition))
         });
-        let Some((admitted, is_early)) = released.flatten() else {
+        if let Some((admitted, completed_partition)) = released.flatten()
+            && run.status == RunStatus::Succeeded
+            && !admitted.is_mocked
+        {
+            self.trigger_downstream(slot, completed_partition);
+        }
+    }
+
+    /// Reports the success of a run to the pipelines that list its pipeline under `on.success`.
+    fn trigger_downstream(&mut self, slot: u32, completed_partition: Option<PartitionNo>) {
+        let run = self.runs.get(slot);
+        let context = &run.context.fields;
+        let Some(deployment) = &context.deployment else {
             return;
         };
-        if run.status != RunStatus::Succeeded || admitted.is_mocked {
-            return;
-        }
+        let name = &deployment.pipeline;
 
+        // A retry counts for the same time as the first generation of its run.
         let first_start = if run.generation > 0 {
             context.first_submit_time
         } else {
@@ -301,12 +309,51 @@ impl State {
                     });
                 } else {
                     let event = TriggerEvent::Success { upstream, run };
-                    // A partition starts once, so it waits for the run that has all of its data.
-                    let partition = if is_early { None } else { admitted.partition };
-                    pipeline.on_event(event, partition, last_ticket);
+                    pipeline.on_event(event, completed_partition, last_ticket);
                 }
             });
         }
+    }
+}
+
+/// Records a new run in its pipeline, and consumes its ticket if it has one.
+fn add_to_pipeline(
+    pipeline: &mut DeployedPipeline,
+    run: &RunRow,
+    deployment: &RunDeployment,
+    now: WallTime,
+) -> Admission {
+    let context = &run.context.fields;
+    let due = deployment
+        .ticket
+        .and_then(|ticket| pipeline.take_due(ticket));
+
+    // A retry may use an old version with another period, such as days instead of hours. Its
+    // partition number would now mean another time, so the run counts for no partition.
+    let version = pipeline.versions.get(&deployment.version);
+    let is_same_period = version.is_none_or(|version| version.period == pipeline.settings.period());
+    let partition = if is_same_period {
+        context.partition.as_ref()
+    } else {
+        None
+    };
+    let admitted = AdmittedRun {
+        id: run.id.clone(),
+        partition: partition.map(|partition| PartitionNo(partition.number)),
+        backfill: due.as_ref().and_then(|due| due.backfill),
+        is_mocked: context.is_mocked(),
+        sees_whole_partition: partition.is_some_and(|partition| partition.end_time <= Some(now)),
+    };
+    pipeline.record(&admitted, pipeline_run(run));
+
+    // `check_ticket` has made sure that a due run may start. Any other run queues, and
+    // `settle_pipelines` admits it when there is a slot.
+    if due.is_some() {
+        pipeline.active.insert(run.number, admitted);
+        Admission::Active
+    } else {
+        pipeline.queued.insert(run.number, admitted);
+        Admission::Queued
     }
 }
 
@@ -319,7 +366,7 @@ fn pipeline_run(run: &RunRow) -> PipelineRun {
     let is_triggered = deployment
         .as_ref()
         .is_some_and(|deployment| deployment.ticket.is_some() && deployment.backfill.is_none());
-    let is_open = partition
+    let is_before_partition_end = partition
         .as_ref()
         .is_some_and(|partition| partition.end_time > Some(run.submitted));
     PipelineRun {
@@ -329,6 +376,6 @@ fn pipeline_run(run: &RunRow) -> PipelineRun {
             .as_ref()
             .map_or(0, |deployment| deployment.version),
         submitted: run.submitted,
-        is_early: is_open && !is_triggered,
+        is_early: is_before_partition_end && !is_triggered,
     }
 }

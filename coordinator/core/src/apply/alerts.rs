@@ -110,30 +110,27 @@ impl State {
             return;
         };
         let context = &run.context.fields;
-        let deployment = context.deployment.as_ref();
-        let scheduled = own_scheduled_time(context, run.generation);
 
-        // A due run takes over the watch on its scheduled time, unless that has ended already.
-        let has_watch_ended = match (
-            deployment.filter(|deployment| deployment.ticket.is_some()),
-            scheduled,
-        ) {
-            (Some(deployment), Some(time)) => {
-                let namespace = run.namespace.clone();
-                let pipeline = deployment.pipeline.clone();
-                !self.alerts.unwatch(&Watched::Scheduled {
-                    namespace,
-                    pipeline,
-                    time,
-                })
-            }
-            _ => false,
+        // Until a scheduled time has its run, `alert_tick` watches the time itself. If that watch
+        // is gone, the deadline has been reported already, or it passed during a pause.
+        let is_deadline_handled = if let Some(deployment) = &context.deployment
+            && deployment.ticket.is_some()
+            && let Some(time) = own_scheduled_time(context, run.generation)
+        {
+            let was_watched = self.alerts.unwatch(&Watched::Scheduled {
+                namespace: run.namespace.clone(),
+                pipeline: deployment.pipeline.clone(),
+                time,
+            });
+            !was_watched
+        } else {
+            false
         };
 
         let Some(deadline) = run.deadline() else {
             return;
         };
-        if !has_watch_ended || deadline > entry.wall {
+        if !is_deadline_handled || deadline > entry.wall {
             self.alerts.watch(Watched::Run(number), deadline);
         }
     }
@@ -175,7 +172,7 @@ impl State {
     fn record_result(&mut self, slot: u32) -> bool {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
-        if run.alert_settings().is_none() {
+        if !is_real_run(context) {
             return false;
         }
         let Some(deployment) = &context.deployment else {
@@ -188,14 +185,15 @@ impl State {
             .map_or("", |partition| &partition.key);
         let is_backfill = deployment.backfill.is_some();
         let capacity = self.ruleset.pending_alerts;
-        let recovered =
-            self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
-                if run.status == RunStatus::Failed {
-                    pipeline.failures.record_failure(key, is_backfill, capacity);
-                }
-                run.status == RunStatus::Succeeded
-                    && pipeline.failures.record_success(key, is_backfill)
-            });
+        let deployments = &mut self.deployments[&run.namespace];
+        let recovered = deployments.change(&deployment.pipeline, |pipeline, _| match run.status {
+            RunStatus::Succeeded => pipeline.failures.record_success(key, is_backfill),
+            RunStatus::Failed => {
+                pipeline.failures.record_failure(key, is_backfill, capacity);
+                false
+            }
+            RunStatus::Cancelled | RunStatus::Running => false,
+        });
         recovered.unwrap_or(false)
     }
 
@@ -238,7 +236,9 @@ impl State {
             deadline,
             is_queued: run.awaits_admission,
         };
-        let recipients = run.recipients(&[AlertEvent::Late], true);
+        // The operator hears of a late run even without `alerts_operator`.
+        let includes_operator = true;
+        let recipients = run.recipients(&[AlertEvent::Late], includes_operator);
         self.raise_for_run(entry, slot, recipients, subject);
     }
 
@@ -260,10 +260,9 @@ impl State {
         let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else {
             return;
         };
-        let deadline = deadline.since(scheduled);
         let subject = AlertSubject::NotStarted {
             scheduled,
-            deadline,
+            deadline: deadline.since(scheduled),
             waits_for,
         };
         let alert = PipelineAlert {
@@ -360,10 +359,6 @@ fn named_recipients(settings: &PipelineSettings, events: &[AlertEvent]) -> Recip
 }
 
 impl RunRow {
-    fn alert_settings(&self) -> Option<&PipelineSettings> {
-        is_real_run(&self.context.fields).then_some(&self.graph.graph.settings)
-    }
-
     pub(crate) fn deadline(&self) -> Option<WallTime> {
         let limit = self.graph.graph.settings.deadline;
         run_deadline(&self.context.fields, self.generation, self.submitted, limit)
@@ -371,10 +366,11 @@ impl RunRow {
 
     fn recipients(&self, events: &[AlertEvent], includes_operator: bool) -> Recipients {
         let context = &self.context.fields;
-        let settings = self.alert_settings();
-        let mut recipients = settings
-            .map(|settings| named_recipients(settings, events))
-            .unwrap_or_default();
+        let mut recipients = if is_real_run(context) {
+            named_recipients(&self.graph.graph.settings, events)
+        } else {
+            Recipients::new()
+        };
 
         // The operator is alerted even about a reproduction, because any submitter could otherwise
         // hide a run by declaring it one.
@@ -457,6 +453,7 @@ impl DeployedPipeline {
             return Some((due.partition, waits_for));
         }
 
+        // No run is due for this time, so its partition may still lack another condition.
         let mut newest_first = self.partitions.iter().rev();
         let (number, row) = newest_first.find(|(_, row)| row.met.scheduled_time == Some(time))?;
         let unmet = row

@@ -78,18 +78,19 @@ impl State {
         let deployment = context
             .deployment
             .as_ref()
-            .filter(|run| run.ticket.is_none());
+            .filter(|deployment| deployment.ticket.is_none());
         let partition = context
             .partition
             .as_ref()
             .map(|partition| PartitionNo(partition.number));
         let busy_pipeline = deployment
-            .and_then(|run| deployments.get(&run.pipeline))
+            .and_then(|deployment| deployments.get(&deployment.pipeline))
             .filter(|pipeline| !pipeline.has_slot_for(partition));
 
         if is_child {
-            // The queue may be full of runs that wait for the parent. One queued child in each
-            // pipeline keeps that pipeline moving, so only further ones can wait in their steps.
+            // The queue may be full of runs that wait for this child's parent, so refusing every
+            // child could deadlock. Each pipeline therefore accepts one queued child beyond the
+            // limit. A further child is refused as not due, and its parent's step keeps waiting.
             if busy_pipeline.is_some_and(|pipeline| self.has_queued_child(pipeline)) {
                 return Err(Refusal::Pipeline(PipelineRefusal::NotDue));
             }
@@ -99,18 +100,19 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a run if the pipelines downstream of it could not take its success. That event cannot
-    /// wait anywhere else, so it needs its place before the run starts.
+    /// Refuses a run if its success could make more runs due downstream than the namespace allows.
+    /// A success cannot be refused or postponed, so the room must exist before the run starts.
     pub(super) fn check_downstream(
         &self,
         namespace: &Namespace,
         context: &RunContext,
     ) -> Result<(), LimitExceeded> {
-        let Some(run) = &context.deployment else {
+        let Some(deployment) = &context.deployment else {
             return Ok(());
         };
         let deployments = &self.deployments[namespace];
-        if deployments.has_room_for_success(&run.pipeline, run.ticket.is_some(), &self.ruleset) {
+        let is_due = deployment.ticket.is_some();
+        if deployments.has_room_for_success(&deployment.pipeline, is_due, &self.ruleset) {
             return Ok(());
         }
         Err(self.too_many_due_runs(namespace))
@@ -120,7 +122,8 @@ impl State {
         LimitExceeded::new(namespace, NamespaceLimit::DueRuns(self.ruleset.due_runs))
     }
 
-    /// Stops the runs that have grown beyond the state limit, now that no rule is halfway done.
+    /// Stops the runs that have grown beyond the state limit. The rules only note such runs in
+    /// `out.oversized`, because a run cannot be stopped in the middle of a rule.
     pub(super) fn stop_oversized_runs(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         while let Some(slot) = out.oversized.pop_first() {
             // The run may have left the state in this entry, and a queued one may have its slot.

@@ -7,14 +7,16 @@
 use dagmar_common::context::{ParentRun, RunContext};
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::RunStatus;
 
 use crate::deployment::PipelineRefusal;
 use crate::effect::{ApplyOutput, Effect, Refusal};
 use crate::rules::EntryContext;
 use crate::state::{RunLocation, State};
 
-/// The link of a run to the step that waits for it. Nothing waits for the retry of a child.
-pub(super) fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
+/// The step that waits for a run. A step waits only for the first generation of its child, so a
+/// retry has no parent.
+pub(super) fn parent_of(context: &RunContext, generation: u32) -> Option<&ParentRun> {
     if generation > 0 {
         return None;
     }
@@ -36,11 +38,12 @@ impl State {
         context: &RunContext,
         generation: u32,
     ) -> Result<Option<ParentStep>, Refusal> {
-        let Some(parent) = link(context, generation) else {
+        let Some(parent) = parent_of(context, generation) else {
             return Ok(None);
         };
         let slot = self.runs.slot(RunNo(parent.run_number)).filter(|slot| {
             let run = self.runs.get(*slot);
+            // While a node waits for the leader, `at` holds the ticket of its request.
             run.namespace == *namespace
                 && run.needs_child(parent.row)
                 && run.nodes.get(parent.row).at == parent.ticket
@@ -60,7 +63,7 @@ impl State {
         out: &mut ApplyOutput,
     ) {
         let child = self.runs.get(slot);
-        let Some(parent) = link(&child.context.fields, child.generation) else {
+        let Some(parent) = parent_of(&child.context.fields, child.generation) else {
             return;
         };
         let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else {
@@ -85,7 +88,7 @@ impl State {
     /// Cancels the children whose steps have ended in this entry.
     pub(super) fn cancel_orphans(&mut self, out: &mut ApplyOutput) {
         for child in std::mem::take(&mut out.orphans) {
-            self.cancel_number(child, "its parent was stopped");
+            self.cancel_unless_stopping(child, "its parent was stopped");
         }
     }
 
@@ -99,40 +102,47 @@ impl State {
         }));
     }
 
-    /// Brings waits up to date for a new leader. After a restore, one end of a link can be gone:
-    /// the old cluster had archived that run.
+    /// Brings the waiting steps up to date for a new leader.
+    ///
+    /// A restore removes the runs that the old cluster archived after the backup. So a child may
+    /// have lost its parent, and a step may wait for a child that will never report its end.
     pub(super) fn resume_waits(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
-        let mut waiting = Vec::new();
-        let mut ended = Vec::new();
+        let mut slots_with_waits = Vec::new();
         for (slot, run) in self.runs.live() {
-            let parent = link(&run.context.fields, run.generation);
+            let parent = parent_of(&run.context.fields, run.generation);
             if parent.is_some_and(|parent| self.runs.slot(RunNo(parent.run_number)).is_none()) {
                 out.orphans.push(run.number);
             }
             if !run.waits.is_empty() {
-                waiting.push(slot);
-            }
-            for (row, wait) in &run.waits {
-                let location = wait
-                    .child
-                    .as_ref()
-                    .and_then(|(_, id)| self.runs.by_id[&run.namespace].get(id));
-                if let Some(RunLocation::Archived(index)) = location {
-                    ended.push((
-                        slot,
-                        *row,
-                        self.runs.archived[&run.namespace].summary(*index).status,
-                    ));
-                }
+                slots_with_waits.push(slot);
             }
         }
+        let stranded_steps = self.steps_with_archived_child();
 
-        for slot in waiting {
+        for slot in slots_with_waits {
             self.turn(slot, entry, out).refresh_wait_times();
         }
-        for (slot, row, status) in ended {
+        for (ParentStep { slot, row }, status) in stranded_steps {
             self.turn(slot, entry, out).on_child_ended(row, status);
             self.enqueue_run(slot);
         }
+    }
+
+    /// The steps that wait for a child that is archived already, each with the child's status.
+    fn steps_with_archived_child(&self) -> Vec<(ParentStep, RunStatus)> {
+        let mut steps = Vec::new();
+        for (slot, run) in self.runs.live() {
+            for (row, wait) in &run.waits {
+                let Some((_, id)) = &wait.child else {
+                    continue;
+                };
+                if let Some(RunLocation::Archived(index)) = self.runs.by_id[&run.namespace].get(id)
+                {
+                    let status = self.runs.archived[&run.namespace].summary(*index).status;
+                    steps.push((ParentStep { slot, row: *row }, status));
+                }
+            }
+        }
+        steps
     }
 }

@@ -1,5 +1,9 @@
 //! Applies the leader's decisions, including generated sections, which extend the run's graph, and
 //! the items of maps.
+//!
+//! A node that needs something computed outside `apply`, such as its condition, asks the leader for
+//! a *decision*. The decision `True` starts the node. Items and sections are *content*: they are
+//! stored in the run, and the node is then started so that it finds them there.
 
 use std::collections::btree_map::Entry;
 
@@ -51,20 +55,13 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let slot = self.runs.slot(run);
-        let namespace = slot.map(|slot| self.runs.get(slot).namespace.clone());
-        let pending_slot = slot.filter(|slot| {
+        let pending_slot = self.runs.slot(run).filter(|slot| {
             let run = self.runs.get(*slot);
+            // While a node waits for a decision, `at` holds the ticket of its request.
             run.deciding.contains(&row) && run.nodes.get(row).at == ticket
         });
-        let Some((slot, namespace)) = pending_slot.zip(namespace.as_ref()) else {
-            if let NodeDecision::Section(Payload::Staged(digest))
-            | NodeDecision::Items(Payload::Staged(digest)) = &decision
-                && let Some(namespace) = &namespace
-            {
-                // Otherwise the unused payload would take up space until it expires.
-                self.staging[namespace].payloads.remove(digest);
-            }
+        let Some(slot) = pending_slot else {
+            self.discard_staged_content(run, &decision);
             return match decision {
                 // A user must be able to tell this from a reply that a change of leader has lost.
                 NodeDecision::Approval(_) => Reply::Refused(Refusal::NotAwaitingApproval),
@@ -73,40 +70,55 @@ impl State {
         };
 
         if matches!(decision, NodeDecision::True) {
-            let binding = self.runs.get(slot).binding_units(row, &self.ruleset);
-            if binding > self.ruleset.turn_units && *units > self.ruleset.entry_units {
-                // An entry can have any number of decisions, so a costly node asks again.
+            let start_units = self.runs.get(slot).binding_units(row, &self.ruleset);
+            if start_units > self.ruleset.turn_units && *units > self.ruleset.entry_units {
+                // This node is costly to start, and the entry has used up its units of work. Asking
+                // for the decision again moves the start to a later entry.
                 self.turn(slot, entry, out).request_decision(row);
                 return Reply::Done;
             }
-            *units += binding;
+            *units += start_units;
         }
 
-        // Another run may have taken a staged payload. With `True`, the node then asks again.
-        let result = match decision {
-            NodeDecision::Items(payload) => match self.take_payload(namespace, payload) {
-                Ok(text) => self.turn(slot, entry, out).add_items(row, text),
-                Err(_) => Ok(NodeDecision::True),
+        // Payloads are staged by digest, so another run with the same content may have taken this
+        // one. That is no error: the node starts, misses its content, and asks for it again.
+        let namespace = self.runs.get(slot).namespace.clone();
+        let decision = match decision {
+            NodeDecision::Items(payload) => match self.take_payload(&namespace, payload) {
+                Ok(text) => start_or_fail(self.turn(slot, entry, out).add_items(row, text)),
+                Err(_) => NodeDecision::True,
             },
-            NodeDecision::Section(payload) if self.staging[namespace].is_validating(&payload) => {
+            NodeDecision::Section(payload) if self.staging[&namespace].is_validating(&payload) => {
                 return Reply::RetryLater;
             }
-            NodeDecision::Section(payload) => match self.take_section(namespace, payload) {
-                Some(Ok(section)) => self.add_section(entry, slot, row, section, out),
-                Some(Err(error)) => Err(ContentError::InvalidSection(error)),
-                None => Ok(NodeDecision::True),
+            NodeDecision::Section(payload) => match self.take_section(&namespace, payload) {
+                Some(Ok(section)) => {
+                    start_or_fail(self.add_section(entry, slot, row, section, out))
+                }
+                Some(Err(error)) => start_or_fail(Err(ContentError::InvalidSection(error))),
+                None => NodeDecision::True,
             },
-            other => Ok(other),
+            other => other,
         };
 
-        let decision = result.unwrap_or_else(|error| NodeDecision::Error(error.to_string().into()));
         self.turn(slot, entry, out).apply_decision(row, decision);
         self.enqueue_run(slot);
         Reply::Done
     }
 
-    /// The section in a payload, or why it is invalid; None if it is not staged. Like a submitted
-    /// graph, a staged one was verified in turns.
+    /// Frees the payload of an obsolete decision, which would take up space until it expires.
+    fn discard_staged_content(&mut self, run: RunNo, decision: &NodeDecision) {
+        if let NodeDecision::Section(payload) | NodeDecision::Items(payload) = decision
+            && let Some(digest) = payload.staged()
+            && let Some(slot) = self.runs.slot(run)
+        {
+            let namespace = &self.runs.get(slot).namespace;
+            self.staging[namespace].payloads.remove(&digest);
+        }
+    }
+
+    /// The section in a payload, or why it is invalid; None if the payload is missing from the
+    /// staging. A staged section has been checked by `validate_staged` already.
     fn take_section(
         &mut self,
         namespace: &Namespace,
@@ -134,7 +146,7 @@ impl State {
         row: u32,
         section: DecodedGraph,
         out: &mut ApplyOutput,
-    ) -> Result<NodeDecision, ContentError> {
+    ) -> Result<(), ContentError> {
         let run = self.runs.get(slot);
         let source = run
             .section_source(row)
@@ -142,7 +154,7 @@ impl State {
             .ok_or(ContentError::UnexpectedSection)?;
         if run.dynamic_frame(row, source).is_some() {
             // Another item has asked for the same section.
-            return Ok(NodeDecision::True);
+            return Ok(());
         }
 
         let namespace = run.namespace.clone();
@@ -159,15 +171,24 @@ impl State {
         let mut turn = self.turn(slot, entry, out);
         turn.run.add_queues(&classes);
 
-        // This includes the secrets that both copies of each task now mask.
+        // The growth includes the secrets that tasks now have to mask. It counts twice, because a
+        // `SharedGraph` holds two copies of each task.
         let generated = turn.run.graph.generated_bytes - generated_before;
         turn.charge(bytes + 2 * generated);
-        Ok(NodeDecision::True)
+        Ok(())
+    }
+}
+
+/// The decision that starts a node whose content was stored, or fails it with the error.
+fn start_or_fail(stored: Result<(), ContentError>) -> NodeDecision {
+    match stored {
+        Ok(()) => NodeDecision::True,
+        Err(error) => NodeDecision::Error(error.to_string().into()),
     }
 }
 
 impl RunTurn<'_> {
-    fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<NodeDecision, ContentError> {
+    fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<(), ContentError> {
         let request = self
             .run
             .items_request(row)
@@ -178,6 +199,6 @@ impl RunTurn<'_> {
             list.insert(Value::from_raw_json(text));
             self.charge(bytes);
         }
-        Ok(NodeDecision::True)
+        Ok(())
     }
 }

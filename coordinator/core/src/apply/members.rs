@@ -42,6 +42,7 @@ impl State {
             .granted_namespaces()
             .find(|name| self.namespaces.get(name).is_none());
         match missing.cloned() {
+            // A missing namespace is refused like one that the caller does not administer.
             Some(namespace) => Err(MemberRefusal::NotNamespaceAdmin(namespace)),
             None => Ok(change),
         }

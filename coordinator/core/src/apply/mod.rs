@@ -2,7 +2,8 @@
 //!
 //! Every replica runs this for every committed entry, so it must be deterministic. Work is
 //! therefore limited in *units* rather than in time. What does not fit stays on the *agenda* of its
-//! run, and the leader proposes `Continue` entries until that is done.
+//! run, and the leader proposes `Continue` entries until that is done. A parameter
+//! `units: &mut u32` counts the units that the entry has spent so far.
 
 mod admission;
 mod alerts;
@@ -62,16 +63,7 @@ impl State {
             now: self.time,
             wall: batch.wall,
         };
-        let ttl = self.ruleset.request_dedup_ttl;
-        let kept = self.ruleset.request_dedup_count;
-        for requests in self.requests.values_mut() {
-            requests.expire(entry.now, ttl, kept);
-        }
-
-        for staging in self.staging.values_mut() {
-            staging.expire(entry.now, self.ruleset.staged_ttl);
-        }
-        self.lost_processes.expire(entry.now);
+        self.forget_expired(entry);
         self.runs.drop_archived();
 
         // 3. Apply the commands in order.
@@ -80,12 +72,13 @@ impl State {
             let reply = self.apply_command(entry, command, &mut units, out);
             out.replies.push(reply);
         }
-
         self.settle_pipelines(entry);
+
         // 4. Fire the timers that are due.
         self.fire_timers(entry, &mut units, out);
 
-        // 5. Work on the agenda with the units that are left, but always with a quarter of all.
+        // 5. Work on the agendas with the units that are left. They get at least a quarter of an
+        // entry's units, so that a stream of commands cannot starve them.
         let entry_units = self.ruleset.entry_units;
         let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
         self.run_agendas(entry, remaining, out);
@@ -96,8 +89,20 @@ impl State {
         self.settle_pipelines(entry);
         self.admit_up_to_quotas(entry);
 
-        // 6. Schedule, once.
+        // 6. Grant leases for the trials that are ready now.
         self.schedule(entry, out);
+    }
+
+    fn forget_expired(&mut self, entry: EntryContext) {
+        let ttl = self.ruleset.request_dedup_ttl;
+        let kept = self.ruleset.request_dedup_count;
+        for requests in self.requests.values_mut() {
+            requests.expire(entry.now, ttl, kept);
+        }
+        for staging in self.staging.values_mut() {
+            staging.expire(entry.now, self.ruleset.staged_ttl);
+        }
+        self.lost_processes.expire(entry.now);
     }
 
     fn apply_command(
@@ -149,7 +154,7 @@ impl State {
                 by,
             } => self.on_pause(entry, &namespace, request, &run, by, out),
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
-            Command::Hello(hello) if !self.admits(&hello) => Reply::Dropped,
+            Command::Hello(hello) if !self.is_hello_authorized(&hello) => Reply::Dropped,
             Command::Hello(hello) => {
                 self.scheduler.pools.are_external |= hello.enforces_pools;
                 self.on_hello(entry, hello, out)
@@ -293,8 +298,8 @@ impl State {
         }
     }
 
-    /// Fires due timers within the units that the commands left, but always some, so that full
-    /// entries cannot starve them. The rest stay due, so the next deadline is now.
+    /// Fires due timers with the units that the commands have left, or with a quarter of an entry's
+    /// units if that is more. Timers that do not fit stay due, and fire in a later entry.
     pub(super) fn fire_timers(
         &mut self,
         entry: EntryContext,
@@ -343,22 +348,24 @@ impl State {
         }
     }
 
-    pub(super) fn run_agendas(&mut self, entry: EntryContext, units: u32, out: &mut ApplyOutput) {
-        // Outcomes that arrive meanwhile wait until the entry is applied, so it has to be short.
-        let units = if self.others_are_active() {
-            units.min(self.ruleset.entry_units / 4)
+    /// Spends up to `budget` units: first on validating staged graphs, then on the queued runs,
+    /// which take turns.
+    pub(super) fn run_agendas(&mut self, entry: EntryContext, budget: u32, out: &mut ApplyOutput) {
+        // The outcomes of other runs have to wait until this entry is applied, so keep it short.
+        let budget = if self.others_are_active() {
+            budget.min(self.ruleset.entry_units / 4)
         } else {
-            units
+            budget
         };
 
-        // Without active runs, the validation of staged graphs gets all units.
-        let share = if self.run_queue.is_empty() {
-            units
+        let validation_budget = if self.run_queue.is_empty() {
+            budget
         } else {
-            units / self.ruleset.staged_share
+            budget / self.ruleset.staged_share
         };
+        let unused = self.validate_staged(validation_budget);
 
-        let mut remaining = units - share + self.validate_staged(share);
+        let mut remaining = budget - validation_budget + unused;
         while remaining > 0 {
             self.stop_oversized_runs(entry, out);
             let Some(&slot) = self.run_queue.front() else {
@@ -366,14 +373,14 @@ impl State {
             };
 
             // A single run needs no turns.
-            let share = if self.run_queue.len() == 1 {
+            let turn_budget = if self.run_queue.len() == 1 {
                 remaining
             } else {
                 remaining.min(self.ruleset.turn_units)
             };
 
             let mut turn = self.turn(slot, entry, out);
-            turn.run_agenda(share);
+            turn.run_agenda(turn_budget);
             // Even a turn that did nothing costs a unit, so that this loop ends.
             remaining = remaining.saturating_sub(turn.units.max(1));
             let is_done = turn.run.agenda.is_empty();
@@ -386,7 +393,7 @@ impl State {
         }
     }
 
-    /// Whether runs other than the current one have an agenda or leases.
+    /// Whether runs other than the first in the queue have an agenda or leases.
     fn others_are_active(&self) -> bool {
         let own_leases = self
             .run_queue

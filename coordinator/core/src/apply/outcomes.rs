@@ -94,13 +94,9 @@ impl State {
         self.enqueue_run(lease.slot);
     }
 
-    /// Prepares the queue for retrying an out-of-memory trial with more memory, up to the largest
-    /// worker's and the quota; None if it already had that much.
-    fn prepare_memory_increase(
-        &mut self,
-        entry: EntryContext,
-        lease: &LeaseRow,
-    ) -> Option<MemoryIncrease> {
+    /// The memory with which to retry a trial that ran out of it: twice its request, but at most
+    /// what the largest worker and the quota allow. None if that is no increase.
+    fn increased_memory(&self, lease: &LeaseRow) -> Option<u64> {
         let class = &self.scheduler.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
         let largest_worker = self
@@ -116,10 +112,17 @@ impl State {
             .saturating_mul(2)
             .max(INITIAL_MEMORY_BYTES)
             .min(largest);
-        if memory <= requested {
-            return None;
-        }
+        (memory > requested).then_some(memory)
+    }
 
+    /// Finds or adds the run's queue for retrying an out-of-memory trial with more memory. None if
+    /// the trial cannot get more.
+    fn prepare_memory_increase(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+    ) -> Option<MemoryIncrease> {
+        let memory = self.increased_memory(lease)?;
         let class = self
             .scheduler
             .intern_with_memory(lease.class, memory, entry.now);

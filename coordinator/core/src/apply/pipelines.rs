@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::PipelineSettings;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
 use crate::deployment::{
     Activation, Backfill, BackfillPlan, BackfillState, DeployedPipeline, Deployments, NewVersion,
-    PipelineChange, PipelineRefusal, PipelineVersion, ScheduleTick, TriggerEvent,
+    ObjectBatch, PipelineChange, PipelineRefusal, PipelineVersion, ScheduleTick, TriggerEvent,
 };
 use crate::effect::{Refusal, Reply};
 use crate::rules::EntryContext;
@@ -75,62 +75,61 @@ impl State {
         name: &Arc<str>,
         change: PipelineChange,
     ) -> Result<Reply, PipelineRefusal> {
-        let changed = match change {
+        match change {
             PipelineChange::Activate(activation) => {
-                return self.activate(entry, namespace, name, activation);
+                self.activate(entry, namespace, name, activation)
             }
             PipelineChange::CreateBackfill { plan, .. } => {
-                return self.create_backfill(entry, namespace, name, plan);
+                self.create_backfill(entry, namespace, name, plan)
             }
             PipelineChange::UpdateBackfill { id, state } => {
-                return self.update_backfill(namespace, name, id, state);
+                self.update_backfill(namespace, name, id, state)
             }
-            PipelineChange::Tick(tick) => return Ok(self.on_tick(entry, namespace, name, tick)),
-            PipelineChange::Objects(batch) => {
-                let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
-                let is_applied = self.deployments[namespace]
-                    .change(name, |pipeline, last_ticket| {
-                        pipeline.on_objects(batch, last_ticket, room)
-                    });
-                return Ok(if is_applied == Some(true) {
-                    Reply::Done
-                } else {
-                    Reply::Dropped
-                });
-            }
-            PipelineChange::Remove => return self.remove_pipeline(namespace, name),
-            PipelineChange::Pause { by } => {
-                self.deployments[namespace].change(name, |pipeline, _| {
-                    if by.is_none() && pipeline.paused_by.is_some() {
-                        pipeline.resumed_at = entry.wall;
-                    }
-                    pipeline.paused_by = by;
-                })
-            }
+            PipelineChange::Tick(tick) => Ok(self.on_tick(entry, namespace, name, tick)),
+            PipelineChange::Objects(batch) => Ok(self.on_object_batch(namespace, name, batch)),
+            PipelineChange::Remove => self.remove_pipeline(namespace, name),
+            PipelineChange::Pause { by } => self.update_pipeline(namespace, name, |pipeline, _| {
+                if by.is_none() && pipeline.paused_by.is_some() {
+                    pipeline.resumed_at = entry.wall;
+                }
+                pipeline.paused_by = by;
+            }),
             PipelineChange::Assign { success, partition } => {
-                self.deployments[namespace].change(name, |pipeline, last_ticket| {
-                    let found = pipeline
-                        .unassigned
-                        .iter()
-                        .position(|candidate| candidate.id == success);
-                    let Some(success) = found.map(|index| pipeline.unassigned.remove(index)) else {
-                        return;
-                    };
-                    let event = TriggerEvent::Success {
-                        upstream: success.upstream,
-                        run: success.run,
-                    };
-                    pipeline.on_event(event, Some(partition), last_ticket);
+                self.update_pipeline(namespace, name, |pipeline, last_ticket| {
+                    pipeline.assign_success(success, partition, last_ticket);
                 })
             }
             PipelineChange::Abandon { ticket } => {
-                self.deployments[namespace].change(name, |pipeline, _| {
+                self.update_pipeline(namespace, name, |pipeline, _| {
                     pipeline.drop_due(Some(RunStatus::Failed), |due| due.ticket == ticket);
                 })
             }
-        };
-        changed.ok_or(PipelineRefusal::NotFound)?;
+        }
+    }
+
+    /// Applies a change that is refused only if the pipeline does not exist.
+    fn update_pipeline(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+        update: impl FnOnce(&mut DeployedPipeline, &mut u64),
+    ) -> Result<Reply, PipelineRefusal> {
+        self.deployments[namespace]
+            .change(name, update)
+            .ok_or(PipelineRefusal::NotFound)?;
         Ok(Reply::Done)
+    }
+
+    fn on_object_batch(&mut self, namespace: &Namespace, name: &str, batch: ObjectBatch) -> Reply {
+        let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
+        let is_applied = self.deployments[namespace].change(name, |pipeline, last_ticket| {
+            pipeline.on_objects(batch, last_ticket, room)
+        });
+        if is_applied == Some(true) {
+            Reply::Done
+        } else {
+            Reply::Dropped
+        }
     }
 
     fn remove_pipeline(
@@ -142,7 +141,7 @@ impl State {
             .remove(name)
             .ok_or(PipelineRefusal::NotFound)?;
         for run in pipeline.queued.keys() {
-            self.cancel_number(*run, "pipeline removed");
+            self.cancel_unless_stopping(*run, "pipeline removed");
         }
         Ok(Reply::Done)
     }
@@ -192,8 +191,9 @@ impl State {
             return Reply::Dropped;
         }
 
-        // The times that find no room stay ahead of `next_time`, and come again in a later tick.
         let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
+        // Only `room` more runs may become due. The schedule stops at the first time that does not
+        // fit, so that a later tick continues from there.
         if let Some((first_waiting, _)) = tick.times.get(room) {
             tick.next_time = Some(*first_waiting);
             tick.times.truncate(room);
@@ -262,17 +262,17 @@ impl State {
             if !state.has_ended() {
                 return Vec::new();
             }
-            pipeline.drop_due(None, |due| due.backfill == Some(id));
+            pipeline.skip_due(|due| due.backfill == Some(id));
             pipeline.active_runs_of_backfill(id).collect()
         });
         for run in stopped.unwrap_or_default() {
-            self.cancel_number(run, &format!("backfill {id} cancelled"));
+            self.cancel_unless_stopping(run, &format!("backfill {id} cancelled"));
         }
         Ok(Reply::Done)
     }
 
     /// Cancels a run on behalf of the state machine, unless it is stopping already.
-    pub(crate) fn cancel_number(&mut self, run: dagmar_common::ids::RunNo, reason: &str) {
+    pub(crate) fn cancel_unless_stopping(&mut self, run: RunNo, reason: &str) {
         let Some(slot) = self.runs.slot(run) else {
             return;
         };

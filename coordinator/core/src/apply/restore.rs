@@ -15,10 +15,12 @@ use crate::state::{RunLocation, State};
 const FENCES_PER_SECOND: u64 = 1 << 16;
 
 impl State {
-    /// Skips the fences that an earlier restore of the same backup may have granted, since it
-    /// started the same epoch. Only for a state that is not replicated yet.
+    /// Advances the fence counter in proportion to the wall time. Two restores of one backup would
+    /// otherwise grant the same fences; this way, the later one starts above all that the earlier
+    /// one can have granted. Only for a state that is not replicated yet.
     pub fn skip_fences_until(&mut self, now: WallTime) {
-        self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_PER_SECOND;
+        let seconds = (now.0 / 1_000_000).unsigned_abs();
+        self.leases.last_fence += seconds * FENCES_PER_SECOND;
     }
 
     /// Makes every earlier index of the history stale, since the old cluster may have archived runs
@@ -26,8 +28,8 @@ impl State {
     pub fn skip_history_until(&mut self, now: WallTime) {
         for namespace in self.namespaces.names() {
             let archived = &mut self.runs.archived[namespace];
-            // No cluster changes its history once every microsecond, so the time exceeds any
-            // position that the old cluster has reached.
+            // A position counts changes to the history. No cluster makes one every microsecond, so
+            // the time in microseconds exceeds any position that the old cluster has reached.
             archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
             archived.forgotten = archived.position;
         }
@@ -61,6 +63,7 @@ impl State {
             "a restore has ended all leases"
         );
 
+        // An expired lease keeps its row, in case its outcome still arrives.
         let expired = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
         for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);

@@ -67,7 +67,8 @@ impl State {
                 Err(refusal) => return Reply::Refused(refusal),
             };
 
-            // An end can be undone only once all its consequences are applied.
+            // The agenda may still hold consequences of the failure, such as skipping the steps
+            // downstream. The restart can undo them only once they are all applied.
             if !state.runs.get(slot).agenda.is_empty() {
                 return Reply::RetryLater;
             }
@@ -82,23 +83,37 @@ impl State {
             };
 
             state.runs.get_mut(slot).retried_by.extend(by.clone());
-            let records = plan.into_records();
-            *units += records.len() as u32;
-            let records = records
-                .into_iter()
-                .map(|(path, record)| (path, record.into()));
-            let added = ImportedSteps {
-                records: records.collect(),
-            };
-            let mut turn = state.turn(slot, entry, out);
-            turn.charge(added.footprint());
-            Arc::make_mut(turn.run.imported.get_or_insert_default())
-                .records
-                .extend(added.records);
-            turn.restart(target);
-            state.enqueue_run(slot);
+            state.restart_with_plan(entry, slot, target, plan, units, out);
             Reply::Done
         })
+    }
+
+    /// Restarts `target`. The records of the plan become imported steps of the run, from which the
+    /// restarted nodes take their earlier results and attempts.
+    fn restart_with_plan(
+        &mut self,
+        entry: EntryContext,
+        slot: u32,
+        target: RestartTarget,
+        plan: RetryPlan,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) {
+        let records = plan.into_records();
+        *units += records.len() as u32;
+        let added = ImportedSteps {
+            records: records
+                .into_iter()
+                .map(|(path, record)| (path, record.into()))
+                .collect(),
+        };
+
+        let mut turn = self.turn(slot, entry, out);
+        turn.charge(added.footprint());
+        let imported = Arc::make_mut(turn.run.imported.get_or_insert_default());
+        imported.records.extend(added.records);
+        turn.restart(target);
+        self.enqueue_run(slot);
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.
@@ -112,6 +127,8 @@ impl State {
         run.check_restartable(target, self.ruleset.entry_units)?;
         let selection = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
         let mut planner = RetryPlanner::new(&run.graph.graph, selection);
+        // Planning takes two passes over the records: the first finds how the steps ended, and the
+        // second collects the records to reuse.
         let entries = run.records_of(self, target);
         for entry in entries.iter() {
             planner.push(entry);

@@ -12,10 +12,10 @@ use crate::state::State;
 use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 
-/// Whether a step has started this run. Children are exempt from the quota: a parent keeps its slot
-/// while it waits, so a child that needed another might never start.
+/// Whether a step has started this run. Children are exempt from the quota: a parent counts towards
+/// it while it waits, so a child that also had to fit might never start.
 fn is_child(run: &RunRow) -> bool {
-    children::link(&run.context.fields, run.generation).is_some()
+    children::parent_of(&run.context.fields, run.generation).is_some()
 }
 
 impl State {
@@ -49,8 +49,9 @@ impl State {
         self.admit_counted(admitted, entry);
     }
 
-    /// The runs that wait for the quota while they hold a pipeline slot that a queued child needs.
-    /// The child's parent may hold the quota, so they start regardless to avoid a deadlock.
+    /// The runs that must start in spite of the quota, to avoid a deadlock. Each holds one of the
+    /// pipeline's `max_runs` slots and waits for the quota, while a child waits for such a slot.
+    /// The child's parent may be the very run that fills the quota.
     pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
         let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));
         if self.runs.quotas.values().all(|runs| runs.queued.is_empty())
@@ -86,6 +87,7 @@ impl State {
             .is_some_and(|limit| counted as u64 >= limit)
     }
 
+    /// Starts the runs and counts them towards the quota, without checking that they fit.
     pub(super) fn admit_counted(&mut self, runs: Vec<RunNo>, entry: EntryContext) {
         for run in runs {
             if let Some(slot) = self.runs.slot(run) {

@@ -43,6 +43,23 @@ impl State {
         self.start_run(entry, submit, content, None, out)
     }
 
+    pub(super) fn on_import(
+        &mut self,
+        entry: EntryContext,
+        import: ImportRun,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        let mut content = b"import\0".to_vec();
+        content.extend_from_slice(&content_digest(&import.submit).0);
+        content.extend_from_slice(&import.steps.digest().0);
+        content.extend_from_slice(&import.generation.to_le_bytes());
+        let imported = Some(Imported {
+            generation: import.generation,
+            steps: import.steps,
+        });
+        self.start_run(entry, import.submit, Digest::of(&content), imported, out)
+    }
+
     /// Starts the run, unless its staged graph is still being validated.
     fn start_run(
         &mut self,
@@ -135,8 +152,9 @@ impl State {
         if generation == 0 {
             self.check_idempotency_key(namespace, &context.fields)?;
         }
-        // The proposer looked the id up in the history. Runs archived since then are covered by the
-        // state's summaries, unless some of those have been dropped too.
+        // The id must be unique among all archived runs. The proposer has searched the history up
+        // to `position`, and the state remembers the runs archived after `forgotten`. If there is a
+        // gap between the two, a run in that gap could have the id.
         if submit.history.position < self.runs.archived[namespace].forgotten {
             return Err(Refusal::StaleHistory);
         }
@@ -153,7 +171,8 @@ impl State {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
 
-        // A run in progress needs its child in order to end, so children are refused later.
+        // A parent needs its child in order to end and free its memory, so a child may fill the
+        // namespace further than other runs may.
         let threshold = if parent.is_some() {
             Threshold::RefuseAll
         } else {
@@ -197,7 +216,7 @@ impl State {
 
     /// Adds a new run to the state, opens its root frame, and admits or queues it.
     fn add_run(&mut self, entry: EntryContext, run: RunRow, out: &mut ApplyOutput) {
-        // Attempts of earlier generations have lower fences.
+        // The attempts of a retry must get higher fences than those of earlier generations.
         self.leases.raise_epoch_to(run.generation);
         let started = RunEvent::RunStarted {
             run: run.number,
@@ -207,6 +226,7 @@ impl State {
         out.effects.push(Effect::Event(started));
 
         let mut turn = self.turn(slot, entry, out);
+        // The root frame is in no composite, so it has no group, no item and no item indices.
         turn.open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
         self.admit_or_queue(slot, entry);
     }
@@ -263,6 +283,7 @@ impl State {
             });
         }
 
+        // Suffixes start at `-2`, or after the highest one in the history.
         let first = submit.history.last_suffix.max(1).saturating_add(1);
         let end = first.saturating_add(self.ruleset.run_id_suffixes.into());
         // The last candidate is derived from the run counter, so it is free unless a user has
@@ -343,10 +364,41 @@ impl State {
                 .ok_or(Refusal::NotStaged),
         }
     }
+
+    pub(super) fn on_stage(&mut self, namespace: &Namespace, chunk: StagedChunk) -> Reply {
+        let room = self.room(namespace, Threshold::RefuseAll);
+        match self.staging[namespace].add(self.time, chunk, self.ruleset.level, room) {
+            Ok(()) => Reply::Done,
+            Err(ChunkError::Full { needed }) => Reply::Refused(
+                self.lack_of_room(namespace, needed, Threshold::RefuseAll)
+                    .into(),
+            ),
+            Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
+        }
+    }
+
+    /// Checks staged graphs for at most `units`, which namespaces share; returns the units left.
+    pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
+        let edges_per_unit = u64::from(self.ruleset.edges_per_unit);
+        let mut edges_left = u64::from(units) * edges_per_unit;
+        let mut pending = Vec::from_iter(
+            self.staging
+                .values_mut()
+                .filter(|staged| staged.has_pending_validation()),
+        );
+        while let Some(staging) = pending.pop() {
+            // What one namespace leaves unused goes to the following ones.
+            let share = edges_left / (pending.len() as u64 + 1);
+            let unused = staging.validate(share);
+            edges_left -= share - unused;
+        }
+        (edges_left / edges_per_unit) as u32
+    }
 }
 
 impl RunRow {
-    /// Maps the next tasks of the graph, which have these classes, to queues. Adds the missing ones.
+    /// Assigns a ready queue to each task that was just added to the graph. `classes` has the
+    /// scheduling class of each of those tasks, in order. Tasks of one class share a queue.
     pub(super) fn add_queues(&mut self, classes: &[ClassNo]) {
         let mut by_class: BTreeMap<ClassNo, u32> = self
             .queues
@@ -354,12 +406,14 @@ impl RunRow {
             .map(|queue| queue.class)
             .zip(0..)
             .collect();
-        let added = classes.iter().map(|class| {
-            *by_class.entry(*class).or_insert_with(|| {
+        let mut added = Vec::with_capacity(classes.len());
+        for class in classes {
+            let queue = by_class.entry(*class).or_insert_with(|| {
                 self.queues.push(ReadyQueue::new(*class));
                 self.queues.len() as u32 - 1
-            })
-        });
+            });
+            added.push(*queue);
+        }
         self.queue_of = self.queue_of.iter().copied().chain(added).collect();
     }
 }
@@ -381,6 +435,8 @@ fn submission_footprint(
     footprint::RUN + tag.len() as u64 + context + parameters + steps
 }
 
+/// A run that has done nothing yet. The caller fills in the rest of the submission, such as the
+/// namespace and the context.
 fn new_run(
     number: RunNo,
     id: RunId,
@@ -461,52 +517,4 @@ pub(super) fn content_digest(submit: &SubmitRun) -> Digest {
     bytes.extend_from_slice(&submit.parameters.digest().0);
     bytes.extend_from_slice(submit.run.as_str().as_bytes());
     Digest::of(&bytes)
-}
-
-impl State {
-    pub(super) fn on_import(
-        &mut self,
-        entry: EntryContext,
-        import: ImportRun,
-        out: &mut ApplyOutput,
-    ) -> Reply {
-        let mut content = b"import\0".to_vec();
-        content.extend_from_slice(&content_digest(&import.submit).0);
-        content.extend_from_slice(&import.steps.digest().0);
-        content.extend_from_slice(&import.generation.to_le_bytes());
-        let imported = Some(Imported {
-            generation: import.generation,
-            steps: import.steps,
-        });
-        self.start_run(entry, import.submit, Digest::of(&content), imported, out)
-    }
-
-    pub(super) fn on_stage(&mut self, namespace: &Namespace, chunk: StagedChunk) -> Reply {
-        let room = self.room(namespace, Threshold::RefuseAll);
-        match self.staging[namespace].add(self.time, chunk, self.ruleset.level, room) {
-            Ok(()) => Reply::Done,
-            Err(ChunkError::Full { needed }) => Reply::Refused(
-                self.lack_of_room(namespace, needed, Threshold::RefuseAll)
-                    .into(),
-            ),
-            Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
-        }
-    }
-
-    /// Checks staged graphs for at most `units`, which namespaces share; returns the units left.
-    pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
-        let per_unit = u64::from(self.ruleset.edges_per_unit);
-        let mut remaining = u64::from(units) * per_unit;
-        let mut pending = Vec::from_iter(
-            self.staging
-                .values_mut()
-                .filter(|staged| staged.has_pending_validation()),
-        );
-        while let Some(staging) = pending.pop() {
-            // What one namespace leaves unused goes to the following ones.
-            let share = remaining / (pending.len() as u64 + 1);
-            remaining -= share - staging.validate(share);
-        }
-        (remaining / per_unit) as u32
-    }
 }

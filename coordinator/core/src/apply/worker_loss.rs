@@ -19,10 +19,20 @@ use crate::state::lease::LeaseRow;
 use crate::state::run::ReadyQueue;
 use crate::state::worker::Readiness;
 
+/// A live lease of a worker, as it was when `snapshot_leases` listed it.
+pub(super) struct LeaseSnapshot {
+    pub fence: Fence,
+    /// Whether the lease occupied CPUs. Otherwise it was prefetched, and waited for them. Unless the
+    /// worker says otherwise, only a charged lease is assumed to have started.
+    pub is_charged: bool,
+}
+
 impl State {
-    /// Ends the leases whose worker has been disconnected for their `lost_after` of log time; with
-    /// the last one the worker is lost. Dropped if it is too early or the entry lacks the units for
-    /// all leases: the leader retries, and the command comes first in a later entry.
+    /// Ends each lease of a suspended worker whose `lost_after` has elapsed in log time. Once no
+    /// lease is left, the worker is lost.
+    ///
+    /// The command is dropped if it comes too early, or if the entry has too few units of work left
+    /// to end all those leases. The leader then proposes it again.
     pub(super) fn on_worker_lost(
         &mut self,
         entry: EntryContext,
@@ -41,14 +51,16 @@ impl State {
         };
 
         let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
-        let mut expired = self.leases_with_charge(worker);
-        expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
+        let mut expired = self.snapshot_leases(worker);
+        expired.retain(|lease| has_elapsed(self.lost_after(worker, lease.fence)));
         let count = expired.len() as u32;
-        let loses_all = expired.len() as u32 == row.leases;
+        let loses_all = count == row.leases;
         // The first command of an entry always fits, or a large worker could never be lost.
-        let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
+        // `apply_command` has already counted one unit for this command.
+        let is_first_command = *units <= 1;
+        let fits_entry = is_first_command || *units + count <= self.ruleset.entry_units;
         let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
-        if is_early || !has_capacity {
+        if is_early || !fits_entry {
             return Reply::Dropped;
         }
 
@@ -60,16 +72,15 @@ impl State {
 
         let started: BTreeSet<_> = started.iter().collect();
         let unsent: BTreeSet<_> = unsent.iter().collect();
-        for (fence, is_charged) in expired {
+        for LeaseSnapshot { fence, is_charged } in expired {
             // A trial not known to have started is not blamed for the loss of its worker.
-            let unsent = unsent.contains(&fence);
-            let is_crash = started.contains(&fence) && !unsent;
-            let may_have_started = is_charged && !unsent;
-            let started = is_crash || may_have_started;
+            let is_unsent = unsent.contains(&fence);
+            let is_crash = started.contains(&fence) && !is_unsent;
+            let may_have_started = is_charged && !is_unsent;
 
             // After `lost_after` every exclusive process has stopped by itself.
             let loss = LeaseLoss {
-                started,
+                started: is_crash || may_have_started,
                 is_crash,
                 may_run_for: None,
             };
@@ -78,17 +89,19 @@ impl State {
         Reply::Done
     }
 
-    /// Lists the worker's leases, and whether each occupies CPUs. Without better knowledge, a lease
-    /// with CPUs counts as started and one prefetched does not. Collected first, because ending
-    /// one lease gives its CPUs to the next.
-    pub(super) fn leases_with_charge(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
+    /// Lists the worker's leases. Call this before ending any of them: ending a lease gives its
+    /// CPUs to the next one, which would then look as if it had started.
+    pub(super) fn snapshot_leases(&self, worker: WorkerNo) -> Vec<LeaseSnapshot> {
         let is_charged = |fence| {
             self.leases
                 .live(fence)
                 .is_some_and(|lease| lease.is_charged)
         };
         self.leases_of(worker)
-            .map(|fence| (fence, is_charged(fence)))
+            .map(|fence| LeaseSnapshot {
+                fence,
+                is_charged: is_charged(fence),
+            })
             .collect()
     }
 
@@ -108,7 +121,13 @@ impl State {
             return Reply::Dropped;
         }
 
-        let charged = self.charged_leases(worker, &returned);
+        // A worker sends its supervisor more trials than can run at once, and returns all of them
+        // as started if the supervisor dies. Only those with CPUs can have caused that crash.
+        let charged = if returned.iter().any(|lease| lease.started) {
+            self.charged_leases(worker)
+        } else {
+            BTreeSet::new()
+        };
         for ReturnedLease {
             fence,
             started,
@@ -117,7 +136,8 @@ impl State {
         {
             let own_lease = self.leases.live(fence).filter(|row| row.worker == worker);
             if let Some(lease) = own_lease {
-                // The worker returned it unstarted without a recall, so it cannot start it now.
+                // A worker that gives a lease back unasked and unstarted cannot run the trial at
+                // the moment, so the trial should not be granted again at once.
                 let backs_off = !started && !lease.is_recalled;
                 let is_crash = started && charged.contains(&fence);
                 let expiry = match staging_failure.as_deref() {
@@ -131,23 +151,18 @@ impl State {
                 self.expire_lease(entry, fence, expiry, out);
             }
 
-            // Acknowledged in both cases, so that the worker stops repeating it.
+            // Acknowledge even a lease that has ended already, or the worker keeps returning it.
             out.effects.push(Effect::Recorded { worker, fence });
         }
         Reply::Done
     }
 
-    /// The leases of `worker` that occupied CPUs. A supervisor is sent more than it can run, and
-    /// all are returned as started when it dies, but only these can have caused the crash.
-    fn charged_leases(&self, worker: WorkerNo, returned: &[ReturnedLease]) -> BTreeSet<Fence> {
-        if !returned.iter().any(|lease| lease.started) {
-            return BTreeSet::new();
-        }
-        let held = self
-            .leases_with_charge(worker)
+    fn charged_leases(&self, worker: WorkerNo) -> BTreeSet<Fence> {
+        self.snapshot_leases(worker)
             .into_iter()
-            .filter(|(_, is_charged)| *is_charged);
-        held.map(|(fence, _)| fence).collect()
+            .filter(|lease| lease.is_charged)
+            .map(|lease| lease.fence)
+            .collect()
     }
 
     /// Ends a lease without an outcome. The trial may still be recorded under its fence.
@@ -211,8 +226,8 @@ impl State {
         }
     }
 
-    /// Restores an expired lease of the worker, with CPUs if any are free. A worker's leases are
-    /// linked in the order of their fences, so the fence must be above all that it has.
+    /// Gives an expired lease back to its worker, with CPUs if any are free. Returns whether the
+    /// worker now holds the lease.
     pub(super) fn reacquire_lease(
         &mut self,
         entry: EntryContext,
@@ -230,20 +245,23 @@ impl State {
         }
 
         let row = self.workers.get(worker);
-        let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
+        // A worker's leases form a list in the order of their fences, which grows only at its end.
+        let can_append = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
         let Some(lease) = self.leases.get(fence) else {
             return false;
         };
         let class = &self.scheduler.classes[lease.class];
         // Another trial may have taken its slot in the pool, or the quota, by now.
-        let may_share = self.may_lease(lease.class)
+        let is_allowed = self.may_lease(lease.class)
             && row.namespaces.contains(&class.namespace)
             && self.is_compatible(row, class);
-        let has_cpus = row.first_prefetched == 0 && class.free_slots(row) > 0;
+        // Free CPUs go to the prefetched leases first, because they are earlier in the list.
+        let has_prefetched = row.first_prefetched != 0;
+        let has_cpus = !has_prefetched && class.free_slots(row) > 0;
         // A queued lease can wait only for CPUs, not for other resources.
         let may_queue = class.placement.amounts.is_empty();
-        if !has_capacity
-            || !may_share
+        if !can_append
+            || !is_allowed
             || !(has_cpus || may_queue)
             || !self.can_reacquire(worker, fence)
         {

@@ -14,6 +14,7 @@ use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::Span;
 use dagmar_common::usage::Enforcement;
 
+use super::worker_loss::LeaseSnapshot;
 use crate::command::WorkerHello;
 use crate::effect::{ApplyOutput, Effect, Reply};
 use crate::rules::EntryContext;
@@ -30,8 +31,11 @@ struct WorkerRestart<'a> {
 }
 
 impl State {
-    /// Suspends every worker until it is ready under this leader, and re-emits the effects that
-    /// hellos do not restore.
+    /// Starts a new leader epoch. A worker counts as ready only in the epoch in which it became
+    /// ready, so this suspends every worker.
+    ///
+    /// Also repeats the `Archive` and `Decide` effects, which the previous leader may not have
+    /// performed. Lost messages to workers are made up for by their hellos.
     pub(super) fn on_leader_up(
         &mut self,
         entry: EntryContext,
@@ -41,7 +45,8 @@ impl State {
         self.ruleset = ruleset;
         let previous = self.leader_epoch;
         for worker in &mut self.workers.rows {
-            // The worker has been suspended since the previous `LeaderUp`.
+            // This worker never became ready under the previous leader. Store when its suspension
+            // began, or each change of leader would postpone the loss of its leases.
             if worker.readiness == Readiness::Ready && worker.leader_epoch != previous.number {
                 worker.readiness = Readiness::Suspended {
                     since: previous.since,
@@ -68,7 +73,7 @@ impl State {
     }
 
     /// Whether the certificate is this worker's, is still valid, and allows what the hello claims.
-    pub(super) fn admits(&self, hello: &WorkerHello) -> bool {
+    pub(super) fn is_hello_authorized(&self, hello: &WorkerHello) -> bool {
         let Some(certificate) = &hello.certificate else {
             return true;
         };
@@ -110,11 +115,15 @@ impl State {
         row.protocol_version = hello.protocol_version;
         row.certificate = hello.certificate;
 
-        let terminates_at = if is_newer { None } else { row.terminates_at() };
+        // In a hello, `LIFETIME` is the time that the worker had left when it started. The state
+        // stores the log time of its termination instead. A worker repeats the same amount whenever
+        // it reconnects, so only the first hello of an incarnation sets that time.
+        let known_termination = if is_newer { None } else { row.terminates_at() };
         let mut resources = hello.resources;
-        for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
-            // A reconnecting worker repeats the lifetime that it had left at its start.
-            *time = terminates_at.unwrap_or(entry.now + Span(*time)).0;
+        for (_, amount) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
+            let time_left = Span(*amount);
+            let terminates_at = known_termination.unwrap_or(entry.now + time_left);
+            *amount = terminates_at.0;
         }
 
         row.resources = resources.into();
@@ -155,11 +164,12 @@ impl State {
             .iter()
             .map(|held| (held.fence, held.state))
             .collect();
-        for (fence, is_charged) in self.leases_with_charge(worker) {
+        for LeaseSnapshot { fence, is_charged } in self.snapshot_leases(worker) {
             let loss = match held.get(&fence) {
                 // The outcome follows on the stream.
                 Some(LeaseState::Finished) if restart.is_in_process => continue,
                 held if restart.is_in_process => in_process_loss(held.copied(), is_charged),
+                // The new incarnation has taken the trial over.
                 Some(_) => continue,
                 // The worker would list the trial if it had started.
                 None if restart.has_intact_records => LeaseLoss {
@@ -281,26 +291,7 @@ impl State {
             self.scheduler.classes[class].reserved = None;
         }
     }
-}
 
-/// The loss of a lease of the in-process worker. The previous process died and its trials were
-/// killed before this one started, so there is nothing to wait for.
-fn in_process_loss(held: Option<LeaseState>, was_charged: bool) -> LeaseLoss {
-    let (started, is_crash) = match held {
-        Some(LeaseState::Running) => (true, true),
-        Some(LeaseState::Queued) => (true, was_charged),
-        // A user ended that process, or the host restarted: no trial's fault.
-        Some(LeaseState::Gone) => (true, false),
-        Some(LeaseState::Finished) | None => (false, false),
-    };
-    LeaseLoss {
-        started,
-        is_crash,
-        may_run_for: None,
-    }
-}
-
-impl State {
     /// Recalls the worker's leases that have not started; running trials finish.
     pub(super) fn on_drain(
         &mut self,
@@ -315,7 +306,7 @@ impl State {
         self.scheduler.candidates.insert(worker);
         if enabled {
             self.unreserve_worker(worker);
-            for (fence, _) in self.leases_with_charge(worker) {
+            for LeaseSnapshot { fence, .. } in self.snapshot_leases(worker) {
                 self.recall_lease(fence, out);
             }
         }
@@ -342,11 +333,11 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let certified = self.scoped_worker_id(worker);
+        let id_in_certificate = self.scoped_worker_id(worker);
         let Some(worker) = self.worker_no(worker) else {
             return Reply::Dropped;
         };
-        Arc::make_mut(&mut self.members).revoke_worker_certificate(certified, entry.now);
+        Arc::make_mut(&mut self.members).revoke_worker_certificate(id_in_certificate, entry.now);
         if self.workers.get(worker).readiness != Readiness::Removed {
             self.remove_worker(entry, worker, units, out);
         }
@@ -383,10 +374,10 @@ impl State {
     ) {
         *units += self.workers.get(worker).leases;
         self.unreserve_worker(worker);
-        for (fence, started) in self.leases_with_charge(worker) {
+        for LeaseSnapshot { fence, is_charged } in self.snapshot_leases(worker) {
             let may_run_for = Some(self.lost_after(worker, fence));
             let loss = LeaseLoss {
-                started,
+                started: is_charged,
                 is_crash: false,
                 may_run_for,
             };
@@ -417,8 +408,28 @@ impl State {
                 self.remove_worker(entry, worker, units, out);
             }
         }
+        // The old cluster may have started exclusive processes and granted fences after the backup.
+        // Wait for those processes to stop, and continue above those fences.
         self.lost_processes.unknown_until = Some(entry.now + self.ruleset.lost_after_min);
         self.leases.advance_epoch();
         Reply::Done
+    }
+}
+
+/// The loss of a lease of the in-process worker. The previous process died and its trials were
+/// killed before this one started, so there is nothing to wait for.
+fn in_process_loss(held: Option<LeaseState>, was_charged: bool) -> LeaseLoss {
+    let (started, is_crash) = match held {
+        Some(LeaseState::Running) => (true, true),
+        // The trial may have been running at the crash, but only if it had CPUs.
+        Some(LeaseState::Queued) => (true, was_charged),
+        // A user ended that process, or the host restarted: no trial's fault.
+        Some(LeaseState::Gone) => (true, false),
+        Some(LeaseState::Finished) | None => (false, false),
+    };
+    LeaseLoss {
+        started,
+        is_crash,
+        may_run_for: None,
     }
 }

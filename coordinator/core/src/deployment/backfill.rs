@@ -104,7 +104,8 @@ impl Backfill {
             .saturating_add(1)
     }
 
-    /// Opens the next partition that the filter selects, if the limit allows another run.
+    /// Opens the next partition that the filter selects, if `max_runs` allows another run. Marks
+    /// the backfill as finished if no partition is left and none is open.
     pub(super) fn open_next<'a>(
         &mut self,
         latest: impl Fn(PartitionNo) -> Option<&'a PipelineRun>,

@@ -55,9 +55,9 @@ pub struct Activation {
     pub settings: PipelineSettings,
     /// The pipelines that its steps start.
     pub children: Vec<String>,
-    /// The first time of the schedule from now on. An unchanged schedule keeps its own.
+    /// The first time of the schedule from now on. Ignored if the schedule has not changed.
     pub next_time: Option<WallTime>,
-    /// The objects that exist below the watched URL. An unchanged URL keeps its own watch.
+    /// The objects that exist below the watched URL. Ignored if the URL has not changed.
     pub objects: Option<ObjectWatch>,
 }
 
@@ -73,6 +73,7 @@ pub enum NewVersion {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ScheduleTick {
     pub version: u32,
+    /// The pipeline's `next_time` as the proposer saw it.
     pub previous_next_time: Option<WallTime>,
     /// The times that get a run, each with the last partition that was complete then.
     pub times: Vec<(WallTime, Option<PartitionNo>)>,

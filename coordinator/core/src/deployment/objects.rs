@@ -18,8 +18,9 @@ use super::{DeployedPipeline, PipelineChange, TriggerEvent};
 const CLOCK_MARGIN: Span = Span::from_secs(15 * 60);
 /// How long after its modification time an object may first appear in a listing. S3 dates a
 /// multipart upload by its start.
-const MEMORY: Span = Span::from_secs(7 * 24 * 3_600);
-/// The most ids in a baseline, which is part of one command.
+const LISTING_DELAY_MAX: Span = Span::from_secs(7 * 24 * 3_600);
+/// The most ids in a baseline: the watch with the objects that exist at a deploy. It has to fit
+/// into one command.
 const BASELINE_MAX: usize = 20_000;
 const BATCH_OBJECTS_MAX: usize = 64;
 /// The bits of an id that hold the hash. The 40 above them hold seconds since 1970.
@@ -53,7 +54,8 @@ pub struct ObjectBatch {
     pub since: WallTime,
 }
 
-/// The URL of `on.objects`, split at the placeholder of the partition.
+/// The URL of `on.objects`, split at the placeholder of the partition. For example,
+/// `s3://b/in/d=${day}/_OK` has the directory `s3://b/in/`, and `d=` and `/_OK` around the key.
 #[derive(Clone, Debug)]
 pub struct ObjectPattern<'a> {
     url: &'a str,
@@ -72,6 +74,7 @@ impl ObjectId {
         ObjectId(Self::first_at(modified).0 | hash)
     }
 
+    /// The lowest id of an object that was modified in the same second as `time`.
     fn first_at(time: WallTime) -> Self {
         let seconds = (time.0 / 1_000_000).clamp(0, (1 << (u128::BITS - HASH_BITS)) - 1);
         ObjectId((seconds as u128) << HASH_BITS)
@@ -84,8 +87,9 @@ impl ObjectId {
 }
 
 impl ObjectWatch {
-    /// A watch that starts at `now`. It is complete once it has been [given](Self::with_existing)
-    /// the objects that it takes for new.
+    /// A watch for a deploy at `now`. It reaches a little into the past, in case the bucket's clock
+    /// is behind. Existing objects from that margin count as new until they are passed to
+    /// [`Self::with_existing`].
     pub fn starting_at(now: WallTime) -> Self {
         ObjectWatch {
             since: now.minus(CLOCK_MARGIN),
@@ -149,14 +153,13 @@ impl<'a> ObjectPattern<'a> {
     /// The object at `path` below the directory; None if the path does not match.
     pub fn select(&self, path: &str, id: ObjectId) -> Option<NewObject> {
         let partition = match (&self.calendar, self.around_key) {
-            (Some(calendar), Some((before, after))) => Some(leading_partition(
-                calendar,
-                path.strip_prefix(before)?,
-                after,
-            )?),
-            (calendar, _) => calendar
-                .as_ref()
-                .map(|calendar| calendar.last_complete(id.modified())),
+            (Some(calendar), Some((before, after))) => {
+                let from_key = path.strip_prefix(before)?;
+                Some(leading_partition(calendar, from_key, after)?)
+            }
+            // The path names no partition, so the modification time decides.
+            (Some(calendar), None) => Some(calendar.last_complete(id.modified())),
+            (None, _) => None,
         };
 
         let separator = if self.directory.ends_with('/') {
@@ -200,7 +203,7 @@ impl<'a> ObjectPattern<'a> {
                 .as_ref()
                 .map(|calendar| calendar.partitioning().period),
             objects: objects.to_vec(),
-            since: newest.min(now).minus(MEMORY),
+            since: newest.min(now).minus(LISTING_DELAY_MAX),
         })
     }
 }
@@ -283,7 +286,8 @@ impl DeployedPipeline {
             self.on_event(TriggerEvent::Object(url), partition, last_ticket);
         }
 
-        // Otherwise the objects that found no room could become too old to count as new.
+        // Advance `since` only after a complete batch. Objects that found no room could otherwise
+        // become too old to count as new.
         if is_complete {
             watch.forget_before(batch.since);
         }

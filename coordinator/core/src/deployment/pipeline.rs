@@ -33,8 +33,9 @@ pub struct DeployedPipeline {
     pub resumed_at: WallTime,
     /// The first scheduled time that has not been handled.
     pub next_time: Option<WallTime>,
-    /// The leader's clock when it last handled the schedule. If `next_time` is not after it, the
-    /// schedule is behind: its times were seen in time, and wait for room.
+    /// The leader's clock when it last handled the schedule. If `next_time` is not after this, the
+    /// schedule is *behind*: the leader saw that time come, but the namespace had no room for
+    /// another due run. Such times are delayed rather than missed.
     pub handled_until: WallTime,
     /// The period by which `partitions` is numbered. It outlasts versions without partitions.
     pub period: Option<Period>,
@@ -116,7 +117,8 @@ impl LatestResults {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PartitionRow {
     pub met: MetConditions,
-    /// Whether the conditions under `on` have had their one run, or no longer need it.
+    /// Whether further events are ignored, because the conditions under `on` have made a run due
+    /// already, or because another run has completed the partition.
     pub is_triggered: bool,
     pub latest: Option<PipelineRun>,
 }
@@ -164,7 +166,7 @@ pub struct DueRun {
     pub backfill: Option<u64>,
 }
 
-/// What admission knows about a run.
+/// A run that is active or queued in its pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct AdmittedRun {
     pub id: RunId,
@@ -176,6 +178,7 @@ pub(crate) struct AdmittedRun {
 }
 
 impl MetConditions {
+    /// Records an event, and returns its kind.
     fn add(&mut self, event: TriggerEvent) -> TriggerKind {
         match event {
             TriggerEvent::Time(time) => {
@@ -273,14 +276,7 @@ impl DeployedPipeline {
 
     /// Whether runs, events or backfills depend on the numbering of the partitions.
     pub(crate) fn is_busy(&self) -> bool {
-        !(self.active.is_empty()
-            && self.queued.is_empty()
-            && self.due.is_empty()
-            && self.unassigned.is_empty())
-            || self
-                .backfills
-                .values()
-                .any(|backfill| !backfill.state.has_ended())
+        self.run_count() > 0 || self.due_count() > 0
     }
 
     /// Records an event, and makes a run due if that was the last missing condition. With
@@ -316,6 +312,22 @@ impl DeployedPipeline {
         }
     }
 
+    /// Counts the unassigned success `id` for a partition, unless it has been assigned already.
+    pub(crate) fn assign_success(
+        &mut self,
+        id: u64,
+        partition: PartitionNo,
+        last_ticket: &mut u64,
+    ) {
+        let Some(index) = self.unassigned.iter().position(|success| success.id == id) else {
+            return;
+        };
+        let UnassignedSuccess { upstream, run, .. } = self.unassigned.remove(index);
+        let event = TriggerEvent::Success { upstream, run };
+        self.on_event(event, Some(partition), last_ticket);
+    }
+
+    /// A time or an object fires at once. Successes are collected until every upstream has one.
     fn fire_without_partition(
         &mut self,
         event: TriggerEvent,
@@ -434,14 +446,9 @@ impl DeployedPipeline {
             .collect()
     }
 
-    /// Makes the next partitions of the backfills due, and forgets old ended backfills. Without
-    /// `room` for due runs, each backfill continues with one partition at a time.
-    pub(crate) fn advance_backfills(
-        &mut self,
-        last_ticket: &mut u64,
-        kept: usize,
-        mut room: usize,
-    ) {
+    /// Makes the next partitions of the backfills due. Without `room` for due runs, each backfill
+    /// continues with one partition at a time.
+    pub(crate) fn advance_backfills(&mut self, last_ticket: &mut u64, mut room: usize) {
         let latest = |number| {
             self.partitions
                 .get(&number)
@@ -463,22 +470,25 @@ impl DeployedPipeline {
                 });
             }
         }
-
-        let is_closed = |backfill: &Backfill| backfill.state.has_ended() && backfill.open == 0;
-        let mut excess = self
-            .backfills
-            .values()
-            .filter(|backfill| is_closed(backfill))
-            .count();
-        self.backfills.retain(|_, backfill| {
-            let is_dropped = excess > kept && is_closed(backfill);
-            excess -= usize::from(is_dropped);
-            !is_dropped
-        });
     }
 
-    /// Drops the pending work before the first partition, which a new version may have moved. It
-    /// could never start, and would hold up everything behind it.
+    /// Keeps only the newest `kept` of the backfills that have ended and have no run left.
+    pub(crate) fn forget_old_backfills(&mut self, kept: usize) {
+        let old: Vec<u64> = self
+            .backfills
+            .values()
+            .rev()
+            .filter(|backfill| backfill.state.has_ended() && backfill.open == 0)
+            .skip(kept)
+            .map(|backfill| backfill.id)
+            .collect();
+        for id in old {
+            self.backfills.remove(&id);
+        }
+    }
+
+    /// A new version may have a later first partition. Drops the due runs before it and moves the
+    /// backfills up to it, because such runs could never start and would hold up all others.
     pub(crate) fn skip_removed_partitions(&mut self) {
         let Some(first) = self
             .settings
@@ -488,9 +498,7 @@ impl DeployedPipeline {
         else {
             return;
         };
-        self.drop_due(None, |due| {
-            due.partition.is_some_and(|number| number < first)
-        });
+        self.skip_due(|due| due.partition.is_some_and(|number| number < first));
         for backfill in self.backfills.values_mut() {
             if backfill.state.has_ended() {
                 continue;
@@ -504,6 +512,11 @@ impl DeployedPipeline {
     pub(crate) fn take_due(&mut self, ticket: u64) -> Option<DueRun> {
         self.due
             .remove(self.due.iter().position(|due| due.ticket == ticket)?)
+    }
+
+    /// Drops due runs, which their backfills count as skipped.
+    pub(crate) fn skip_due(&mut self, is_skipped: impl Fn(&DueRun) -> bool) {
+        self.drop_due(None, is_skipped);
     }
 
     /// Drops due runs. For their backfills they count as ended with `status`, or as skipped.
@@ -549,7 +562,8 @@ impl DeployedPipeline {
             row.met = MetConditions::default();
         }
 
-        // A queued run that was cancelled must not hide the result of the one before it.
+        // A newer run may have been cancelled while it was queued behind this one. The result of
+        // the partition is then that of this run, although it is older.
         let is_cancelled = row
             .latest
             .as_ref()
@@ -558,18 +572,19 @@ impl DeployedPipeline {
             row.latest = Some(run.clone());
         }
 
-        let unwanted: Vec<u64> = self
+        // Another due run of this partition is unnecessary if its backfill would no longer select
+        // the partition or, for a triggered run, if the partition is complete.
+        let satisfied_backfills: Vec<u64> = self
             .backfills
             .values()
             .filter(|backfill| !backfill.plan.filter.selects(Some(&run)))
             .map(|backfill| backfill.id)
             .collect();
-        self.drop_due(None, |due| {
-            due.partition == Some(number)
-                && due
-                    .backfill
-                    .map_or(is_complete, |id| unwanted.contains(&id))
-        });
+        let is_unnecessary = |due: &DueRun| match due.backfill {
+            Some(id) => satisfied_backfills.contains(&id),
+            None => is_complete,
+        };
+        self.skip_due(|due| due.partition == Some(number) && is_unnecessary(due));
     }
 
     /// Releases the slot of a run that has ended. None if the run is not of this pipeline.

@@ -1,6 +1,7 @@
 //! The leader's part: reading the clock and the calendar, and turning due runs into submissions.
 //!
-//! The queries copy little, because they run on the thread of the state. Planning happens outside.
+//! The queries run on the thread of the state, so they only copy what is needed into a
+//! [`TriggerWork`] or a [`Launch`]. Schedules and calendars are then evaluated on that copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,7 +82,8 @@ impl NamespaceView<'_> {
     fn trigger_work_of(self, name: &Arc<str>, now: WallTime) -> Option<TriggerWork> {
         let pipeline = self.deployments().get(name)?;
         let next_time = pipeline.next_time.filter(|time| {
-            // One tick records that the schedule is behind. Further ones would change nothing.
+            // An earlier tick has seen this time, but had no room for its run. Until there is room,
+            // another tick would change nothing.
             let awaits_room = *time <= pipeline.handled_until && self.trigger_room(name) == 0;
             let is_due = *time <= now && pipeline.paused_by.is_none() && !awaits_room;
             is_due || pipeline.was_handled_ahead_of(now)
@@ -173,6 +175,7 @@ impl TriggerWork {
             } else {
                 self.tick(&schedule, first, now)
             };
+            // Both kinds of tick leave the partitions of their times open.
             for (time, number) in tick.times.iter_mut() {
                 *number = partition(*time);
             }
@@ -185,8 +188,8 @@ impl TriggerWork {
             .collect())
     }
 
-    /// Continues a schedule that is behind. Its times were not missed, so each gets its run however
-    /// old it is, except for those that a pause has skipped.
+    /// Continues a schedule that stopped at `first` for lack of room for due runs. Its times were
+    /// not missed, so each gets its run however old it is, unless a pause has skipped it.
     fn delayed_tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
         let was_paused = self.resumed_at > self.handled_until;
         let until = if was_paused {
@@ -195,7 +198,7 @@ impl TriggerWork {
             now
         };
 
-        let mut upcoming = schedule.times_after(first.minus(Span(1))).peekable();
+        let mut upcoming = schedule.times_after(just_before(first)).peekable();
         let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= until));
         let times = due.take(TIMES_MAX).map(|time| (time, None)).collect();
         ScheduleTick {
@@ -208,6 +211,8 @@ impl TriggerWork {
         }
     }
 
+    /// Handles the scheduled times from `first` up to `now`. With `catch_up`, every time within
+    /// that window gets a run. Without it, only the latest time does.
     fn tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
         let catch_up = self
             .settings
@@ -215,9 +220,9 @@ impl TriggerWork {
             .schedule
             .as_ref()
             .and_then(|schedule| schedule.catch_up);
-        // `times_after` excludes its argument, so step back a microsecond to include it.
-        let just_before = |time: WallTime| time.minus(Span(1));
-        let oldest = first.max(now.minus(catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME)));
+        let window = catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME);
+        let oldest = first.max(now.minus(window));
+        // If a clock was ahead, `first` is in the future, and the schedule goes back to `now`.
         let mut upcoming = schedule
             .times_after(just_before(oldest).min(now))
             .peekable();
@@ -226,30 +231,43 @@ impl TriggerWork {
             Some(_) => due.take(TIMES_MAX).collect(),
             None => due.last().into_iter().collect(),
         };
-        // The earlier times get no run. Report them as missed, unless a pause has skipped them.
-        let started = times.first().copied().unwrap_or(now);
-        let missed: Vec<WallTime> = if first < started {
-            let since = schedule.times_after(just_before(first).max(self.resumed_at));
-            since
-                .take_while(|time| *time < started)
-                .take(TIMES_MAX)
-                .collect()
-        } else {
-            Vec::new()
-        };
+        let missed_until = times.first().copied().unwrap_or(now);
 
         ScheduleTick {
             version: self.version,
             previous_next_time: Some(first),
             times: times.into_iter().map(|time| (time, None)).collect(),
-            missed: missed.first().map(|earliest| MissedTimes {
-                first: *earliest,
-                count: missed.len() as u32,
-            }),
+            missed: self.missed_times(schedule, first, missed_until),
             until: now,
             next_time: upcoming.next(),
         }
     }
+
+    /// The scheduled times in `first..end`, except for those that a pause has skipped.
+    fn missed_times(
+        &self,
+        schedule: &Schedule,
+        first: WallTime,
+        end: WallTime,
+    ) -> Option<MissedTimes> {
+        if first >= end {
+            return None;
+        }
+        let missed: Vec<WallTime> = schedule
+            .times_after(just_before(first).max(self.resumed_at))
+            .take_while(|time| *time < end)
+            .take(TIMES_MAX)
+            .collect();
+        Some(MissedTimes {
+            first: *missed.first()?,
+            count: missed.len() as u32,
+        })
+    }
+}
+
+/// One microsecond before `time`, so that `Schedule::times_after` includes `time` itself.
+fn just_before(time: WallTime) -> WallTime {
+    time.minus(Span(1))
 }
 
 impl Launch {
@@ -269,7 +287,7 @@ impl Launch {
             backfill,
         } = self.due.clone();
 
-        let mut suffix = None;
+        let mut partition_suffix = None;
         match (graph.settings.calendar()?.zip(partition), &met.object) {
             (Some((calendar, number)), _) => {
                 set_parameter(
@@ -277,7 +295,7 @@ impl Launch {
                     &calendar.partitioning().name,
                     &calendar.key(number),
                 );
-                suffix = Some(calendar.short_key(number));
+                partition_suffix = Some(calendar.short_key(number));
             }
             (None, Some(url)) => {
                 set_parameter(submission, OBJECT_PARAMETER, url);
@@ -290,8 +308,8 @@ impl Launch {
         }
 
         let schedule = graph.settings.cluster_schedule()?.zip(met.scheduled_time);
-        if let Some(suffix) = suffix.or(schedule.map(|(schedule, time)| schedule.format_time(time)))
-        {
+        let time_suffix = schedule.map(|(schedule, time)| schedule.format_time(time));
+        if let Some(suffix) = partition_suffix.or(time_suffix) {
             submission.run = RunId::new(&format!("{}-{suffix}", self.name));
         }
 

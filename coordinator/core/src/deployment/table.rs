@@ -20,7 +20,8 @@ pub struct Deployments {
     index: DeploymentIndex,
 }
 
-/// The stored part. A frozen copy shares the pipelines.
+/// The part of the table that snapshots store. Each pipeline is in an `Arc`, so that
+/// [`Deployments::freeze`] need not copy it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DeploymentRows {
     pub pipelines: BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
@@ -142,8 +143,9 @@ impl Deployments {
         self.index.queued
     }
 
-    /// The due runs that schedules, objects and backfills may add. These can wait at their sources,
-    /// so they leave half of the limit to upstream successes, which cannot.
+    /// How many more runs schedules, objects and backfills may make due. They may fill only half of
+    /// the limit, because their events can be picked up later. The other half is kept for upstream
+    /// successes, which must be recorded when they happen.
     pub(crate) fn shared_room(&self, ruleset: &Ruleset) -> usize {
         (ruleset.due_runs as usize / 2).saturating_sub(self.index.due)
     }
@@ -151,27 +153,32 @@ impl Deployments {
     /// The scheduled times or objects that a pipeline accepts now. It can always have one due run, so
     /// the backlog of one pipeline does not stop the others.
     pub(crate) fn trigger_room(&self, name: &str, ruleset: &Ruleset) -> usize {
-        self.shared_room(ruleset)
-            .max(usize::from(!self.has_triggered_runs(name)))
+        let room = self.shared_room(ruleset);
+        if self.has_trigger_backlog(name) {
+            room
+        } else {
+            room.max(1)
+        }
     }
 
-    /// Whether the success of one more run of a pipeline is certain to find room. `is_due`: that run
-    /// is one of the due runs.
+    /// Whether one more run of `name` may start, given that its success can make a run due in each
+    /// pipeline downstream. If the run itself `is_due`, starting it frees one place.
     ///
-    /// A single run may always start once the pipelines downstream have caught up. Triggers have no
-    /// cycles, so every backlog drains unless a pipeline is paused.
+    /// Even at the limit, a pipeline may have a single run once those downstream have no backlog.
+    /// Triggers have no cycles, so every backlog drains unless a pipeline is paused.
     pub(crate) fn has_room_for_success(&self, name: &str, is_due: bool, ruleset: &Ruleset) -> bool {
         let has_caught_up = self
             .downstream(name)
-            .all(|other| !self.has_triggered_runs(other));
-        let triggered = self.downstream(name).count();
-        if triggered == 0 || (has_caught_up && self.run_count(name) == 0) {
+            .all(|other| !self.has_trigger_backlog(other));
+        let downstream_count = self.downstream(name).count();
+        if downstream_count == 0 || (has_caught_up && self.run_count(name) == 0) {
             return true;
         }
-        self.has_room_for(triggered - usize::from(is_due), ruleset)
+        self.has_room_for(downstream_count - usize::from(is_due), ruleset)
     }
 
-    /// Whether the runs in progress may also trigger `name`, once it has these upstream pipelines.
+    /// Whether a new version of `name` may have these upstream pipelines. Each run in progress of a
+    /// newly added one can make a run of `name` due.
     pub(crate) fn has_room_for_triggers(
         &self,
         name: &str,
@@ -201,7 +208,8 @@ impl Deployments {
         self.get(name).map_or(0, |pipeline| pipeline.run_count())
     }
 
-    fn has_triggered_runs(&self, name: &str) -> bool {
+    /// Whether events under a pipeline's `on` still wait for their runs. Backfills do not count.
+    fn has_trigger_backlog(&self, name: &str) -> bool {
         self.get(name).is_some_and(|pipeline| {
             !pipeline.unassigned.is_empty() || pipeline.due.iter().any(|due| due.backfill.is_none())
         })
@@ -228,7 +236,9 @@ impl Deployments {
         Some(pipeline)
     }
 
-    /// The cycle that `name` would close with these upstream pipelines and children.
+    /// The cycle that a new version of `name` would close with these upstream pipelines and
+    /// children, such as `[name, a, b, name]`. A pipeline starts its children, and the pipelines
+    /// that its success triggers. This searches along both kinds of edge for a way back to `name`.
     pub(crate) fn find_cycle(
         &self,
         name: &str,
@@ -256,13 +266,7 @@ impl Deployments {
                 .chain(closing);
             for to in started {
                 if to == name {
-                    let path = std::iter::successors(Some(from), |successor| {
-                        started_by.get(successor).copied()
-                    });
-                    let mut cycle: Vec<String> =
-                        [name].into_iter().chain(path).map(Into::into).collect();
-                    cycle.reverse();
-                    return Some(cycle);
+                    return Some(trace_cycle(name, from, &started_by));
                 }
                 if !started_by.contains_key(to) {
                     started_by.insert(to, from);
@@ -293,4 +297,17 @@ impl Deployments {
             index: DeploymentIndex::default(),
         }
     }
+}
+
+/// The cycle `[first, …, last, first]`. `started_by` leads back from `last` to `first`, for which it
+/// has no entry.
+fn trace_cycle(first: &str, last: &str, started_by: &BTreeMap<&str, &str>) -> Vec<String> {
+    let mut cycle = vec![first.to_owned()];
+    let mut current = Some(last);
+    while let Some(name) = current {
+        cycle.push(name.to_owned());
+        current = started_by.get(name).copied();
+    }
+    cycle.reverse();
+    cycle
 }

@@ -58,7 +58,10 @@ impl Leader {
         self.pending_hellos.insert(stream);
     }
 
-    /// Answers each hello whose quorum round is settled and whose worker has no pending command.
+    /// Handles each hello whose quorum round is settled and whose worker has no pending command.
+    ///
+    /// If the state does not yet describe the worker as its hello does, this proposes
+    /// `Command::Hello`. The hello then stays pending, and is handled again once that is applied.
     pub(super) fn respond_to_hellos(
         &mut self,
         state: &impl StateView,
@@ -85,7 +88,7 @@ impl Leader {
             }
 
             let worker = state.worker(pending.hello.worker);
-            let is_older = worker.is_some_and(|worker| {
+            let is_stale = worker.is_some_and(|worker| {
                 worker.is_removed
                     || pending
                         .hello
@@ -93,8 +96,8 @@ impl Leader {
                         .is_superseded_by(worker.incarnation)
             });
             match worker {
-                Some(worker) if is_older || is_registered(&pending.hello, &worker, state) => {
-                    self.respond_to_hello(stream, worker, is_older, state, out);
+                Some(worker) if is_stale || is_registered(&pending.hello, &worker, state) => {
+                    self.respond_to_hello(stream, worker, is_stale, state, out);
                 }
                 // The hello was applied and the state still differs, so `apply` has refused it.
                 _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected, out),
@@ -107,6 +110,8 @@ impl Leader {
         }
     }
 
+    /// Establishes the session and sends the verdicts. A stale worker, which was removed or has a
+    /// newer incarnation, may still report its trials but gets no work.
     fn respond_to_hello(
         &mut self,
         stream: StreamNo,
@@ -121,6 +126,7 @@ impl Leader {
             return;
         };
 
+        // `Open` is only a placeholder until the session is established below.
         let SessionPhase::HelloReceived(pending) =
             std::mem::replace(&mut session.phase, SessionPhase::Open)
         else {
@@ -134,11 +140,11 @@ impl Leader {
 
         let reacquirable = reacquirable_fences(&hello, worker.number, state);
         let mut verdicts = Vec::new();
-        let mut expected = BTreeSet::new();
+        let mut awaited_reports = BTreeSet::new();
         for held in &hello.held {
             let verdict = verdict(held, worker.number, &reacquirable, state);
             if verdict == LeaseVerdict::Report {
-                expected.insert(held.fence);
+                awaited_reports.insert(held.fence);
             }
             verdicts.push((held.fence, verdict));
         }
@@ -148,7 +154,7 @@ impl Leader {
             worker: hello.worker,
             incarnation: hello.incarnation,
             is_stale,
-            expected,
+            awaited_reports,
             reacquire: if is_stale {
                 BTreeSet::new()
             } else {
@@ -187,7 +193,7 @@ impl Leader {
             let Some(established) = session.and_then(|session| session.established_mut()) else {
                 continue;
             };
-            if established.expected.is_empty() {
+            if established.awaited_reports.is_empty() {
                 established.is_ready_proposed = true;
                 let worker = established.worker;
                 let session = established.number;
@@ -259,9 +265,9 @@ fn verdict(
         LeaseState::Queued | LeaseState::Running => match state.lease(held.fence) {
             Some(lease) if lease.worker == worker && lease.is_cancelled => LeaseVerdict::Cancel,
             Some(lease) if lease.worker == worker => LeaseVerdict::Keep,
-            // The worker reacquires this lease with its readiness, unless another worker is granted
-            // the trial first. A stale worker finishes what runs, and the outcome may still count.
-            // A trial queued now may be running by the time the worker reads the answer.
+            // The lease has expired, but no other worker has the trial yet, so `WorkerReady` can
+            // give the lease back. A stale worker never becomes ready, but its outcome may still
+            // count. A queued trial is kept too: it may be running when this answer arrives.
             None if reacquirable.contains(&held.fence) => LeaseVerdict::Keep,
             _ => LeaseVerdict::Kill,
         },

@@ -20,7 +20,7 @@ pub(crate) struct KnownWorker {
     /// Streams with a hello, answered or not; the newest last.
     pub streams: Vec<StreamNo>,
     /// The session whose stream broke last, and when.
-    pub disconnected: Option<(Session, BootTime)>,
+    pub disconnected: Option<Disconnection>,
     /// Trials that had started and were not reported when that stream broke.
     pub running: RunningTrials,
     /// Leases granted under this leader whose start was never sent.
@@ -32,25 +32,56 @@ pub(crate) struct KnownWorker {
     pub returned_by: Incarnation,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Disconnection {
+    pub session: Session,
+    pub at: BootTime,
+}
+
 impl KnownWorker {
-    /// Whether a command about this worker is pending.
+    pub fn add_proposal(&mut self, command: &Command) {
+        self.proposed += 1;
+        self.proposed_bytes += command.estimated_size();
+        self.ending_readiness += u32::from(may_end_readiness(command));
+    }
+
+    pub fn remove_proposal(&mut self, command: &Command) {
+        self.proposed = self.proposed.saturating_sub(1);
+        self.proposed_bytes = self.proposed_bytes.saturating_sub(command.estimated_size());
+        if may_end_readiness(command) {
+            self.ending_readiness = self.ending_readiness.saturating_sub(1);
+        }
+    }
+
+    /// Whether a command about this worker is proposed, or will be at the end of this turn.
     pub fn has_pending_commands(&self) -> bool {
         self.proposed > 0 || !self.outcomes.is_empty() || !self.returned.is_empty()
     }
 }
 
-/// The worker that a command is about, and whether it may end that worker's readiness.
-pub(crate) fn affected_worker(command: &Command) -> Option<(WorkerId, bool)> {
+/// The worker that a command is about.
+pub(crate) fn affected_worker(command: &Command) -> Option<WorkerId> {
     match command {
-        Command::Hello(hello) => Some((hello.worker, true)),
-        Command::WorkerSuspended { worker, .. } | Command::WorkerLost { worker, .. } => {
-            Some((*worker, true))
-        }
-        Command::RemoveWorker { worker } => Some((*worker, true)),
-        Command::WorkerReady { worker, .. }
+        Command::Hello(hello) => Some(hello.worker),
+        Command::WorkerSuspended { worker, .. }
+        | Command::WorkerLost { worker, .. }
+        | Command::RemoveWorker { worker }
+        | Command::WorkerReady { worker, .. }
         | Command::Outcomes { worker, .. }
-        | Command::Returned { worker, .. } => Some((*worker, false)),
+        | Command::Returned { worker, .. } => Some(*worker),
         Command::Authorized { command, .. } => affected_worker(command),
         _ => None,
+    }
+}
+
+/// Whether the affected worker may no longer be ready for leases once the command is applied.
+fn may_end_readiness(command: &Command) -> bool {
+    match command {
+        Command::Hello(_)
+        | Command::WorkerSuspended { .. }
+        | Command::WorkerLost { .. }
+        | Command::RemoveWorker { .. } => true,
+        Command::Authorized { command, .. } => may_end_readiness(command),
+        _ => false,
     }
 }

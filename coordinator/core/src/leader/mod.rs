@@ -20,7 +20,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::ids::{Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{
     FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced, StartedTrial,
     ToWorker,
@@ -140,6 +140,7 @@ pub struct Leader {
     pending_heartbeats: BTreeSet<StreamNo>,
     /// Streams with messages to send at the end of this turn.
     to_flush: BTreeSet<StreamNo>,
+    /// When `check_workers` next compares the workers' readiness with their streams.
     next_check: BootTime,
 }
 
@@ -180,7 +181,7 @@ impl Leader {
             worker,
             incarnation,
             is_stale: false,
-            expected: BTreeSet::new(),
+            awaited_reports: BTreeSet::new(),
             reacquire: BTreeSet::new(),
             is_ready_proposed: true,
         });
@@ -210,11 +211,11 @@ impl Leader {
 
     /// Records a proposed command about a worker, which may end its readiness.
     pub fn track_proposal(&mut self, command: &Command) {
-        if let Some((worker, ends_readiness)) = known_worker::affected_worker(command) {
-            let known_worker = self.workers.entry(worker).or_default();
-            known_worker.proposed += 1;
-            known_worker.proposed_bytes += command.estimated_size();
-            known_worker.ending_readiness += u32::from(ends_readiness);
+        if let Some(worker) = known_worker::affected_worker(command) {
+            self.workers
+                .entry(worker)
+                .or_default()
+                .add_proposal(command);
         }
     }
 
@@ -222,7 +223,7 @@ impl Leader {
     pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
         if position.term == self.term && batch.term == self.term {
             for command in batch.commands.iter() {
-                self.command_applied(command);
+                self.finish_proposal(command);
             }
         }
     }
@@ -293,9 +294,9 @@ impl Leader {
             LeaderInput::Confirmed { round, index } => self.rounds.on_confirmed(round, index),
             LeaderInput::NotProposed(command) => {
                 // The next hello repairs whatever the command would have changed.
-                if let Some((worker, _)) = known_worker::affected_worker(&command) {
-                    self.command_applied(&command);
-                    self.close_streams_of(worker, out);
+                if let Some(worker) = known_worker::affected_worker(&command) {
+                    self.finish_proposal(&command);
+                    self.close_streams_of(worker, CloseReason::NotProposed, out);
                 }
             }
         }
@@ -400,6 +401,7 @@ impl Leader {
         }
         self.workers_with_reports.insert(worker);
         let known_worker = self.workers.entry(worker).or_default();
+        // Take over the first message's buffer instead of copying it.
         if known_worker.outcomes.is_empty() {
             known_worker.outcomes = outcomes;
         } else {
@@ -548,49 +550,47 @@ impl Leader {
         out.push(LeaderOutput::Propose(command));
     }
 
-    fn command_applied(&mut self, command: &Command) {
+    /// Stops waiting for a command, because it is committed or the log has rejected it.
+    fn finish_proposal(&mut self, command: &Command) {
         if let Command::LeaderUp(_) = command {
             self.is_up = true;
             self.next_check = self.now.boot;
         }
-        let Some((worker, ends_readiness)) = known_worker::affected_worker(command) else {
+        let Some(worker) = known_worker::affected_worker(command) else {
             return;
         };
         let Some(known_worker) = self.workers.get_mut(&worker) else {
             return;
         };
 
-        known_worker.proposed = known_worker.proposed.saturating_sub(1);
-        known_worker.proposed_bytes = known_worker
-            .proposed_bytes
-            .saturating_sub(command.estimated_size());
-        known_worker.ending_readiness = known_worker
-            .ending_readiness
-            .saturating_sub(u32::from(ends_readiness));
-        // A reconnecting worker becomes ready once the reports that its hello announced are
-        // applied.
-        let fences: &mut dyn Iterator<Item = _> = match command {
-            Command::Outcomes { outcomes, .. } => &mut outcomes.iter().map(|report| report.fence),
-            Command::Returned { returned, .. } => &mut returned.iter().map(|report| report.fence),
-            _ => {
-                // Readiness may have changed: compare it with the live streams at once.
-                self.next_check = self.now.boot;
-                return;
+        known_worker.remove_proposal(command);
+        match command {
+            Command::Outcomes { outcomes, .. } => {
+                self.stop_awaiting_reports(worker, outcomes.iter().map(|report| report.fence));
             }
-        };
+            Command::Returned { returned, .. } => {
+                self.stop_awaiting_reports(worker, returned.iter().map(|report| report.fence));
+            }
+            // Readiness may have changed: compare it with the live streams at once.
+            _ => self.next_check = self.now.boot,
+        }
+    }
 
-        let mut streams = known_worker
-            .streams
-            .iter()
-            .filter(|stream| self.not_ready.contains(stream));
-        let Some(stream) = streams.next() else { return };
-        let session = self
-            .sessions
-            .get_mut(stream)
-            .and_then(WorkerSession::established_mut);
-        if let Some(established) = session {
+    /// A reconnecting worker becomes ready once the reports that its hello announced are applied.
+    /// Crosses `fences` off that list.
+    fn stop_awaiting_reports(&mut self, worker: WorkerId, fences: impl Iterator<Item = Fence>) {
+        let Some(known_worker) = self.workers.get(&worker) else {
+            return;
+        };
+        // At most one stream of a worker is waiting to become ready: a hello closes the older
+        // streams of its incarnation, and those of older incarnations are stale.
+        let mut streams = known_worker.streams.iter();
+        if let Some(stream) = streams.find(|stream| self.not_ready.contains(stream))
+            && let Some(session) = self.sessions.get_mut(stream)
+            && let Some(established) = session.established_mut()
+        {
             for fence in fences {
-                established.expected.remove(&fence);
+                established.awaited_reports.remove(&fence);
             }
         }
     }
@@ -598,21 +598,21 @@ impl Leader {
 
 /// Splits reports into commands of at most `COMMAND_BYTES_MAX`; nearly always one.
 fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T>> {
-    let mut chunks = Vec::new();
-    let mut bytes = 0;
-    let mut from = 0;
+    let mut chunk_bytes = 0;
+    let mut chunk_start = 0;
     let mut cuts = Vec::new();
     for (index, report) in reports.iter().enumerate() {
         let size = bytes_of(report);
-        if bytes + size > COMMAND_BYTES_MAX && index > from {
+        if chunk_bytes + size > COMMAND_BYTES_MAX && index > chunk_start {
             cuts.push(index);
-            bytes = 0;
-            from = index;
+            chunk_bytes = 0;
+            chunk_start = index;
         }
-        bytes += size;
+        chunk_bytes += size;
     }
 
     // Cut from the back, so that the earlier indices stay valid.
+    let mut chunks = Vec::new();
     for cut in cuts.into_iter().rev() {
         chunks.push(reports.split_off(cut));
     }

@@ -10,15 +10,20 @@ use dagmar_common::ids::LogIndex;
 use dagmar_common::limits::{QUORUM_ROUND_INTERVAL, QUORUM_ROUND_TIMEOUT};
 use dagmar_common::time::BootTime;
 
+/// A start time that has always passed.
+const AT_ONCE: BootTime = BootTime(0);
+
 /// Quorum rounds, numbered from 1; a round counts for requests that came before it started.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumRounds {
+    /// The number of the last round that was started; 0 before the first.
     started: u64,
     started_at: BootTime,
     is_in_flight: bool,
     requested: Option<Urgency>,
     /// Rounds confirmed with an index that is not applied here yet.
     confirmed: VecDeque<(u64, LogIndex)>,
+    /// The number of the last settled round. It also serves the requests of all earlier rounds.
     settled: u64,
     applied: LogIndex,
 }
@@ -57,8 +62,8 @@ impl QuorumRounds {
             return Some(self.started_at + QUORUM_ROUND_TIMEOUT);
         }
         match self.requested? {
-            Urgency::Now => Some(BootTime(0)),
-            Urgency::Soon if self.started == 0 => Some(BootTime(0)),
+            Urgency::Now => Some(AT_ONCE),
+            Urgency::Soon if self.started == 0 => Some(AT_ONCE),
             Urgency::Soon => Some(self.started_at + QUORUM_ROUND_INTERVAL),
         }
     }
@@ -74,13 +79,17 @@ impl QuorumRounds {
         if round == self.started {
             self.is_in_flight = false;
         }
-        self.on_applied(self.applied);
+        self.settle_applied_rounds();
     }
 
     pub fn on_applied(&mut self, applied: LogIndex) {
         self.applied = applied;
+        self.settle_applied_rounds();
+    }
+
+    fn settle_applied_rounds(&mut self) {
         while let Some((round, index)) = self.confirmed.front().copied()
-            && index <= applied
+            && index <= self.applied
         {
             self.settled = round;
             self.confirmed.pop_front();

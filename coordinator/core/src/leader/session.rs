@@ -17,7 +17,9 @@ use crate::query;
 pub(crate) struct WorkerSession {
     pub phase: SessionPhase,
     pub last_contact: BootTime,
+    /// The number of the last message received. The hello has the number 0.
     received: u64,
+    /// The number of the last message sent. The first has the number 1.
     sent: u64,
     running: query::RunningTrials,
     /// Trials whose end is reported and not in the log yet: still shown as running.
@@ -62,9 +64,9 @@ pub(crate) struct Established {
     /// The stream belongs to an older incarnation: it may report, and gets no work.
     pub is_stale: bool,
     /// Fences whose outcome or return must be applied before the worker is ready.
-    pub expected: BTreeSet<Fence>,
-    /// Leases that were taken from the worker while it still runs them: it reacquires them with its
-    /// readiness, unless it reports their end first.
+    pub awaited_reports: BTreeSet<Fence>,
+    /// Expired leases whose trials the worker still runs. `WorkerReady` asks to give them back to
+    /// the worker, except for those whose end it has reported by then.
     pub reacquire: BTreeSet<Fence>,
     pub is_ready_proposed: bool,
 }
@@ -167,8 +169,9 @@ impl WorkerSession {
         std::mem::take(&mut self.running)
     }
 
-    /// Whether both ends agree on messages and started trials. The heartbeat is itself a numbered
-    /// message, so `sent` must match exactly, while `received` may lag behind what was sent.
+    /// Whether both ends agree on messages and started trials. `heartbeat.sent` does not count the
+    /// heartbeat itself, which `self.received` does. The worker may have received fewer messages
+    /// than were sent to it, because some can still be on their way.
     pub fn is_in_sync(&self, heartbeat: &Heartbeat) -> bool {
         heartbeat.sent + 1 == self.received
             && heartbeat.received <= self.sent
@@ -192,7 +195,9 @@ impl WorkerSession {
         self.send_fence(kind, fence);
     }
 
-    /// Queues a fence, joined to the last message if that is of the same kind: order is kept.
+    /// Queues a message about a fence; `kind` is a variant such as `ToWorker::Cancel`. If the last
+    /// queued message is of that kind, the fence is added to it. Adding it to an earlier one would
+    /// change the order.
     pub fn send_fence(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
         let mut message = kind(Vec::new());
         if let Some(last) = self.outbox.last_mut()

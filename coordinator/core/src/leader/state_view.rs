@@ -17,7 +17,8 @@ pub trait StateView {
     /// All workers, in a fixed order.
     fn workers(&self) -> impl Iterator<Item = WorkerInfo>;
 
-    /// Whether the state has the name, capacity, labels, health and `lost_after` of this hello.
+    /// Whether the state already describes the worker as this hello does, with the same name,
+    /// capacity, labels, health and so on. The incarnation and the held leases are not compared.
     fn matches_hello(&self, hello: &Hello) -> bool;
 
     /// The live lease of this fence.
@@ -59,6 +60,8 @@ pub struct LeaseInfo {
     pub is_cancelled: bool,
 }
 
+// `State` has inherent methods with several of these names. They take precedence, so a call such as
+// `self.lease(fence)` below is not recursive.
 impl StateView for State {
     fn worker(&self, id: WorkerId) -> Option<WorkerInfo> {
         self.worker(self.worker_no(id)?)

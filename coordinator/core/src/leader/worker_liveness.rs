@@ -4,11 +4,12 @@
 //! Level-triggered: the readiness in the state is compared with the live streams after every entry
 //! that may have changed it, whenever a stream ends, and every few seconds.
 
-use dagmar_common::ids::{StreamNo, WorkerId};
+use dagmar_common::ids::{Session, StreamNo, WorkerId};
 use dagmar_common::lease::{ReturnedLease, ToWorker};
 use dagmar_common::limits::{RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL, WORKER_HEARTBEAT_TIMEOUT};
+use dagmar_common::time::BootTime;
 
-use super::known_worker::KnownWorker;
+use super::known_worker::{Disconnection, KnownWorker};
 use super::session::{SessionPhase, WorkerSession};
 use super::state_view::{StateView, WorkerInfo};
 use super::{CloseReason, Leader, LeaderOutput};
@@ -61,17 +62,19 @@ impl Leader {
         self.next_check = self.now.boot + WORKER_HEARTBEAT_INTERVAL;
         for worker in state.workers() {
             match worker.ready_session {
-                Some(_) => self.check_ready(&worker, out),
-                None => self.check_disconnected(&worker, out),
+                Some(session) => self.suspend_if_overdue(&worker, session, out),
+                None => self.declare_lost_if_overdue(&worker, out),
             }
         }
         self.close_silent(state, out);
     }
 
-    fn check_ready(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
-        let Some(session) = worker.ready_session else {
-            return;
-        };
+    fn suspend_if_overdue(
+        &mut self,
+        worker: &WorkerInfo,
+        session: Session,
+        out: &mut Vec<LeaderOutput>,
+    ) {
         let known_worker = self.workers.get(&worker.id);
         // The state is about to change, so leave the decision to a later check.
         if known_worker.is_some_and(KnownWorker::has_pending_commands)
@@ -80,22 +83,7 @@ impl Leader {
             return;
         }
 
-        // A connected worker has until its heartbeat times out. A disconnected one has a grace
-        // period in which to reconnect.
-        let disconnected = known_worker
-            .and_then(|known_worker| known_worker.disconnected)
-            .filter(|(disconnected, _)| *disconnected == session)
-            .map(|(_, at)| at);
-        let heartbeat_deadline = self
-            .current_stream(worker.id)
-            .and_then(|stream| self.sessions.get(&stream))
-            .filter(|live| {
-                live.established()
-                    .is_some_and(|established| established.number == session)
-            })
-            .map(|live| live.last_contact + WORKER_HEARTBEAT_TIMEOUT);
-        let deadline = heartbeat_deadline.or(disconnected.map(|at| at + RECONNECT_GRACE));
-        match deadline {
+        match self.contact_deadline(worker.id, session) {
             Some(deadline) if self.now.boot < deadline => {
                 self.next_check = self.next_check.min(deadline)
             }
@@ -112,14 +100,30 @@ impl Leader {
         }
     }
 
+    /// The time by which a worker that is ready under `session` must be heard from: with a
+    /// heartbeat while it is connected, or with a new hello after its stream broke. None if the
+    /// session is neither the current one nor the last that broke.
+    fn contact_deadline(&self, worker: WorkerId, session: Session) -> Option<BootTime> {
+        if let Some(stream) = self.current_stream(worker)
+            && let Some(current) = self.sessions.get(&stream)
+            && let Some(established) = current.established()
+            && established.number == session
+        {
+            return Some(current.last_contact + WORKER_HEARTBEAT_TIMEOUT);
+        }
+        let disconnected = self.workers.get(&worker)?.disconnected?;
+        (disconnected.session == session).then(|| disconnected.at + RECONNECT_GRACE)
+    }
+
     /// Returns the leases granted after the stream broke, which the worker never received.
     fn return_unsent(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
         let Some(known_worker) = self.workers.get_mut(&worker.id) else {
             return;
         };
         let unsent = std::mem::take(&mut known_worker.unsent).into_iter();
+        let started = false;
         let returned: Vec<ReturnedLease> = unsent
-            .map(|fence| ReturnedLease::new(fence, false))
+            .map(|fence| ReturnedLease::new(fence, started))
             .collect();
         if !returned.is_empty() {
             let incarnation = worker.incarnation;
@@ -134,7 +138,7 @@ impl Leader {
         }
     }
 
-    fn check_disconnected(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
+    fn declare_lost_if_overdue(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
         if worker.lost_at.is_none_or(|at| self.now.log < at) {
             return;
         }
@@ -173,8 +177,9 @@ impl Leader {
             .is_some_and(|known_worker| known_worker.streams.iter().any(has_hello))
     }
 
-    /// Closes silent streams, except ready sessions, which are suspended first, and those whose
-    /// hello waits for an answer: that worker gives up by itself.
+    /// Closes the streams whose heartbeats have timed out. The stream of a ready worker stays open
+    /// until that worker is suspended. A stream whose hello is not answered yet stays open too,
+    /// because there the worker is waiting for the leader, and has a timeout of its own.
     fn close_silent(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         let silent: Vec<StreamNo> = self
             .sessions
@@ -200,13 +205,18 @@ impl Leader {
         }
     }
 
-    pub(super) fn close_streams_of(&mut self, worker: WorkerId, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn close_streams_of(
+        &mut self,
+        worker: WorkerId,
+        reason: CloseReason,
+        out: &mut Vec<LeaderOutput>,
+    ) {
         let streams = self
             .workers
             .get(&worker)
             .map(|known_worker| known_worker.streams.clone());
         for stream in streams.into_iter().flatten() {
-            self.close(stream, CloseReason::NotProposed, out);
+            self.close(stream, reason, out);
         }
     }
 
@@ -244,7 +254,10 @@ impl Leader {
         if let Some(established) = session.established()
             && !established.is_stale
         {
-            known_worker.disconnected = Some((established.number, self.now.boot));
+            known_worker.disconnected = Some(Disconnection {
+                session: established.number,
+                at: self.now.boot,
+            });
             known_worker.running = session.take_running();
             self.next_check = self.now.boot;
         }

@@ -39,8 +39,8 @@ impl MemberTable {
         }
     }
 
-    /// Fails if the credential was revoked, or has lost a role, since the call was allowed. Every
-    /// decision that a handler has based on those roles is then still right.
+    /// Fails if the credential was revoked, or has lost a role, since the call was allowed. If this
+    /// succeeds, every decision that a handler has based on those roles is still right.
     pub fn confirm(&self, authorization: &Authorization) -> Result<(), MemberRefusal> {
         let current = self.access_of(&authorization.principal)?;
         if current.grants.includes(&authorization.grants) {
@@ -88,6 +88,8 @@ impl MemberTable {
         })
     }
 
+    /// The member that a certificate belongs to. None for a coordinator, and for the holder of an
+    /// external certificate who is not registered yet.
     fn certificate_row(&self, holder: &MemberName) -> Result<Option<&MemberRow>, MemberRefusal> {
         if holder
             .worker_id()
@@ -96,9 +98,14 @@ impl MemberTable {
             return Err(MemberRefusal::CallerRevoked);
         }
 
+        if holder.role == Role::Peer {
+            return Ok(None);
+        }
+
         let id = match holder.id {
-            _ if holder.role == Role::Peer => return Ok(None),
             Some(id) => id,
+            // An external CA knows no member ids, so its certificates are matched by name. They
+            // must not take over a member of another kind who has the same name.
             None => match self.named(&holder.name) {
                 None => return Ok(None),
                 Some(MemberRow {

@@ -23,8 +23,10 @@ use super::{
 /// How long a member of single sign-on keeps its name after its last session.
 const SSO_RETENTION: Span = Span::from_secs(90 * 24 * 3_600);
 
-/// A `member` or a `target` that is text is a name or an id. Each `new_id` is random, and is used
-/// only if the member does not exist yet.
+/// A change to the [`MemberTable`].
+///
+/// The `member` and `target` fields of type `String` hold either a name or an id. Each `new_id` is
+/// random, and is used only if the member does not exist yet.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum MemberChange {
     Invite(Invitation),
@@ -133,8 +135,9 @@ impl MemberChange {
         bytes.len()
     }
 
-    /// The namespaces that must exist. Those that the admin has no rights in are left to the table,
-    /// whose refusal does not depend on their existence.
+    /// The namespaces in which this change grants a role, so that the caller can check that they
+    /// exist. Namespaces in which the admin has no rights are omitted: [`MemberTable::apply`]
+    /// refuses those whether they exist or not.
     pub(crate) fn granted_namespaces(&self) -> impl Iterator<Item = &Namespace> {
         let names = match self {
             MemberChange::Invite(Invitation {
@@ -214,7 +217,7 @@ impl MemberTable {
         self.prune(now);
         let at = ChangeTime { now, wall };
         match change {
-            // Proposed again after a change of leader.
+            // The token exists, so this change is a duplicate, proposed after a change of leader.
             MemberChange::Invite(Invitation { token, .. }) | MemberChange::SignIn { token, .. }
                 if self.tokens.contains_key(&token.id) => {}
             MemberChange::Invite(invitation) => self.invite(invitation, at)?,
@@ -317,7 +320,8 @@ impl MemberTable {
     pub(crate) fn revoke_worker_certificate(&mut self, worker: WorkerId, now: LogTime) {
         self.revoked_workers
             .insert(worker, now + CERTIFICATE_LIFETIME);
-        // The certificate of an external CA may be valid for longer.
+        // The certificate of an external CA may outlast that entry. Such a worker has a member row
+        // of its own, whose name is the worker's id in hex, so revoke that row as well.
         if let Some(external) = self.named(&format!("{:032x}", worker.0)) {
             self.member_mut(external.id).is_revoked = true;
         }
@@ -342,7 +346,8 @@ impl MemberTable {
             max_uses,
         } = invitation;
 
-        // Even a dedicated worker is part of the cluster that all namespaces share.
+        // Only a cluster admin may add machines, because even a worker that is dedicated to one
+        // namespace is part of the cluster that all namespaces share.
         by.check_scope(if role.is_for_machines() {
             &NamespaceSet::All
         } else {
@@ -385,6 +390,7 @@ impl MemberTable {
     }
 
     fn check_capacity(&self, namespace: &Namespace) -> Result<(), MemberRefusal> {
+        // Each user counts once for the member row, and once more for each token.
         let holders = self.tokens().filter_map(|token| self.member(token.member));
         let rows = self
             .members()
@@ -399,8 +405,10 @@ impl MemberTable {
         Ok(())
     }
 
+    /// Checks that an existing member may get a further token, and returns the member's id.
+    ///
     /// Whoever creates a token can act as its member. So the admin of a namespace gets further
-    /// tokens only for themselves, and for members whose first token they have seen anyway.
+    /// tokens only for themselves and for members that they created, whose first token they know.
     fn check_reuse(
         &self,
         by: &Administrator,
@@ -432,7 +440,10 @@ impl MemberTable {
         Ok(existing.id)
     }
 
-    /// A subject keeps its first name, so renaming an account does not escape a revocation.
+    /// Starts a session, and adds `account` as a member if this is its first one.
+    ///
+    /// A member is recognised by the [`SsoSubject`] in its `kind`, and keeps its first name. So
+    /// renaming an account at the provider does not escape a revocation.
     fn sign_in(
         &mut self,
         account: MemberRow,
@@ -496,12 +507,11 @@ impl MemberTable {
     }
 
     fn revoke(&mut self, by: &Administrator, target: &str) -> Result<(), MemberRefusal> {
-        let token = TokenId::parse(target).and_then(|id| self.token(id));
-        match token.filter(|token| {
-            self.member(token.member)
-                .is_some_and(|member| by.manages(member))
-        }) {
-            Some(token) => self.token_mut(token.id).is_revoked = true,
+        // A token of a member whom the admin does not manage is treated as if it did not exist.
+        let managed_token = TokenId::parse(target)
+            .filter(|id| self.holder(*id).is_some_and(|member| by.manages(member)));
+        match managed_token {
+            Some(id) => self.token_mut(id).is_revoked = true,
             None => self.member_mut(self.managed(by, target)?.id).is_revoked = true,
         }
         Ok(())
@@ -535,8 +545,10 @@ impl MemberTable {
 
     fn remove(&mut self, by: &Administrator, member: &str) -> Result<(), MemberRefusal> {
         let member = self.managed(by, member)?;
-        // Otherwise the admin of a namespace could take over the name of any colleague.
-        if by.id.is_none() || by.id != member.creator_id {
+        // Removal frees the name. So only the member's creator or a cluster admin may remove it, or
+        // the admin of a namespace could take over the name of any colleague.
+        let is_creator = by.id.is_some() && by.id == member.creator_id;
+        if !is_creator {
             by.check_scope(&NamespaceSet::All)?;
         }
         if !member.is_revoked {

@@ -19,7 +19,8 @@ use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 pub const CERTIFICATE_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
-/// Unexpired tokens. A further session ends the oldest one; other tokens are refused.
+/// The most unexpired tokens of one member. At this limit, signing in ends the session that would
+/// expire first, and an invitation is refused.
 pub const TOKENS_PER_MEMBER_MAX: usize = 1_000;
 /// Beyond this many members and tokens in a namespace, only an admin of the cluster can add more.
 pub const ROWS_PER_NAMESPACE_MAX: usize = 5_000;
@@ -167,6 +168,7 @@ impl Administrator {
         self.grants.role_in(namespace) == Some(Role::Admin)
     }
 
+    /// Whether the member has a role in a namespace of this admin. A cluster admin sees everybody.
     pub fn sees(&self, member: &MemberRow) -> bool {
         self.administers_cluster()
             || member
@@ -176,8 +178,9 @@ impl Administrator {
                 .any(|namespace| self.administers(namespace))
     }
 
-    /// Whether the member's credentials reach nothing beyond this admin's namespaces. The roles of
-    /// other kinds of members are not all in the table.
+    /// Whether this admin may revoke the member. The admin of a namespace may do so only if all of
+    /// the member's roles are in that admin's namespaces. The table can prove this only for a
+    /// [`MemberKind::User`], because other members also get roles from a provider or a certificate.
     pub fn manages(&self, member: &MemberRow) -> bool {
         let Grants {
             cluster,

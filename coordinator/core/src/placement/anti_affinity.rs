@@ -27,7 +27,8 @@ pub(super) struct AvoidedWorker {
 }
 
 impl State {
-    /// The first waiting trial of the class that accepts the worker.
+    /// The first waiting trial of the class that accepts the worker. If all trials avoid the
+    /// worker, the error has the earliest time at which one of them stops waiting for another.
     pub(super) fn next_trial(
         &self,
         class: ClassNo,
@@ -36,10 +37,10 @@ impl State {
         let trials = self.scheduler.classes[class]
             .waiting
             .iter()
-            .flat_map(|head| {
-                let rows = self.runs.get(head.slot).ready_rows(class);
+            .flat_map(|waiting| {
+                let rows = self.runs.get(waiting.slot).ready_rows(class);
                 rows.map(|row| ReadyTrial {
-                    slot: head.slot,
+                    slot: waiting.slot,
                     row,
                 })
             });
@@ -58,8 +59,11 @@ impl State {
         })
     }
 
-    /// Whether a trial skips this worker for a better one: one on which its step has not failed, or
-    /// failed longer ago. Returns the time until which it waits for a busy one.
+    /// None if the trial at `row` accepts this worker. Otherwise there is a better worker, on which
+    /// the step has not failed or failed longer ago, and the result is the trial's deadline.
+    ///
+    /// Before the deadline, the trial waits even for a better worker that is busy. Afterwards, a
+    /// better worker counts only if it has capacity, so the result may lie in the past.
     pub(crate) fn avoided_until(
         &self,
         run: &RunRow,
@@ -81,7 +85,7 @@ impl State {
                 && other.is_schedulable(self.leader_epoch)
                 && required.fits(other)
                 && required.fits_lifetime(other, now)
-                && (now < avoidance.until || self.capacity_at(class, number, false).is_some())
+                && (now < avoidance.until || self.can_start_now(class, number))
         });
         has_better.then_some(avoidance.until)
     }
@@ -89,6 +93,7 @@ impl State {
     /// Keeps avoided workers as candidates for the next entry: other trials may arrive, and the
     /// better worker may leave.
     pub(super) fn requeue_avoided(&mut self, avoided: &[AvoidedWorker]) {
+        // No part of a round requests a recheck before this, so only the last round's is dropped.
         self.scheduler.recheck_at = None;
         for AvoidedWorker {
             class,

@@ -4,9 +4,11 @@
 //! Otherwise their smaller steps would take every fraction of a CPU that becomes free. Claims are
 //! made anew in each round, so they follow the order of fair share.
 //!
-//! What a claim keeps idle counts like use. Beyond the namespace's fair share, it holds only in
-//! windows, which take a quarter of the time. They double in length, so that the step finally
-//! outlasts those in its way. Changing the constants below needs a new rule level.
+//! Claimed resources stay idle until the whole step fits, so the other namespaces lose them just as
+//! if the claimant were using them. A namespace *overclaims* if what it uses and what it claims
+//! together exceed its fair share. Its claims then hold only during *windows*, which take about a
+//! quarter of the time. The windows double in length, so that one of them is eventually long enough
+//! for the steps in the way to end. Changing the constants below needs a new rule level.
 
 use std::cmp::Reverse;
 
@@ -47,6 +49,8 @@ impl Window {
             };
         };
 
+        // The time since `since` lies between `period` and `2 * period`. The window is the last
+        // quarter of that interval.
         let period = FIRST_WINDOW.0 << doublings;
         let opens = since + Span(2 * period - period / 4);
         let closes = since + Span(2 * period);
@@ -59,7 +63,8 @@ impl Window {
 }
 
 impl State {
-    /// Claims a worker for the first of these classes that any worker can run.
+    /// Makes at most one claim for a namespace: for the first of its `classes`, in serving order,
+    /// that has no claim yet and can make a justified one.
     pub(super) fn claim_worker(&mut self, classes: &[ClassNo], capacity: ClusterCapacity) {
         let claims = &self.scheduler.claims;
         let mut classes: Vec<ClassNo> = self
@@ -91,7 +96,7 @@ impl State {
     }
 
     pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
-        if self.idles_beyond_share(claim, capacity) {
+        if self.is_overclaim(claim, capacity) {
             let namespace = self.scheduler.classes[claim.class].namespace.clone();
             let now = self.log_time();
             self.scheduler
@@ -106,23 +111,33 @@ impl State {
     pub(super) fn is_justified(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
         let namespace = &self.scheduler.classes[claim.class].namespace;
         let since = self.scheduler.account(namespace).overclaiming_since;
-        let is_open = since.is_none_or(|since| Window::at(since, self.log_time()).is_open);
-        (is_open || !self.idles_beyond_share(claim, capacity)) && self.fits_beside_own(claim)
+        // A namespace that has not overclaimed yet would start its first window with this claim.
+        let is_window_open = since.is_none_or(|since| Window::at(since, self.log_time()).is_open);
+        if !is_window_open && self.is_overclaim(claim, capacity) {
+            return false;
+        }
+        self.fits_beside_own_leases(claim)
     }
 
-    fn idles_beyond_share(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
-        let class = &self.scheduler.classes[claim.class];
-        let claims = self.scheduler.claims.iter().copied().chain([claim]);
-        let own =
-            claims.filter(|other| self.scheduler.classes[other.class].namespace == class.namespace);
-        let claimed = own
-            .map(|other| self.claimed_by(other))
-            .fold(Allocation::default(), Allocation::plus);
+    /// Whether a new claim keeps CPUs idle and, together with the leases and the other claims of
+    /// its namespace, exceeds the fair share.
+    fn is_overclaim(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
         // A claim on a fully busy worker keeps nothing idle.
-        self.workers.get(claim.worker).free_cpu_millis() > 0
-            && self.exceeds_fair_share(&class.namespace, claimed, capacity)
+        if self.workers.get(claim.worker).free_cpu_millis() == 0 {
+            return false;
+        }
+
+        let namespace = &self.scheduler.classes[claim.class].namespace;
+        let mut claimed = self.claimed_by(claim);
+        for other in &self.scheduler.claims {
+            if self.scheduler.classes[other.class].namespace == *namespace {
+                claimed = claimed.plus(self.claimed_by(*other));
+            }
+        }
+        self.exceeds_fair_share(namespace, claimed, capacity)
     }
 
+    /// The resources of a claim. An isolated trial claims all CPUs of its worker.
     fn claimed_by(&self, claim: Claim) -> Allocation {
         let class = &self.scheduler.classes[claim.class];
         let mut claimed = class.allocation();
@@ -133,25 +148,31 @@ impl State {
     }
 
     /// Whether the trial would fit if only other namespaces made room.
-    fn fits_beside_own(&self, claim: Claim) -> bool {
+    fn fits_beside_own_leases(&self, claim: Claim) -> bool {
         let class = &self.scheduler.classes[claim.class];
         let worker = self.workers.get(claim.worker);
         let leases = self
             .leases_of(claim.worker)
             .filter_map(|fence| self.leases.live(fence));
+        // A worker lists the leases that occupy resources (charged ones) before all that are only
+        // queued on it; see `WorkerRow::charge_prefetched`.
         let running = leases.take_while(|lease| lease.is_charged);
         let classes = running.map(|lease| &self.scheduler.classes[lease.class]);
         let own: Vec<_> = classes
             .filter(|other| other.namespace == class.namespace)
             .collect();
-        let cpu_millis: u64 = own.iter().map(|other| u64::from(other.cpu_millis())).sum();
-        cpu_millis + self.claimed_by(claim).cpu_millis <= u64::from(worker.cpu_millis)
-            && class.placement.amounts.iter().all(|(name, needed)| {
-                let held = own
-                    .iter()
-                    .map(|other| amount_of(&other.placement.amounts, name));
-                held.fold(*needed, u64::saturating_add) <= amount_of(&worker.resources, name)
-            })
+
+        let own_cpu_millis: u64 = own.iter().map(|other| u64::from(other.cpu_millis())).sum();
+        if own_cpu_millis + self.claimed_by(claim).cpu_millis > u64::from(worker.cpu_millis) {
+            return false;
+        }
+        class.placement.amounts.iter().all(|(name, needed)| {
+            let held = own
+                .iter()
+                .map(|other| amount_of(&other.placement.amounts, name))
+                .fold(0, u64::saturating_add);
+            held.saturating_add(*needed) <= amount_of(&worker.resources, name)
+        })
     }
 
     /// Requests a round for the time at which the next window opens or closes.
@@ -175,13 +196,14 @@ impl State {
             && self.next_trial(claim.class, claim.worker).is_ok()
     }
 
-    /// The number of trials of a class for which the claims of other namespaces leave room.
-    pub(crate) fn unclaimed_slots(&self, class: &SchedulingClass, number: WorkerNo) -> u64 {
+    /// The number of trials of a class for which the claims of other namespaces leave room on a
+    /// worker; `u64::MAX` if they have no claim on it.
+    pub(crate) fn unclaimed_slots(&self, class: &SchedulingClass, worker_no: WorkerNo) -> u64 {
         let claims = self
             .scheduler
             .claims
             .iter()
-            .filter(|claim| claim.worker == number);
+            .filter(|claim| claim.worker == worker_no);
         let claimants = claims
             .map(|claim| &self.scheduler.classes[claim.class])
             .filter(|claimant| claimant.namespace != class.namespace);
@@ -193,7 +215,7 @@ impl State {
             return 0;
         }
 
-        let worker = self.workers.get(number);
+        let worker = self.workers.get(worker_no);
         let unclaimed_cpu_millis = claimants
             .clone()
             .map(|claimant| u64::from(claimant.cpu_millis()))
@@ -209,7 +231,8 @@ impl State {
         slots
     }
 
-    /// Offers what the `previous` claims have withheld again, if the claims have changed.
+    /// If the claims differ from those of the `previous` round, asks for a round that examines
+    /// the previously claimed workers. Classes that skipped them because of a claim may fit now.
     pub(super) fn release_claims(&mut self, previous: &[Claim]) {
         if previous == self.scheduler.claims {
             return;

@@ -8,8 +8,8 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 
 use dagmar_common::graph::{
-    ExecutionGuarantees, GPUS, LIFETIME, MEMORY, PLACEMENT_WILDCARD, Placement, Resources,
-    SecretLocation, amount_of, label_of,
+    ExecutionGuarantees, GPUS, MEMORY, PLACEMENT_WILDCARD, Placement, Resources, SecretLocation,
+    amount_of, label_of,
 };
 use dagmar_common::ids::{RunNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -38,22 +38,25 @@ pub(crate) struct SchedulingClass {
     pub is_isolated: bool,
     /// The pool or mutex in which each of its leases holds a slot.
     pub pool: Option<PoolId>,
-    /// Mean run time of its trials; None before the first one ended.
+    /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
     pub mean_duration: Option<u64>,
     /// Runs with ready trials of this class. Derived from their queues.
     pub waiting: BTreeSet<WaitingRun>,
     /// Log time since which no trial of the class could be placed.
     pub blocked_since: LogTime,
-    /// Whether new runs are waiting, so that every worker must be examined.
+    /// Whether the next search must examine every worker, rather than only those that have just
+    /// gained capacity. This is set, for example, when a new run starts to wait.
     pub needs_full_scan: bool,
     /// The worker at which an unfinished search continues.
     pub cursor: WorkerNo,
+    /// The worker that is being drained for this class, because the class has waited too long.
     pub reserved: Option<WorkerNo>,
 }
 
 /// A run waiting in a class, in serving order: fewest leases first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WaitingRun {
+    /// The value of `RunRow::serving_key`: the number of leases, raised for a backfill.
     pub leases: u32,
     pub run: RunNo,
     pub slot: u32,
@@ -120,13 +123,10 @@ impl SchedulingClass {
             && self.mismatched_label(worker).is_none()
     }
 
-    /// The first required label that a worker lacks, with the value that the namespace sees instead.
+    /// The key of the first required label that a worker does not match, and the worker's value for
+    /// that key. The value is None if the label is missing or hidden from the class's namespace.
     pub fn mismatched_label<'w>(&self, worker: &'w WorkerRow) -> Option<(&str, Option<&'w str>)> {
-        let mut labels = self
-            .placement
-            .requires
-            .iter()
-            .filter(|(key, _)| key != LIFETIME);
+        let mut labels = self.placement.required_labels();
         labels.find_map(|(key, required)| {
             let found = label_of(&worker.labels, key)
                 .and_then(|value| SecretLocation::label_in(&self.namespace, key, value));
@@ -167,22 +167,22 @@ impl SchedulingClass {
     /// non-idempotent tasks: if their worker is lost, trials that were only queued on it would be
     /// blocked or end as unknown. Also zero for tasks that need other resources, since a queued
     /// lease can wait only for CPUs, and for tasks in a pool, whose slot would be idle meanwhile.
-    pub fn prefetch_limit(&self, cpu_millis: u32, ruleset: &Ruleset) -> u32 {
-        let needs_more = !self.placement.amounts.is_empty() || self.pool.is_some();
-        if self.is_isolated || !self.guarantees.is_none() || needs_more {
+    pub fn prefetch_limit(&self, worker_cpu_millis: u32, ruleset: &Ruleset) -> u32 {
+        let needs_more_than_cpus = !self.placement.amounts.is_empty() || self.pool.is_some();
+        if self.is_isolated || !self.guarantees.is_none() || needs_more_than_cpus {
             return 0;
         }
         let Some(mean) = self.mean_duration else {
             return 0;
         };
 
-        let mean = (mean / MEAN_SCALE).max(1);
-        if mean > ruleset.prefetch_trial_time.0 {
+        let mean_micros = (mean / MEAN_SCALE).max(1);
+        if mean_micros > ruleset.prefetch_trial_time.0 {
             return 0;
         }
         // Enough trials to keep the worker busy for the prefetch window.
-        let capacity = u64::from(cpu_millis / self.cpu_millis());
-        let limit = capacity.saturating_mul(ruleset.prefetch_window.0) / mean;
+        let capacity = u64::from(worker_cpu_millis / self.cpu_millis());
+        let limit = capacity.saturating_mul(ruleset.prefetch_window.0) / mean_micros;
         u32::try_from(limit)
             .unwrap_or(u32::MAX)
             .min(ruleset.prefetch_leases)

@@ -3,7 +3,11 @@
 //! A namespace's *share* is the largest fraction that it holds of any resource, divided by its
 //! weight. The next slot goes to a namespace that is less than one step ahead of every other.
 //! Among those, it goes to the one with the smallest *lead*, which is its share summed over the time
-//! in which others waited. So many slots are divided by weight at every moment, and a few over time.
+//! in which others waited.
+//!
+//! For example, take two namespaces of equal weight. With 100 slots, the first rule gives each of
+//! them 50 at every moment. With a single slot, the second rule gives each half of the time.
+//! Changing the constants below needs a new rule level.
 
 use dagmar_common::graph::{GPUS, MEMORY, amount_of};
 use dagmar_common::ids::Fence;
@@ -16,9 +20,10 @@ use crate::state::State;
 
 /// The share of a namespace of weight 1 that holds all of a resource.
 const WHOLE_SHARE: u128 = 1 << 48;
-/// The most time that adds up in a lead. Changing these needs a new rule level.
+/// A lead stops growing once it equals the namespace's current share held for this long.
 const HISTORY: Span = Span::from_secs(3_600);
-/// The same for a namespace within its fair share, which owes the others no more than a turn.
+/// Replaces [`HISTORY`] while a namespace is within its fair share. Such a namespace takes nothing
+/// that is due to others, so its lead only has to let them go next.
 const HISTORY_WITHIN_SHARE: Span = Span::from_secs(5);
 
 /// What a namespace holds, and has held. Only namespaces with leases or ready trials have one, so
@@ -28,13 +33,16 @@ pub(crate) struct Account {
     /// What its live leases have requested, including prefetched ones.
     pub used: Allocation,
     pub leases: u64,
+    /// The namespace's share, summed over the microseconds in which another namespace waited.
     pub lead: u128,
     /// By how much the lead grows in each microsecond.
     pub lead_rate: u128,
     /// The lead stops growing here.
     pub lead_limit: u128,
-    /// When it first claimed more than its fair share, unless it has got that much since.
+    /// When the namespace first claimed more than its fair share. The windows in `claims` are
+    /// counted from this time. It is reset by `restart_windows`, and when no trial waits.
     pub overclaiming_since: Option<LogTime>,
+    /// The fence of the namespace's latest lease.
     pub last_fence: u64,
     /// The class for one of whose trials quota is set aside.
     pub quota_reserved_for: Option<ClassNo>,
@@ -44,7 +52,8 @@ pub(crate) struct Account {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClusterCapacity {
     resources: Allocation,
-    /// Steps that request very little exhaust these before any resource.
+    /// The number of leases that the workers can hold. It is shared like a resource, because steps
+    /// that request very little reach this limit first.
     leases: u64,
     /// The share of each active namespace if all of them used all they could.
     fair_share: u128,
@@ -87,20 +96,23 @@ impl Scheduler {
 
     /// Opens and closes accounts, and adds the time since the last entry to their leads.
     pub(super) fn update_accounts(&mut self, waiting: &WaitingClasses, now: LogTime) {
-        let elapsed = u128::from(now.0 - std::mem::replace(&mut self.accounted_until, now).0);
-        self.accounts.retain(|namespace, account| {
-            let rate = std::mem::take(&mut account.lead_rate);
+        let elapsed = u128::from(now.0 - self.accounted_until.0);
+        self.accounted_until = now;
+        for (namespace, account) in &mut self.accounts {
             let room = account.lead_limit.saturating_sub(account.lead);
-            account.lead += rate.saturating_mul(elapsed).min(room);
-            let is_waiting = waiting.contains_key(namespace);
-            if !is_waiting {
+            account.lead += account.lead_rate.saturating_mul(elapsed).min(room);
+            // `set_lead_rates` sets the next rate at the end of the round.
+            account.lead_rate = 0;
+            if !waiting.contains_key(namespace) {
                 account.quota_reserved_for = None;
                 account.overclaiming_since = None;
             }
-            account.leases > 0 || is_waiting
-        });
+        }
+
+        self.accounts
+            .retain(|namespace, account| account.leases > 0 || waiting.contains_key(namespace));
         for namespace in waiting.keys() {
-            self.account_mut(namespace);
+            self.accounts.entry(namespace.clone()).or_default();
         }
     }
 
@@ -126,8 +138,8 @@ impl Scheduler {
         first.map(|(index, _)| index)
     }
 
-    /// Keeps the leads of the namespaces that have competed for a slot relative to the smallest,
-    /// so that a newcomer starts level with that one.
+    /// Subtracts the smallest lead of the contenders from all their leads. A new account has a lead
+    /// of 0, so it then starts level with the contender that is furthest behind.
     pub(super) fn rebase_leads<'a>(
         &mut self,
         contenders: impl Iterator<Item = &'a Namespace> + Clone,
@@ -169,7 +181,7 @@ impl State {
         capacity
     }
 
-    /// `claimed` counts as if the namespace held it.
+    /// The share of a namespace before and after `next_step`. Both include the `claimed` resources.
     pub(super) fn standing(
         &self,
         namespace: &Namespace,
@@ -213,6 +225,7 @@ impl State {
             .filter(|(_, classes)| self.startable(classes).any(has_worker))
             .map(|(namespace, _)| namespace)
             .collect();
+        // The accounts are moved out only for the borrow checker; `share` does not read them.
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {
             if blocked.iter().any(|other| *other != namespace) {

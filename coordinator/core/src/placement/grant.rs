@@ -1,5 +1,5 @@
-//! Granting leases: namespaces take turns, and in each turn the namespace's waiting trial with the
-//! smallest key goes to the next worker with capacity.
+//! Granting leases: namespaces take turns, and in each turn the namespace's waiting trial that is
+//! first in `serving_order` goes to the next worker with capacity.
 //!
 //! One *round* runs in each log entry. It works on *classes*, which are trials with equal
 //! requirements. Its work is limited, so that an entry stays short; `is_unfinished` asks for
@@ -16,7 +16,7 @@ use super::anti_affinity::{AvoidedWorker, ReadyTrial};
 use super::claims::Claim;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
-use super::worker_selection::ClassSearch;
+use super::worker_selection::{ClassSearch, SearchPass};
 use super::{ClassNo, WaitingClasses, WaitingRun};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
@@ -27,14 +27,17 @@ use crate::state::lease::LeaseRow;
 struct Contender<'a> {
     namespace: &'a Namespace,
     classes: &'a [ClassNo],
+    /// The searches of those classes that may still find a worker in this round.
     open: Vec<ClassSearch>,
-    /// Each namespace has its own limit of (class, worker) pairs, which no other can use up.
-    pairs: u32,
+    /// The (class, worker) pairs that were examined in vain. The limit on them applies to each
+    /// namespace separately, so that no namespace can use up the search time of another.
+    examined_pairs: u32,
     standing: Standing,
-    /// Its oldest reservation. That class goes first, and claims its worker if it does not fit.
+    /// The namespace's oldest reservation, until its first turn. That class goes first, and claims
+    /// the reserved worker if its trial does not fit.
     overdue: Option<Claim>,
-    /// The CPUs of that claim. They count towards the share, so the namespace gives up other slots
-    /// for them, and stays entitled to the worker while it drains.
+    /// The CPUs that the overdue class has claimed. They count towards the namespace's share, so it
+    /// gets fewer slots elsewhere and still has its turn when the worker has drained.
     claimed: Allocation,
 }
 
@@ -44,6 +47,7 @@ struct Round<'a> {
     waiting: &'a WaitingClasses,
     /// None while only one namespace is active, which then needs no shares and no claims.
     shared: Option<ClusterCapacity>,
+    /// The sum of `grant_weight` over the leases of this round.
     grants: u32,
     avoided: Vec<AvoidedWorker>,
     /// Whether classes were left for the next entry.
@@ -68,7 +72,7 @@ enum TurnResult {
 }
 
 impl State {
-    /// Grants leases: step 6 of apply.
+    /// Runs the round of an entry, after its commands have been applied.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         // Catch up with what this entry has changed.
         self.requeue_touched(entry);
@@ -96,7 +100,7 @@ impl State {
         self.release_claims(&previous_claims);
         self.requeue_avoided(&round.avoided);
         // Protect the classes that are still waiting from starvation.
-        self.reserve(entry);
+        self.reserve_workers(entry);
         for (namespace, classes) in waiting {
             self.reserve_quota(namespace, classes, entry.now);
         }
@@ -157,8 +161,9 @@ impl State {
         self.scheduler.next_turn(standings)
     }
 
-    /// A namespace that has got more than its fair share starts with the first window again, unless
-    /// an overdue step still needs a longer one.
+    /// Once the leases of a namespace exceed its fair share, its claims have served their purpose,
+    /// and their windows (see `claims`) start again with the shortest. The windows keep growing,
+    /// however, while a class of the namespace still waits for a reserved worker.
     fn restart_windows(&mut self, contender: &Contender<'_>, round: &Round<'_>) {
         if let Some(capacity) = round.shared
             && self.exceeds_fair_share(contender.namespace, Allocation::default(), capacity)
@@ -183,7 +188,7 @@ impl State {
                 .iter()
                 .filter_map(|class| self.open_search(*class))
                 .collect(),
-            pairs: 0,
+            examined_pairs: 0,
             standing: Standing::default(),
             overdue: match round.shared {
                 Some(_) => self.oldest_reservation(classes),
@@ -217,39 +222,34 @@ impl State {
         round: &mut Round<'_>,
         out: &mut ApplyOutput,
     ) -> TurnResult {
-        let open = &mut contender.open;
-        self.close_searches(open);
-        if let Some(claim) = contender.overdue.take() {
-            let search = open
-                .iter()
-                .find(|search| search.class == claim.class)
-                .cloned();
-            if let Some(mut search) = search
-                && self.place(&mut search, false, &mut contender.pairs, round, out)
-            {
-                return TurnResult::Granted;
-            }
-
-            if let Some(capacity) = round.shared
-                && self.is_justified(claim, capacity)
-            {
-                self.add_claim(claim, capacity);
-                contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
-                return TurnResult::Claimed;
-            }
+        self.close_searches(&mut contender.open);
+        if let Some(claim) = contender.overdue.take()
+            && let Some(result) = self.serve_overdue(claim, contender, round, out)
+        {
+            return result;
         }
 
+        let Contender {
+            open,
+            examined_pairs,
+            ..
+        } = contender;
         // Reversed, because `pop` takes from the end.
         open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
         while let Some(mut search) = open.pop() {
-            let is_only_class = is_alone && open.is_empty();
-            if self.place(&mut search, is_only_class, &mut contender.pairs, round, out) {
+            if let Some(mut target) = self.find_target(&mut search, examined_pairs, round) {
+                // Each grant can change whose turn it is, so a batch is only fair without rivals.
+                let has_rivals = !is_alone || !open.is_empty();
+                if has_rivals {
+                    target.capacity = 1;
+                }
+                round.grants += self.grant_batch(search.class, target, round, out);
                 open.push(search);
                 return TurnResult::Granted;
             }
 
             self.scheduler.classes[search.class].needs_full_scan = false;
-            if contender.pairs >= self.ruleset.schedule_pairs {
+            if *examined_pairs >= self.ruleset.schedule_pairs {
                 // The next entry searches only the remaining classes, so all get their turn.
                 for search in open.drain(..) {
                     self.scheduler.classes[search.class].needs_full_scan = true;
@@ -260,54 +260,85 @@ impl State {
         TurnResult::Finished
     }
 
-    /// Grants leases at the next worker of the search that has capacity; false if none has.
-    fn place(
+    /// Grants one lease to the class that has reserved a worker, or else claims the worker. None if
+    /// neither is possible, in which case the namespace still has its turn.
+    fn serve_overdue(
         &mut self,
-        search: &mut ClassSearch,
-        is_only_class: bool,
-        pairs: &mut u32,
+        claim: Claim,
+        contender: &mut Contender<'_>,
         round: &mut Round<'_>,
         out: &mut ApplyOutput,
-    ) -> bool {
+    ) -> Option<TurnResult> {
+        // Advance a copy, so that the regular search of the class still visits all its workers.
+        let search = contender
+            .open
+            .iter()
+            .find(|search| search.class == claim.class)
+            .cloned();
+        if let Some(mut search) = search
+            && let Some(mut target) =
+                self.find_target(&mut search, &mut contender.examined_pairs, round)
+        {
+            target.capacity = 1;
+            round.grants += self.grant_batch(claim.class, target, round, out);
+            return Some(TurnResult::Granted);
+        }
+
+        let capacity = round.shared?;
+        if !self.is_justified(claim, capacity) {
+            return None;
+        }
+        self.add_claim(claim, capacity);
+        contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
+        Some(TurnResult::Claimed)
+    }
+
+    /// Advances a search to the next worker that has capacity and that a waiting trial accepts.
+    /// The caller must grant the target, because `preferred_worker` counts on that.
+    fn find_target(
+        &mut self,
+        search: &mut ClassSearch,
+        examined_pairs: &mut u32,
+        round: &mut Round<'_>,
+    ) -> Option<GrantTarget> {
         let class = search.class;
         let (trial, capacity) = loop {
-            if let Some(capacity) = self.capacity_at(class, search.worker, search.is_prefetch)
-                && (!search.is_prefetch || self.may_prefetch(class, search.worker, round.waiting))
+            if let Some(capacity) = self.capacity_at(class, search.worker, search.pass)
+                && (search.pass == SearchPass::FreeCpus
+                    || self.may_prefetch(class, search.worker, round.waiting))
             {
                 match self.next_trial(class, search.worker) {
                     Ok(trial) => break (trial, capacity),
-                    Err(worker) => round.avoided.push(worker),
+                    Err(avoided) => round.avoided.push(avoided),
                 }
             }
-            *pairs += 1;
+            *examined_pairs += 1;
             if !self.next_worker(search) {
-                return false;
+                return None;
             }
         };
-        let is_charged = !search.is_prefetch;
-        let preferred = if is_charged {
-            self.preferred_worker(trial, class)
-        } else {
-            None
-        };
+
+        let is_charged = search.pass == SearchPass::FreeCpus;
+        if is_charged && let Some(worker) = self.preferred_worker(trial, class) {
+            return Some(GrantTarget {
+                first: trial,
+                worker,
+                // The preference holds for this trial only.
+                capacity: 1,
+                is_charged,
+            });
+        }
+
         let quota_slots = self.quota_slots(class, Allocation::default());
         let allowed = u32::try_from(quota_slots)
             .unwrap_or(u32::MAX)
             .min(self.ruleset.grants - round.grants);
-        let (worker, capacity) = match preferred {
-            // The preference holds for this trial only.
-            Some(worker) => (worker, 1),
-            None => (search.worker, capacity.min(allowed)),
-        };
-
-        let target = GrantTarget {
+        Some(GrantTarget {
             first: trial,
-            worker,
-            capacity,
+            worker: search.worker,
+            capacity: capacity.min(allowed),
             is_charged,
-        };
-        round.grants += self.grant_run(class, target, is_only_class, round, out);
-        true
+        })
     }
 
     /// Re-sorts runs whose queues or leases changed within their classes.
@@ -319,6 +350,8 @@ impl State {
         self.touched.clear();
     }
 
+    /// Updates the place of a run among the waiting runs of each of its classes. The `key` of a
+    /// queue is the serving key under which the class lists the run, or None if it is not listed.
     pub(crate) fn requeue_run(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get_mut(slot);
         run.is_touched = false;
@@ -340,11 +373,12 @@ impl State {
             }
 
             if let Some(leases) = key {
-                if queue.key.is_none() && class.waiting.is_empty() {
+                let starts_waiting = queue.key.is_none();
+                if starts_waiting && class.waiting.is_empty() {
                     class.blocked_since = entry.now;
                 }
                 // Workers that have been idle all along are not among the candidates.
-                class.needs_full_scan |= queue.key.is_none();
+                class.needs_full_scan |= starts_waiting;
                 class.waiting.insert(WaitingRun {
                     leases,
                     run: number,
@@ -382,28 +416,26 @@ impl State {
     }
 
     /// The place of a class among the waiting classes of its namespace; lower ones come first.
-    pub(super) fn serving_order(&self, number: ClassNo) -> impl Ord + use<> {
-        let class = &self.scheduler.classes[number];
+    ///
+    /// A higher priority goes first. Otherwise the first waiting run of each class decides: the run
+    /// with fewer leases, then the older run, and within one run the step that became ready first.
+    pub(super) fn serving_order(&self, class_no: ClassNo) -> impl Ord + use<> {
+        let class = &self.scheduler.classes[class_no];
         let head = class.waiting.first().map(|head| {
             let run = self.runs.get(head.slot);
-            (
-                head.leases,
-                head.run,
-                run.ready_rows(number)
-                    .next()
-                    .map(|row| run.nodes.get(row).at),
-            )
+            let first_row = run.ready_rows(class_no).next();
+            let ready_sequence = first_row.map(|row| run.nodes.get(row).at);
+            (head.leases, head.run, ready_sequence)
         });
         (Reverse(class.placement.priority), head)
     }
 
-    /// Grants leases to the run of the target's trial: one, or many if no other run or class waits.
-    /// Returns how many, where a task that is costly to bind for its worker counts as several.
-    fn grant_run(
+    /// Grants a lease for the target's trial and, up to the target's capacity, for further trials
+    /// of the same run. Returns the sum of their `grant_weight`.
+    fn grant_batch(
         &mut self,
-        number: ClassNo,
+        class_no: ClassNo,
         target: GrantTarget,
-        is_only_class: bool,
         round: &Round<'_>,
         out: &mut ApplyOutput,
     ) -> u32 {
@@ -415,21 +447,21 @@ impl State {
         } = target;
         let entry = round.entry;
 
-        let class = &mut self.scheduler.classes[number];
-        // Each grant can change whose turn it is, and `capacity` ignores the slots of a pool. So a
-        // batch is only safe without rivals and without a pool.
-        let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
+        let class = &mut self.scheduler.classes[class_no];
+        // Runs take turns after each lease, and `capacity` ignores the slots of a pool. So several
+        // leases are granted only if no other run waits and the class has no pool.
+        let is_uncontended = class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
-        self.unreserve(number);
+        self.unreserve(class_no);
         let count = if is_uncontended { capacity } else { 1 };
-        self.grant(first, number, worker, is_charged, entry, out);
+        self.grant(first, class_no, worker, is_charged, entry, out);
         let mut granted = 1;
         let mut weight = self.grant_weight(first);
         while granted < count
             && round.grants + weight < self.ruleset.grants
-            && let Ok(trial) = self.next_trial(number, worker)
+            && let Ok(trial) = self.next_trial(class_no, worker)
         {
-            self.grant(trial, number, worker, is_charged, entry, out);
+            self.grant(trial, class_no, worker, is_charged, entry, out);
             granted += 1;
             weight += self.grant_weight(trial);
         }
@@ -437,7 +469,8 @@ impl State {
         weight
     }
 
-    /// How much a trial counts towards the limit on grants in one entry.
+    /// How much a trial counts towards the limit on grants in one entry. A task whose
+    /// placeholders are costly to fill in counts as several.
     fn grant_weight(&self, trial: ReadyTrial) -> u32 {
         let run = self.runs.get(trial.slot);
         1 + run.binding_units(trial.row, &self.ruleset)
@@ -464,7 +497,8 @@ impl State {
         let node = run.nodes.get_mut(row);
         let old_fence = Fence(std::mem::replace(&mut node.fence, fence.0));
         node.status = NodeStatus::Leased;
-        if old_fence.0 != 0 {
+        let was_leased_before = old_fence.0 != 0;
+        if was_leased_before {
             // From now on, an outcome under the older fence is refused.
             self.leases.remove(old_fence);
         }
@@ -480,6 +514,7 @@ impl State {
                 is_charged,
                 is_recalled: false,
                 granted_at: entry.index.0,
+                // `link` sets the neighbours below.
                 previous: 0,
                 next: 0,
             },

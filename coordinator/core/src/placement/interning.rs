@@ -57,41 +57,44 @@ impl State {
         tasks: &[Task],
         now: LogTime,
     ) -> Result<Vec<ClassNo>, LimitExceeded> {
-        // Number the distinct requirements.
-        let mut missing = BTreeMap::new();
-        let mut positions = Vec::with_capacity(tasks.len());
+        // Many tasks have equal requirements. Give each distinct set a position in `classes`.
+        let mut distinct = BTreeMap::new();
+        let mut task_positions = Vec::with_capacity(tasks.len());
         for task in tasks {
-            let next = missing.len();
-            positions.push(*missing.entry(Requirements::of_task(task)).or_insert(next));
+            let next = distinct.len();
+            task_positions.push(*distinct.entry(Requirements::of_task(task)).or_insert(next));
         }
+        // Each placeholder is overwritten below, with either an existing class or a new one.
+        let mut classes = vec![ClassNo(0); distinct.len()];
 
         // Find the classes that exist already. The namespace's others are candidates for eviction.
-        let mut classes = vec![ClassNo(0); missing.len()];
+        let mut missing = distinct;
         let mut others = BTreeSet::new();
-        for (number, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
+        for (class_no, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
             if class.namespace != *namespace {
                 continue;
             }
             if !class.is_isolated
                 && let Some(position) = missing.remove(&Requirements::of_class(class))
             {
-                classes[position] = number;
+                classes[position] = class_no;
             } else {
-                others.insert(number);
+                others.insert(class_no);
             }
         }
 
         // Check the limit before changing anything, so that a refusal has nothing to undo.
         let limit = self.ruleset.namespace_classes;
         let excess = (classes.len() + others.len()).saturating_sub(limit as usize);
-        let replaced = excess.min(missing.len());
-        let mut unused = if replaced > 0 {
+        // A namespace may be over the limit already, since classes for isolation and for more
+        // memory are added regardless. It then only has to make room for its new classes.
+        let evictions_needed = excess.min(missing.len());
+        let mut evictable = if evictions_needed > 0 {
             self.unused_classes(others)
         } else {
             BTreeSet::new()
         };
-
-        if unused.len() < replaced {
+        if evictable.len() < evictions_needed {
             return Err(LimitExceeded::new(
                 namespace,
                 NamespaceLimit::Requirements(limit),
@@ -102,22 +105,23 @@ impl State {
         missing.sort_by_key(|(_, position)| *position);
         for (requirements, position) in missing {
             let class = requirements.into_class(namespace, now);
-            classes[position] = match unused.pop_first() {
-                Some(number) => {
-                    self.scheduler.classes[number] = class;
-                    number
-                }
-                None => {
-                    self.scheduler.classes.push(class);
-                    ClassNo(self.scheduler.classes.len() as u32 - 1)
-                }
-            };
+            classes[position] = self.store_class(class, evictable.pop_first());
         }
 
-        Ok(positions
+        Ok(task_positions
             .into_iter()
             .map(|position| classes[position])
             .collect())
+    }
+
+    /// Stores a new class in the place of an evicted one, or else at the end of the list.
+    fn store_class(&mut self, class: SchedulingClass, evicted: Option<ClassNo>) -> ClassNo {
+        if let Some(class_no) = evicted {
+            self.scheduler.classes[class_no] = class;
+            return class_no;
+        }
+        self.scheduler.classes.push(class);
+        ClassNo(self.scheduler.classes.len() as u32 - 1)
     }
 
     /// Those of the classes to which nothing in the state refers.

@@ -25,14 +25,20 @@ const FILE_BYTES_MIN: u64 = 1 << 20;
 const FILES_MAX: usize = 4_096;
 /// The number of workers tracked per file.
 const HOLDERS_MAX: usize = 4;
-/// The number of files examined per input pattern.
+/// The number of files examined per input pattern, and of values examined per step.
 const FILES_READ_MAX: u32 = 256;
 
-/// The workers that produced or fetched large files, by the prefix of each file's hash.
+/// The workers that produced or fetched large files, by the prefix of each file's hash. Each worker
+/// comes with the entry since which it has had the file, and the latest worker is listed last.
 pub(crate) type FileHolders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
 
-/// A large file that a step reads, and its size.
-type InputFile = (u64, u64);
+/// A file of at least [`FILE_BYTES_MIN`] that a step reads or writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LargeFile {
+    /// The first eight bytes of the hash. A collision only leads to a worse choice of worker.
+    hash_prefix: u64,
+    size: u64,
+}
 
 impl State {
     /// Records the large files that a worker produced.
@@ -40,7 +46,7 @@ impl State {
         if !self.has_several_workers() {
             return;
         }
-        let files: Vec<InputFile> = outputs
+        let files: Vec<LargeFile> = outputs
             .iter()
             .filter_map(
                 |OutputValue { key, value, .. }| match Artifact::from_output(key, value) {
@@ -54,6 +60,8 @@ impl State {
 
     /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
     /// bytes of its inputs. None if no worker has any.
+    ///
+    /// The trial is assumed to go there, so the worker is recorded as a holder of all its inputs.
     pub(super) fn best_by_locality(
         &mut self,
         trial: ReadyTrial,
@@ -66,12 +74,12 @@ impl State {
         let inputs = large_inputs(run, trial.row);
         let held = self.held_bytes(&inputs, self.last_applied).into_iter();
         let available = held.filter(|(worker, _)| {
-            self.capacity_at(class, *worker, false).is_some()
+            self.can_start_now(class, *worker)
                 && self.avoided_until(run, trial.row, class, *worker).is_none()
         });
         let (best, _) = available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
 
-        // By the next entry the worker will have fetched the others, too.
+        // By the next entry the worker will have fetched the inputs that it lacks.
         self.record_holder(best, &inputs, LogIndex(self.last_applied.0 + 1));
         Some(best)
     }
@@ -98,22 +106,26 @@ impl State {
     }
 
     /// How much of these files each worker had at an entry.
-    fn held_bytes(&self, inputs: &[InputFile], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
+    fn held_bytes(&self, inputs: &[LargeFile], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
         let mut held = BTreeMap::new();
-        for (file, size) in inputs {
-            let holders = self.file_holders.get(file).into_iter().flatten();
+        for file in inputs {
+            let holders = self
+                .file_holders
+                .get(&file.hash_prefix)
+                .into_iter()
+                .flatten();
             for (worker, _) in holders.filter(|(_, since)| *since <= at) {
                 // A reference may claim any size.
                 let bytes: &mut u64 = held.entry(*worker).or_default();
-                *bytes = bytes.saturating_add(*size);
+                *bytes = bytes.saturating_add(file.size);
             }
         }
         held
     }
 
-    fn record_holder(&mut self, worker: WorkerNo, files: &[InputFile], since: LogIndex) {
-        for (file, _) in files {
-            let holders = self.file_holders.entry(*file).or_default();
+    fn record_holder(&mut self, worker: WorkerNo, files: &[LargeFile], since: LogIndex) {
+        for file in files {
+            let holders = self.file_holders.entry(file.hash_prefix).or_default();
             if holders.iter().any(|(holder, _)| *holder == worker) {
                 continue;
             }
@@ -122,12 +134,17 @@ impl State {
             }
             holders.push((worker, since));
         }
+        self.evict_oldest_files();
+    }
+
+    fn evict_oldest_files(&mut self) {
         while self.file_holders.len() > FILES_MAX {
-            let last = |holders: &[(WorkerNo, LogIndex)]| holders.last().map(|(_, since)| *since);
+            let last_transfer =
+                |holders: &[(WorkerNo, LogIndex)]| holders.last().map(|(_, since)| *since);
             let oldest = self
                 .file_holders
                 .iter()
-                .min_by_key(|(_, holders)| last(holders));
+                .min_by_key(|(_, holders)| last_transfer(holders));
             let Some(file) = oldest.map(|(file, _)| *file) else {
                 return;
             };
@@ -138,7 +155,7 @@ impl State {
 
 /// The large input files of a step. A pattern is approximated by its prefix before the first
 /// wildcard.
-fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
+fn large_inputs(run: &RunRow, row: u32) -> Vec<LargeFile> {
     let bound = run
         .task_of(row)
         .and_then(|task| run.bind(row, &run.graph.tasks[task.0 as usize]).ok());
@@ -159,7 +176,8 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
         }
     }
 
-    // Which values a function needs is unknown here, so all count that the step may get.
+    // Values can be files too. Only the worker learns which of them a function reads, so count all
+    // that the step is given: those in its `with`, or else its whole scope.
     let mut remaining = FILES_READ_MAX;
     let arguments = bound.and_then(|bound| bound.arguments);
     let given = arguments.map_or_else(
@@ -179,21 +197,22 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     files
 }
 
-fn large_artifact(artifact: &Artifact) -> Option<InputFile> {
+fn large_artifact(artifact: &Artifact) -> Option<LargeFile> {
     if !artifact.is_stored() {
         return None;
     }
-    large_input(artifact.hash(), artifact.size())
+    large_file(artifact.hash(), artifact.size())
 }
 
 /// A file, directory or object that is a whole value.
-fn large_data(value: &Value) -> Option<InputFile> {
-    DataRef::from_value(value).and_then(|data| large_input(data.hash(), data.size()))
+fn large_data(value: &Value) -> Option<LargeFile> {
+    DataRef::from_value(value).and_then(|data| large_file(data.hash(), data.size()))
 }
 
-fn large_input(hash: Digest, size: u64) -> Option<InputFile> {
+fn large_file(hash: Digest, size: u64) -> Option<LargeFile> {
     let [a, b, c, d, e, f, g, h, ..] = hash.0;
-    (size >= FILE_BYTES_MIN).then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), size))
+    let hash_prefix = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    (size >= FILE_BYTES_MIN).then_some(LargeFile { hash_prefix, size })
 }
 
 #[cfg(test)]
@@ -203,7 +222,10 @@ mod tests {
     #[test]
     fn forged_sizes_do_not_overflow() {
         let mut state = State::default();
-        let inputs = [(1, u64::MAX), (2, u64::MAX)];
+        let inputs = [1, 2].map(|hash_prefix| LargeFile {
+            hash_prefix,
+            size: u64::MAX,
+        });
         state.record_holder(WorkerNo(1), &inputs, LogIndex(1));
         assert_eq!(
             state.held_bytes(&inputs, LogIndex(1))[&WorkerNo(1)],

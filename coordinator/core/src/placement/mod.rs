@@ -35,14 +35,17 @@ type WaitingClasses = BTreeMap<Namespace, Vec<ClassNo>>;
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scheduler {
-    /// A class outlasts its runs, and so keeps its mean, until its namespace needs the place.
+    /// Indexed by [`ClassNo`]. A class stays after its runs have ended, so that later runs know its
+    /// mean run time. It is replaced only when its namespace has reached the limit on classes.
     pub classes: Vec<SchedulingClass>,
     /// Workers that may have gained capacity since they were last examined.
     pub candidates: BTreeSet<WorkerNo>,
-    /// The last entry reached its limit of (class, worker) pairs or grants.
+    /// Whether another round is needed at once. The last round has either reached a limit on its
+    /// work, or changed a claim or a reservation after some classes had had their turn.
     pub is_unfinished: bool,
     pub pools: Pools,
-    /// The time at which a trial stops waiting for a better worker than the idle one it avoids.
+    /// When a round is needed even if nothing else happens: a trial stops avoiding an idle worker,
+    /// or a window for claims opens or closes.
     pub recheck_at: Option<LogTime>,
     pub accounts: BTreeMap<Namespace, Account>,
     /// The time up to which the leads in the accounts are counted.
@@ -54,43 +57,27 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     /// The class with the same requirements whose trials run in isolation.
     pub fn intern_isolated(&mut self, class: ClassNo, now: LogTime) -> ClassNo {
-        let SchedulingClass {
-            namespace,
-            resources,
-            guarantees,
-            pool,
-            placement,
-            ..
-        } = &self.classes[class];
-        let pool = pool.clone();
-        let placement = placement.clone();
-        let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
-        self.intern_class(SchedulingClass {
-            is_isolated: true,
-            pool,
-            placement,
-            ..base
-        })
+        let mut isolated = self.new_class_like(class, now);
+        isolated.is_isolated = true;
+        self.intern_class(isolated)
     }
 
-    /// The class with the same requirements, but more memory.
+    /// The class with the same requirements, but more memory. It is never isolated.
     pub fn intern_with_memory(&mut self, class: ClassNo, memory: u64, now: LogTime) -> ClassNo {
-        let SchedulingClass {
-            namespace,
-            resources,
-            guarantees,
-            pool,
-            placement,
-            ..
-        } = &self.classes[class];
-        let pool = pool.clone();
-        let placement = placement.with_memory(memory);
-        let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
-        self.intern_class(SchedulingClass {
-            pool,
-            placement,
-            ..base
-        })
+        let mut larger = self.new_class_like(class, now);
+        larger.placement = larger.placement.with_memory(memory);
+        self.intern_class(larger)
+    }
+
+    /// A new class that is not isolated, and has the namespace and the requirements of `original`.
+    fn new_class_like(&self, original: ClassNo, now: LogTime) -> SchedulingClass {
+        let original = &self.classes[original];
+        let namespace = original.namespace.clone();
+        SchedulingClass {
+            pool: original.pool.clone(),
+            placement: original.placement.clone(),
+            ..SchedulingClass::new(namespace, original.resources, original.guarantees, now)
+        }
     }
 
     fn intern_class(&mut self, new_class: SchedulingClass) -> ClassNo {

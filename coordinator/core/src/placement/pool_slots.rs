@@ -48,7 +48,8 @@ impl Pools {
         }
     }
 
-    /// The number of slots that the scheduler may hand out.
+    /// The number of slots that the scheduler may hand out. A pool that is not defined here has no
+    /// slots, unless the worker enforces the pools.
     pub fn limit(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
         self.size(namespace, pool)
             .unwrap_or(if self.are_external { u32::MAX } else { 0 })
@@ -113,14 +114,14 @@ impl Scheduler {
     pub fn expire_slots(&mut self, now: LogTime) {
         let mut freed = Vec::new();
         for (namespace, pools) in self.pools.usage.iter_mut() {
-            pools.retain(|pool, usage| {
-                let used = usage.used();
+            for (pool, usage) in pools.iter_mut() {
+                let used_before = usage.used();
                 usage.lost_until.retain(|until| *until > now);
-                if usage.used() < used {
+                if usage.used() < used_before {
                     freed.push((namespace.clone(), pool.clone()));
                 }
-                usage.used() > 0
-            });
+            }
+            pools.retain(|_, usage| usage.used() > 0);
         }
         for (namespace, pool) in freed.iter() {
             self.rescan(namespace, pool);

@@ -65,7 +65,11 @@ impl Allocation {
     }
 
     pub(crate) fn times(self, count: u64) -> Allocation {
-        self.combine(self, |amount, _| amount.saturating_mul(count))
+        Allocation {
+            cpu_millis: self.cpu_millis.saturating_mul(count),
+            gpus: self.gpus.saturating_mul(count),
+            memory: self.memory.saturating_mul(count),
+        }
     }
 
     fn combine(self, other: Allocation, operation: impl Fn(u64, u64) -> u64) -> Allocation {
@@ -96,7 +100,8 @@ impl State {
         !self.awaits_other_processes(class) && self.quota_slots(class, Allocation::default()) > 0
     }
 
-    /// The number of further trials of the class that its quota allows, after `planned`.
+    /// The number of further trials of the class that its quota allows; `u64::MAX` without a quota.
+    /// The `planned` resources count as used, in addition to those of the live leases.
     pub(crate) fn quota_slots(&self, class: ClassNo, planned: Allocation) -> u64 {
         let slots = self
             .quotas_of(class)
@@ -109,25 +114,28 @@ impl State {
         let exhausted = self
             .quotas_of(class)
             .filter(|quota| quota.free() < quota.needed);
+        // `false` sorts first, so this picks a quota that is too small if there is one.
         exhausted.min_by_key(|quota| !quota.is_too_small())
     }
 
-    /// The quotas on the resources that the class needs.
-    pub(crate) fn quotas_of(&self, number: ClassNo) -> impl Iterator<Item = QuotaUsage> {
+    /// The quotas on the resources that the class needs, so `needed` is never 0.
+    pub(crate) fn quotas_of(&self, class_no: ClassNo) -> impl Iterator<Item = QuotaUsage> {
         let classes = &self.scheduler.classes;
-        let class = &classes[number];
+        let class = &classes[class_no];
         let quota = self.namespaces.quota(&class.namespace);
         QuotaResource::ALL.into_iter().filter_map(move |resource| {
             let limit = resource.limit(&quota)?;
             let needed = class.allocation().of(resource);
             let account = self.scheduler.account(&class.namespace);
-            let reserved = account.quota_reserved_for.filter(|other| *other != number);
+            let reserved_for = account
+                .quota_reserved_for
+                .filter(|other| *other != class_no);
             (needed > 0).then(|| QuotaUsage {
                 namespace: class.namespace.clone(),
                 resource,
                 limit,
                 used: account.used.of(resource),
-                reserved: reserved.map_or(0, |other| classes[other].allocation().of(resource)),
+                reserved: reserved_for.map_or(0, |other| classes[other].allocation().of(resource)),
                 needed,
             })
         })
@@ -161,20 +169,20 @@ impl State {
     /// class that has the reservation now.
     fn deserves_quota_reservation(
         &self,
-        number: ClassNo,
+        class_no: ClassNo,
         holder: Option<ClassNo>,
         now: LogTime,
     ) -> bool {
-        let class = &self.scheduler.classes[number];
+        let class = &self.scheduler.classes[class_no];
         if class.waiting.is_empty() || now < class.blocked_since + self.ruleset.reserve_after {
             return false;
         }
 
-        let needs_reservation = match self.exhausted_quota(number) {
+        let needs_reservation = match self.exhausted_quota(class_no) {
             // No reservation helps a step that exceeds the whole quota.
             Some(quota) => !quota.is_too_small(),
             // Enough quota is free. The holder keeps it while it waits for a worker.
-            None => holder == Some(number),
+            None => holder == Some(class_no),
         };
         let mut workers = self.workers.rows.iter();
         needs_reservation && workers.any(|worker| self.is_usable(worker, class))

@@ -19,14 +19,18 @@ impl State {
         &self,
         worker: &WorkerRow,
     ) -> impl Iterator<Item = (Fence, &LeaseRow)> {
+        // The linked list ends with fence 0, which no lease has.
         let lease = |fence: u64| Some((Fence(fence), self.leases.live(Fence(fence))?));
         std::iter::successors(lease(worker.first_prefetched), move |(_, row)| {
             lease(row.next)
         })
     }
 
-    /// A prefetched lease gets the next free CPUs without a turn, so only a namespace without
-    /// rivals for the worker may have any. Under a quota, it would take the place of a running one.
+    /// Whether leases of the class may queue on the worker.
+    ///
+    /// A prefetched lease takes the next free CPUs regardless of fair share, so no other namespace
+    /// may be waiting for the worker. It also counts towards a CPU quota, where it would displace a
+    /// trial that could run, so a namespace with such a quota never prefetches.
     pub(super) fn may_prefetch(
         &self,
         class: ClassNo,
@@ -57,6 +61,7 @@ impl State {
         }
     }
 
+    /// The namespace of a worker's prefetched leases. `may_prefetch` allows only one at a time.
     fn prefetching_namespace(&self, worker: &WorkerRow) -> Option<&Namespace> {
         let (_, lease) = self.prefetched(worker).next()?;
         Some(&self.scheduler.classes[lease.class].namespace)
@@ -74,10 +79,9 @@ impl State {
         classes.any(|class| self.is_usable(worker, &self.scheduler.classes[class]))
     }
 
-    /// Recalls the latest leases that the most loaded worker has prefetched, as many as the
-    /// least loaded one could run. Nothing is reserved, and only one batch per worker is in flight.
-    /// Reserved workers are no targets: the trials could not go there and would be prefetched
-    /// again.
+    /// Recalls the latest leases that the most loaded worker has prefetched, as many as the idlest
+    /// worker could run. The idle worker is not held for them: once they have been returned, they
+    /// are scheduled like any other ready trial.
     pub(crate) fn rebalance(&mut self, out: &mut ApplyOutput) {
         if self.workers.rows.len() < 2 {
             return;
@@ -89,17 +93,17 @@ impl State {
             return;
         };
 
-        let mut capacity = self.workers.get(to).free_cpu_millis();
+        let mut free_cpu_millis = self.workers.get(to).free_cpu_millis();
         let now = self.log_time();
         // Start with the newest lease, which is the least likely to start before the recall
-        // arrives.
+        // arrives. Prefetched leases are last in the worker's list, so stop at a charged one.
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let cpu_millis = self.scheduler.cpu_millis(lease.class);
             let class = &self.scheduler.classes[lease.class];
             let idle = self.workers.get(to);
             let fits = class.fits(idle) && class.fits_lifetime(idle, now);
-            if u64::from(cpu_millis) > capacity || !fits {
+            if u64::from(cpu_millis) > free_cpu_millis || !fits {
                 break;
             }
 
@@ -111,17 +115,9 @@ impl State {
                 break;
             }
 
-            let Some(lease) = self.leases.get_mut(fence) else {
-                break;
-            };
-            capacity -= u64::from(cpu_millis);
-            lease.is_recalled = true;
+            free_cpu_millis -= u64::from(cpu_millis);
             let previous = lease.previous;
-            self.workers.get_mut(from).recalled += 1;
-            out.effects.push(Effect::Recall {
-                worker: from,
-                fence,
-            });
+            self.recall_lease(fence, out);
             fence = Fence(previous);
         }
     }
@@ -130,27 +126,27 @@ impl State {
     fn most_loaded_worker(&self) -> Option<WorkerNo> {
         let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let overloaded = workers.filter(|(_, worker)| {
-            worker.first_prefetched != 0
-                && worker.recalled == 0
-                && worker.is_ready(self.leader_epoch)
+            worker.has_prefetched() && worker.recalled == 0 && worker.is_ready(self.leader_epoch)
         });
         overloaded
             .max_by_key(|(no, row)| (row.leases - row.charged, std::cmp::Reverse(*no)))
             .map(|(no, _)| no)
     }
 
+    /// The worker with the most free CPUs. Reserved and claimed workers are left out, because the
+    /// recalled trials could not go there and would only be prefetched again.
     fn idlest_worker_besides(&self, from: WorkerNo) -> Option<WorkerNo> {
         let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let idle = workers.filter(|(no, row)| {
-            let is_free = row.reserved_for.is_empty()
+            let is_open_to_all = row.reserved_for.is_empty()
                 && self
                     .scheduler
                     .claims
                     .iter()
                     .all(|claim| claim.worker != *no);
             *no != from
-                && is_free
-                && row.first_prefetched == 0
+                && is_open_to_all
+                && !row.has_prefetched()
                 && row.is_schedulable(self.leader_epoch)
                 && row.free_cpu_millis() > 0
                 && !self.has_isolated(row)

@@ -14,39 +14,40 @@ use crate::rules::EntryContext;
 use crate::state::State;
 
 impl State {
-    /// Reserves the worker that fits best for a class that has waited too long.
-    pub(super) fn reserve(&mut self, entry: EntryContext) {
-        for number in (0..self.scheduler.classes.len() as u32).map(ClassNo) {
-            if self.awaits_other_processes(number) {
+    /// Reserves a worker for each class that has waited too long, and ends the reservations of
+    /// classes that could not start a trial anyway.
+    pub(super) fn reserve_workers(&mut self, entry: EntryContext) {
+        for class_no in (0..self.scheduler.classes.len() as u32).map(ClassNo) {
+            if self.awaits_other_processes(class_no) {
                 // Waiting for a pool or an exclusive process is not starvation, so that time does
                 // not count towards a reservation.
-                self.scheduler.classes[number].blocked_since = entry.now;
+                self.scheduler.classes[class_no].blocked_since = entry.now;
             }
-            if !self.is_startable(number) {
-                self.unreserve(number);
+            if !self.is_startable(class_no) {
+                self.unreserve(class_no);
                 continue;
             }
 
-            let class = &self.scheduler.classes[number];
+            let class = &self.scheduler.classes[class_no];
             if class.reserved.is_some()
                 || entry.now < class.blocked_since + self.ruleset.reserve_after
             {
                 continue;
             }
 
-            if let Some(worker) = self.worker_to_reserve(number) {
+            if let Some(worker) = self.worker_to_reserve(class_no) {
                 self.workers
                     .get_mut(worker)
                     .reserved_for
-                    .insert(class.namespace.clone(), number);
-                self.scheduler.classes[number].reserved = Some(worker);
+                    .insert(class.namespace.clone(), class_no);
+                self.scheduler.classes[class_no].reserved = Some(worker);
             }
         }
     }
 
     /// Among the workers that a class may reserve, the one with the most free CPUs.
-    fn worker_to_reserve(&self, number: ClassNo) -> Option<WorkerNo> {
-        let class = &self.scheduler.classes[number];
+    fn worker_to_reserve(&self, class_no: ClassNo) -> Option<WorkerNo> {
+        let class = &self.scheduler.classes[class_no];
         let leader_epoch = self.leader_epoch;
         let fits = (0..)
             .map(WorkerNo)
@@ -55,18 +56,19 @@ impl State {
                 // A worker with a limited lifetime might leave before it has capacity.
                 let outlives_trial = worker.terminates_at().is_none()
                     || class.placement.required_lifetime().is_none();
-                let is_free = worker.is_schedulable(leader_epoch)
+                let is_reservable = worker.is_schedulable(leader_epoch)
                     && !worker.reserved_for.contains_key(&class.namespace);
-                is_free
+                is_reservable
                     && outlives_trial
                     && class.fits(worker)
-                    && self.next_trial(number, *no).is_ok()
+                    && self.next_trial(class_no, *no).is_ok()
             });
         let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
         best.map(|(worker, _)| worker)
     }
 
-    /// The reservation of whichever of these classes has waited longest.
+    /// The reservation of whichever of these classes has waited longest, as the claim that would
+    /// protect the reserved worker from other namespaces too.
     pub(super) fn oldest_reservation(&self, classes: &[ClassNo]) -> Option<Claim> {
         let row = |class: ClassNo| &self.scheduler.classes[class];
         self.startable(classes)

@@ -15,7 +15,7 @@ use crate::state::run::RunRow;
 const WORKERS_MAX: usize = 16;
 
 impl RunRow {
-    /// Records that a worker has run the task at `row`.
+    /// Records that a worker has run the task at `row`. The most recent worker is listed first.
     pub(crate) fn record_resident(&mut self, row: u32, worker: WorkerNo) {
         let task = self.task_of(row).map(|task| self.graph.graph.task(task));
         let Some(function) = task.and_then(|task| task.resident_function()) else {
@@ -43,7 +43,7 @@ impl State {
             .iter()
             .copied()
             .find(|worker| {
-                self.capacity_at(class, *worker, false).is_some()
+                self.can_start_now(class, *worker)
                     && self.avoided_until(run, trial.row, class, *worker).is_none()
             })
     }

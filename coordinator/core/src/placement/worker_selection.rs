@@ -18,62 +18,76 @@ use crate::state::worker::WorkerRow;
 #[derive(Clone)]
 pub(super) struct ClassSearch {
     pub class: ClassNo,
-    /// The next worker to examine: among all workers if the class is new, else among candidates.
+    /// The next worker to examine: any worker during a full scan, and otherwise a candidate.
     pub worker: WorkerNo,
     /// Workers left to examine in this pass.
     remaining: u32,
-    /// The second pass, which grants prefetched leases.
-    pub is_prefetch: bool,
+    pub pass: SearchPass,
+}
+
+/// What a search looks for. It visits its workers once for each of these, in this order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SearchPass {
+    /// Room for trials that start at once.
+    FreeCpus,
+    /// Room for leases that queue on a busy worker.
+    Prefetch,
 }
 
 impl State {
-    /// None if the class has examined all workers since they last gained capacity.
-    pub(super) fn open_search(&self, number: ClassNo) -> Option<ClassSearch> {
-        let workers = self.workers.rows.len() as u32;
-        let candidates = &self.scheduler.candidates;
-        let class = &self.scheduler.classes[number];
-        let (worker, remaining) = if class.needs_full_scan {
-            (WorkerNo(class.cursor.0.checked_rem(workers)?), workers)
-        } else {
-            (*candidates.first()?, candidates.len() as u32)
-        };
+    /// Starts the search of a class; None if there is no worker to examine.
+    pub(super) fn open_search(&self, class_no: ClassNo) -> Option<ClassSearch> {
+        let remaining = self.workers_per_pass(class_no);
+        if remaining == 0 {
+            return None;
+        }
 
+        let class = &self.scheduler.classes[class_no];
+        let worker = if class.needs_full_scan {
+            WorkerNo(class.cursor.0 % self.workers.rows.len() as u32)
+        } else {
+            *self.scheduler.candidates.first()?
+        };
         Some(ClassSearch {
-            class: number,
+            class: class_no,
             worker,
             remaining,
-            is_prefetch: false,
+            pass: SearchPass::FreeCpus,
         })
+    }
+
+    fn workers_per_pass(&self, class: ClassNo) -> u32 {
+        if self.scheduler.classes[class].needs_full_scan {
+            self.workers.rows.len() as u32
+        } else {
+            self.scheduler.candidates.len() as u32
+        }
     }
 
     /// Ends the searches of classes that cannot start a trial. A class that waits for its pool or
     /// quota misses the workers that become free meanwhile, so its next search is a full scan.
     pub(super) fn close_searches(&mut self, open: &mut Vec<ClassSearch>) {
-        open.retain(|search| {
-            let is_startable = self.is_startable(search.class);
+        let closed: Vec<ClassSearch> = open
+            .extract_if(.., |search| !self.is_startable(search.class))
+            .collect();
+        for search in closed {
             let class = &mut self.scheduler.classes[search.class];
-            if !is_startable {
-                class.needs_full_scan = !class.waiting.is_empty();
-            }
-            is_startable
-        });
+            class.needs_full_scan = !class.waiting.is_empty();
+        }
     }
 
     /// Moves to the next worker; after the last one, to the second pass. False when both are done.
     pub(super) fn next_worker(&self, search: &mut ClassSearch) -> bool {
         search.remaining -= 1;
         if search.remaining == 0 {
-            if search.is_prefetch {
+            if search.pass == SearchPass::Prefetch {
                 return false;
             }
-            search.is_prefetch = true;
-            search.remaining = if self.scheduler.classes[search.class].needs_full_scan {
-                self.workers.rows.len() as u32
-            } else {
-                self.scheduler.candidates.len() as u32
-            };
+            search.pass = SearchPass::Prefetch;
+            search.remaining = self.workers_per_pass(search.class);
         }
 
+        // The search wraps around after the last worker.
         search.worker = if self.scheduler.classes[search.class].needs_full_scan {
             WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
         } else {
@@ -104,30 +118,36 @@ impl State {
             && class.fits_lifetime(worker, self.log_time())
     }
 
+    /// Whether a trial of the class could start on the worker without queueing there.
+    pub(super) fn can_start_now(&self, class: ClassNo, worker: WorkerNo) -> bool {
+        self.capacity_at(class, worker, SearchPass::FreeCpus)
+            .is_some()
+    }
+
     /// The number of trials of the class that a worker can take; None instead of 0.
     pub(super) fn capacity_at(
         &self,
-        number: ClassNo,
+        class_no: ClassNo,
         worker: WorkerNo,
-        is_prefetch: bool,
+        pass: SearchPass,
     ) -> Option<u32> {
-        let class = &self.scheduler.classes[number];
+        let class = &self.scheduler.classes[class_no];
         let unclaimed = self.unclaimed_slots(class, worker);
         let worker = self.workers.get(worker);
         if !self.is_usable(worker, class)
             || !self.is_compatible(worker, class)
-            || worker.is_reserved_against(number, class)
+            || worker.is_reserved_against(class_no, class)
         {
             return None;
         }
 
         let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
-        let capacity = if is_prefetch {
+        let capacity = if pass == SearchPass::Prefetch {
             let prefetched = worker.leases - worker.charged;
             class
                 .prefetch_limit(worker.cpu_millis, &self.ruleset)
                 .saturating_sub(prefetched)
-        } else if worker.first_prefetched == 0 {
+        } else if !worker.has_prefetched() {
             u32::try_from(class.free_slots(worker).min(unclaimed)).unwrap_or(u32::MAX)
         } else {
             // Leases prefetched earlier get free CPUs first.

@@ -22,6 +22,7 @@ pub struct PendingApproval {
     pub path: Arc<str>,
     run: RunNo,
     node: u32,
+    /// Identifies this wait in the decision, since the node's row may be reused.
     ticket: u64,
     approvers: Approvers,
     initiators: BTreeSet<String>,
@@ -41,10 +42,8 @@ impl PendingApproval {
         decision: &ApprovalDecision,
         role: Option<Role>,
     ) -> Result<(), ApprovalDenial> {
-        if let Some(required) = self
-            .approvers
-            .role
-            .filter(|required| role < Some(*required))
+        if let Some(required) = self.approvers.role
+            && role.is_none_or(|role| role < required)
         {
             return Err(ApprovalDenial::NeedsRole(required));
         }
@@ -98,7 +97,9 @@ impl RunRow {
 
     /// The names of everybody who has submitted, started or retried the run.
     pub(super) fn initiators(&self) -> BTreeSet<String> {
-        &self.context.fields.initiators() | &self.retried_by
+        let mut initiators = self.context.fields.initiators();
+        initiators.extend(self.retried_by.iter().cloned());
+        initiators
     }
 
     /// Names the steps that wait for an approval, if there are any.
@@ -122,25 +123,14 @@ impl RunRow {
         };
 
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
-        let by = match self.approvers(row) {
-            Approvers {
-                role: None,
-                second_person: false,
-            } => String::new(),
-            Approvers {
-                role: None,
-                second_person: true,
-            } => " by a second person".to_owned(),
-            Approvers {
-                role: Some(role),
-                second_person: false,
-            } => format!(" by an {role}"),
-            Approvers {
-                role: Some(role),
-                second_person: true,
-            } => {
+        let approvers = self.approvers(row);
+        let by = match approvers.role {
+            Some(role) if approvers.second_person => {
                 format!(" by a second person who is an {role}")
             }
+            Some(role) => format!(" by an {role}"),
+            None if approvers.second_person => " by a second person".to_owned(),
+            None => String::new(),
         };
 
         let description = format!("waiting for `dagmar approve {step}`{by}{message}");

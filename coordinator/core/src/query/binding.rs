@@ -13,8 +13,9 @@ use dagmar_common::graph::{
     NodeKind, Task, TaskCommand,
 };
 use dagmar_common::limits::{LARGE_VALUE_BYTES, TEMPLATE_READ_BYTES_MAX};
-use dagmar_common::scope::ValueView;
+use dagmar_common::scope::{Rank, ValueView};
 use dagmar_common::template::Template;
+use dagmar_common::value::Value;
 
 use super::scope;
 use crate::ruleset::Ruleset;
@@ -50,23 +51,24 @@ impl RunRow {
 
     /// An upper bound for substituting these templates, in edges.
     fn template_work<'t>(&self, row: u32, templates: impl Iterator<Item = Template<'t>>) -> usize {
-        let mut text = 0;
-        let mut read = 0;
+        let mut text_bytes = 0;
+        let mut read_bytes = 0;
         for template in templates {
-            text += template.0.len();
+            text_bytes += template.0.len();
             for placeholder in template.placeholders() {
-                if read >= TEMPLATE_READ_BYTES_MAX {
+                if read_bytes >= TEMPLATE_READ_BYTES_MAX {
                     break;
                 }
-                read += self.value_bytes(row, placeholder.name());
+                read_bytes += self.value_bytes(row, placeholder.name());
             }
         }
-        (text + read.min(TEMPLATE_READ_BYTES_MAX)) / PARSED_BYTES_PER_EDGE
+        (text_bytes + read_bytes.min(TEMPLATE_READ_BYTES_MAX)) / PARSED_BYTES_PER_EDGE
     }
 
-    /// A composite scans or hashes the values that choose its frames.
+    /// The cost in edges of starting a composite, which looks up names and then scans or hashes the
+    /// values that choose its frames.
     fn composite_work(&self, row: u32, composite: &Composite) -> usize {
-        let (arguments, mut bytes) = match &composite.mode {
+        let (lookups, mut bytes) = match &composite.mode {
             CompositeMode::Nested { arguments, .. } => (arguments.len(), 0),
             CompositeMode::Dynamic { arguments, .. } => (
                 arguments.len(),
@@ -93,7 +95,7 @@ impl RunRow {
             }
             None => {}
         }
-        arguments * LOOKUP_EDGES + bytes / SCANNED_BYTES_PER_EDGE
+        lookups * LOOKUP_EDGES + bytes / SCANNED_BYTES_PER_EDGE
     }
 
     fn value_bytes(&self, row: u32, name: &str) -> usize {
@@ -124,18 +126,19 @@ impl RunRow {
     /// The task of the node at `row` with the values of its scope.
     pub(crate) fn bind(&self, row: u32, task: &Arc<Task>) -> Result<BoundTask, BindError> {
         let mut bound = task.bind(&|name| scope::find(self, row, name))?;
-        if self.has_variables_of_its_own(row, task)
+        if self.has_env_per_frame(row, task)
             && let Function::Process(TaskCommand::Python(function)) =
                 &mut Arc::make_mut(&mut bound.task).function
         {
-            // A warm interpreter serves one set of variables, so each item would start its own.
+            // A warm interpreter serves only one set of environment variables. Each item would
+            // start an interpreter that no other item can use, so warming one gains nothing.
             function.cold_start = true;
         }
         Ok(bound)
     }
 
     /// Whether the `env` of a nested step depends on more than the parameters of the run.
-    fn has_variables_of_its_own(&self, row: u32, task: &Task) -> bool {
+    fn has_env_per_frame(&self, row: u32, task: &Task) -> bool {
         let values = task
             .environment
             .env
@@ -151,9 +154,11 @@ impl RunRow {
             })
     }
 
-    /// What the run log keeps of the scope of an attempt: the values written by its ancestors, or
-    /// those of `with` instead, and the values of its placeholders. Items are gone when their
-    /// frames have ended, so they cannot be looked up later.
+    /// The values that the run log records as the inputs of an attempt.
+    ///
+    /// These are the arguments in the step's `with` or, without `with`, the values that its
+    /// ancestors wrote. Artifacts and the values of placeholders are included in both cases. They
+    /// are copied now because a map item cannot be looked up once its frame has ended.
     pub(crate) fn attempt_view(&self, row: u32) -> ValueView {
         let view = &self.nodes.get(row).view;
         let task = self.task_of(row).map(|task| self.graph.graph.task(task));
@@ -162,32 +167,33 @@ impl RunRow {
         };
 
         let find = |name: &str| scope::find(self, row, name);
-        let arguments = task.arguments.iter().flatten().map(|argument| {
-            (
-                argument.name(),
-                argument.source(),
-                argument.resolve(&find).ok(),
-            )
-        });
-        let substituted = task
-            .substituted_names()
-            .map(|name| (name, Some(name), find(name)));
-        let mut view = if task.arguments.is_some() {
+        let mut recorded = if task.arguments.is_some() {
             view.artifacts()
         } else {
             view.clone()
         };
-
-        for (name, source, value) in arguments.chain(substituted) {
-            let Some(value) = value else { continue };
-            // Leave out a large value that the graph or the run's parameters hold already.
-            // Otherwise the record of each item would repeat it.
-            let is_recorded_elsewhere = value.raw_json().len() > LARGE_VALUE_BYTES
-                && source.is_none_or(|source| self.initial_scope.get(source) == Some(&value));
-            if !is_recorded_elsewhere {
-                view = view.with(&name.into(), 0, value);
+        for argument in task.arguments.iter().flatten() {
+            if let Ok(value) = argument.resolve(&find)
+                && !self.is_large_duplicate(&value, argument.source())
+            {
+                recorded = recorded.with(&argument.name().into(), Rank::MIN, value);
             }
         }
-        view
+        for name in task.substituted_names() {
+            if let Some(value) = find(name)
+                && !self.is_large_duplicate(&value, Some(name))
+            {
+                recorded = recorded.with(&name.into(), Rank::MIN, value);
+            }
+        }
+        recorded
+    }
+
+    /// Whether a value is large, and the graph or the run's parameters hold it already. Recording
+    /// it would repeat it for each item. `source` is the parameter from which the value was read,
+    /// or None for a literal in the graph.
+    fn is_large_duplicate(&self, value: &Value, source: Option<&str>) -> bool {
+        value.raw_json().len() > LARGE_VALUE_BYTES
+            && source.is_none_or(|source| self.initial_scope.get(source) == Some(value))
     }
 }

@@ -143,7 +143,7 @@ fn condition_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
     };
 
     let when = condition.when.clone()?;
-    // The search covers the whole section, so skip it unless needed.
+    // The upstream search reads the whole section, so skip it unless `when` may call `failure()`.
     let needs_failure = when.contains("failure");
     Some(DecisionKind::Condition {
         parameters: scope::of_node(run, node),
@@ -181,8 +181,10 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
     let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
     let led_to_fail = failure_causes(section, status);
     let is_cause = |no: NodeNo| {
+        // A failure handler absorbs the failure, unless its chain has ended in a `fail` node.
         let is_unhandled = !section.has_on_failure(no) || led_to_fail.contains(&no);
-        // A step that ends its section comes after everything in it.
+        // A step that ends its section, such as a finalizer, follows all other steps without having
+        // edges from them. So any failure in the section is upstream of it.
         let ends_section = || {
             let condition = run.graph.graph.condition(frame.section, no);
             condition.is_some_and(|condition| condition.ends_section)

@@ -43,21 +43,39 @@ pub struct UnavailableWorkers {
     pub unhealthy: u32,
 }
 
+/// What the steps of one [`WorkerDemand`] have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DemandKey<'a> {
+    cpu_millis: u32,
+    placement: Placement,
+    /// Always None unless the steps are grouped by time limit.
+    time_limit: Option<Span>,
+    namespace: &'a Namespace,
+}
+
+/// One ready queue of one run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueueId {
+    pub run_slot: u32,
+    /// The position in the run's `queues`.
+    pub index: usize,
+}
+
 impl State {
     /// The steps that wait for workers, by requirement; the kind with the most steps comes first.
     pub fn demand(&self) -> Vec<WorkerDemand> {
-        self.demand_by(false)
+        let by_time_limit = false;
+        self.demand_by(by_time_limit)
     }
 
     /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
     pub fn demand_by(&self, by_time_limit: bool) -> Vec<WorkerDemand> {
-        let mut demands: BTreeMap<(u32, Placement, Option<Span>, &Namespace), WorkerDemand> =
-            BTreeMap::new();
-        for ((slot, index), steps) in self.waiting_trials() {
-            let run = self.runs.get(slot);
-            let number = run.queues[index].class;
-            let class = &self.scheduler.classes[number];
-            let time_limit = longest_time_limit(run, index);
+        let mut demands: BTreeMap<DemandKey<'_>, WorkerDemand> = BTreeMap::new();
+        for (queue, steps) in self.waiting_trials() {
+            let run = self.runs.get(queue.run_slot);
+            let class_no = run.queues[queue.index].class;
+            let class = &self.scheduler.classes[class_no];
+            let time_limit = longest_time_limit(run, queue.index);
             // The scheduler separates steps by priority and time limit, but they need the same kind
             // of worker.
             let placement = class.placement.clone().with_lifetime(None);
@@ -65,22 +83,20 @@ impl State {
                 priority: 0,
                 ..placement
             };
-            let key = (
-                class.cpu_millis(),
+            let key = DemandKey {
+                cpu_millis: class.cpu_millis(),
                 placement,
-                if by_time_limit { time_limit } else { None },
-                &class.namespace,
-            );
-            let demand = demands
-                .entry(key)
-                .or_insert_with_key(|(_, placement, ..)| WorkerDemand {
-                    namespace: class.namespace.clone(),
-                    cpu_millis: class.cpu_millis(),
-                    placement: placement.clone(),
-                    steps: 0,
-                    time_limit,
-                    workers: self.unavailable_workers(number),
-                });
+                time_limit: if by_time_limit { time_limit } else { None },
+                namespace: &class.namespace,
+            };
+            let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {
+                namespace: class.namespace.clone(),
+                cpu_millis: class.cpu_millis(),
+                placement: key.placement.clone(),
+                steps: 0,
+                time_limit,
+                workers: self.unavailable_workers(class_no),
+            });
             demand.steps += steps;
             // None means unlimited, so it wins over any limit.
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
@@ -91,48 +107,55 @@ impl State {
         demands
     }
 
-    /// The number of waiting trials in each queue, by run slot and queue index.
-    pub(super) fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
-        let mut waiting = BTreeMap::new();
-        let mut free_slots = BTreeMap::new();
-        let mut planned: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
-        for (slot, run) in self.runs.live() {
-            // Queues of a stopping run have no key.
-            let queues = run
-                .queues
-                .iter()
-                .enumerate()
-                .filter(|(_, queue)| queue.key.is_some());
-            for (index, queue) in queues {
-                // More workers do not help the steps that a quota or a pool holds back.
-                let planned = planned.entry(&run.namespace).or_default();
+    /// The number of trials in each queue that lack nothing but a free worker.
+    pub(super) fn waiting_trials(&self) -> BTreeMap<QueueId, u64> {
+        let mut waiting = self.leasable_trials();
+        // Prefetched leases have left their queues, but still wait on a busy worker.
+        for worker in &self.workers.rows {
+            for (_, lease) in self.prefetched(worker) {
+                let run_slot = lease.slot;
+                let queues = &self.runs.get(run_slot).queues;
+                if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
+                    *waiting.entry(QueueId { run_slot, index }).or_default() += 1;
+                }
+            }
+        }
+        waiting
+    }
+
+    /// The number of ready trials in each queue that quotas and pools would allow to start. Queues
+    /// share those limits, so each queue gets only what the queues before it have left.
+    fn leasable_trials(&self) -> BTreeMap<QueueId, u64> {
+        let mut leasable = BTreeMap::new();
+        let mut free_slots_by_pool = BTreeMap::new();
+        let mut planned_by_namespace: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
+        for (run_slot, run) in self.runs.live() {
+            for (index, queue) in run.queues.iter().enumerate() {
+                // A queue has no key if it is empty, or if its run may not start steps.
+                if queue.key.is_none() {
+                    continue;
+                }
+
+                let class = &self.scheduler.classes[queue.class];
+                let planned = planned_by_namespace.entry(&run.namespace).or_default();
                 let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
-                if let Some(pool) = &self.scheduler.classes[queue.class].pool {
-                    let free = free_slots.entry((&run.namespace, pool)).or_insert_with(|| {
-                        u64::from(self.scheduler.pools.free_slots(&run.namespace, pool))
-                    });
+                if let Some(pool) = &class.pool {
+                    let free = free_slots_by_pool
+                        .entry((&run.namespace, pool))
+                        .or_insert_with(|| {
+                            u64::from(self.scheduler.pools.free_slots(&run.namespace, pool))
+                        });
                     steps = steps.min(*free);
                     *free -= steps;
                 }
 
                 if steps > 0 {
-                    let step = self.scheduler.classes[queue.class].allocation();
-                    *planned = planned.plus(step.times(steps));
-                    waiting.insert((slot, index), steps);
+                    *planned = planned.plus(class.allocation().times(steps));
+                    leasable.insert(QueueId { run_slot, index }, steps);
                 }
             }
         }
-
-        // Prefetched leases wait on a busy worker.
-        for worker in &self.workers.rows {
-            for (_, lease) in self.prefetched(worker) {
-                let queues = &self.runs.get(lease.slot).queues;
-                if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
-                    *waiting.entry((lease.slot, index)).or_default() += 1;
-                }
-            }
-        }
-        waiting
+        leasable
     }
 
     fn unavailable_workers(&self, class: ClassNo) -> UnavailableWorkers {
@@ -167,22 +190,23 @@ impl State {
 }
 
 /// The longest time limit of the tasks of a queue; None if one has none.
-fn longest_time_limit(run: &RunRow, queue: usize) -> Option<Span> {
-    // Isolated trials have their own queue, but tasks refer to the regular one.
-    let regular = run
+fn longest_time_limit(run: &RunRow, queue_index: usize) -> Option<Span> {
+    // `queue_of` gives the index of each task's regular queue. If this queue is for isolated
+    // trials, its tasks are those of the regular queue that points to it.
+    let regular_index = run
         .queues
         .iter()
-        .position(|regular| regular.isolated == Some(queue as u32))
-        .unwrap_or(queue) as u32;
+        .position(|queue| queue.isolated == Some(queue_index as u32))
+        .unwrap_or(queue_index) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
     let declared = tasks
-        .filter(|(index, _)| **index == regular)
+        .filter(|(index, _)| **index == regular_index)
         .map(|(_, task)| task);
 
-    // A retry with more memory has left the queue of its task.
+    // A step that is retried with more memory waits in another queue than its task's regular one.
     let retried = run.memory_increases.keys().filter_map(|&row| {
         let task = run.task_of(row)?;
-        (run.queue_index(row, task) == queue).then(|| run.graph.graph.task(task))
+        (run.queue_index(row, task) == queue_index).then(|| run.graph.graph.task(task))
     });
 
     let mut limits = declared.chain(retried).map(|task| task.time_limit);

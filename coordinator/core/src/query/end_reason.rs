@@ -16,7 +16,8 @@ use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::RunRow;
 
 impl RunRow {
-    /// Empty if the step's trials show the reason.
+    /// Why a step has ended; empty if its trials show the reason. For a step that has not ended,
+    /// this describes the approval, time, child run or poll that it waits for, if any.
     pub(super) fn describe_end(
         &self,
         location: FrameLocation,
@@ -25,8 +26,8 @@ impl RunRow {
         summary: &NodeSummary,
         indices: &[u32],
     ) -> String {
-        let rows = self.graph.graph.section(section);
-        let name = |cause: u32| rows.name(NodeNo(cause));
+        let steps = self.graph.graph.section(section);
+        let name = |cause: u32| steps.name(NodeNo(cause));
         let group = || (summary.group != NONE).then(|| self.groups.get(summary.group));
         let error = || {
             let path = self.graph.graph.path(section, no, indices);
@@ -56,9 +57,9 @@ impl RunRow {
             }
             EndReason::NotReached => "not reached".into(),
             EndReason::CrashLimit => "crash limit".into(),
-            EndReason::NoParameter => self.describe_missing_parameter(rows.kind(no)),
+            EndReason::NoParameter => self.describe_missing_parameter(steps.kind(no)),
             EndReason::ArgumentsTooLarge => BindError::TooLarge.to_string(),
-            EndReason::NotAList => match self.parameter_of(rows.kind(no)) {
+            EndReason::NotAList => match self.parameter_of(steps.kind(no)) {
                 Some(name) => format!("parameter `{name}` is not a list"),
                 None => String::new(),
             },
@@ -69,7 +70,7 @@ impl RunRow {
                 .unwrap_or_default(),
             EndReason::NoBranch => match group() {
                 Some(group) if large_value::as_reference(&group.items).is_some() => {
-                    let name = self.parameter_of(rows.kind(no)).unwrap_or_default();
+                    let name = self.parameter_of(steps.kind(no)).unwrap_or_default();
                     let max_kib = LARGE_VALUE_BYTES >> 10;
                     format!("`{name}` is too long for a branch name (maximum {max_kib} KiB)")
                 }

@@ -66,34 +66,23 @@ impl InputTracker {
         inputs.into_iter().collect()
     }
 
-    /// Everything a step saw beyond the run's initial values. If that is too large, only what no
-    /// earlier record of this frame contains, or a long chain would repeat it at every step; a
-    /// single record then gets none of it.
+    /// The parameters that a step saw, other than the run's initial values.
+    ///
+    /// If they exceed [`ATTEMPT_PARAMETERS_BYTES_MAX`], the result has only those that no earlier
+    /// record of this frame contains, or none at all if `is_single_record` is set.
     fn inherited_parameters(
         &mut self,
         enclosing: &[ValueView],
         view: &ValueView,
     ) -> BTreeMap<Arc<str>, Value> {
-        let mut parameters = BTreeMap::new();
-        let mut budget = ATTEMPT_PARAMETERS_BYTES_MAX;
-        let mut is_within_budget = true;
-        for view in enclosing.iter().chain([view]) {
-            if !collect_within_budget(view, &mut parameters, &mut budget) {
-                is_within_budget = false;
-                break;
-            }
-        }
-        // Also within the budget, because a later record must know what this one has emitted.
+        // This is needed even if all parameters fit, because it marks them as emitted for the later
+        // records of the frame.
         let mut unemitted = BTreeMap::new();
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);
         }
 
-        if is_within_budget {
-            parameters
-        } else {
-            unemitted
-        }
+        all_parameters(enclosing, view).unwrap_or(unemitted)
     }
 
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
@@ -118,7 +107,9 @@ impl InputTracker {
 
 /// The artifacts that may match a pattern. `views` start with the outermost.
 ///
-/// A record has no ranks, so where trees can hide files, the values record their order.
+/// A directory (a tree) can hide files that were written before it, so the order of the writes
+/// matters if one is among the artifacts. A record does not store ranks, so in that case each value
+/// is tagged with its position: the depth of its view, and its rank there.
 fn input_artifacts<'v>(
     views: impl Iterator<Item = &'v ValueView>,
     patterns: &[PathPattern],
@@ -136,15 +127,28 @@ fn input_artifacts<'v>(
         });
     }
 
-    let is_ordered = has_tree && found.len() > 1;
+    let needs_positions = has_tree && found.len() > 1;
     found.into_iter().map(move |(name, (position, value))| {
-        let value = if is_ordered {
+        let value = if needs_positions {
             artifact::nest(&name, &value, &position)
         } else {
             value
         };
         (name, value)
     })
+}
+
+/// The parameters of all these views, with inner values replacing outer ones; None if they exceed
+/// [`ATTEMPT_PARAMETERS_BYTES_MAX`].
+fn all_parameters(enclosing: &[ValueView], view: &ValueView) -> Option<BTreeMap<Arc<str>, Value>> {
+    let mut parameters = BTreeMap::new();
+    let mut budget = ATTEMPT_PARAMETERS_BYTES_MAX;
+    for view in enclosing.iter().chain([view]) {
+        if !collect_within_budget(view, &mut parameters, &mut budget) {
+            return None;
+        }
+    }
+    Some(parameters)
 }
 
 /// Overlays the parameters of `view` on `parameters`; false if they exceed the remaining budget.

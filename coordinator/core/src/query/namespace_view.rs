@@ -70,8 +70,8 @@ impl<'a> NamespaceView<'a> {
         }
     }
 
-    /// An index of the history that was complete at this position has every run that left the
-    /// state.
+    /// How far the namespace's history has advanced. A search index that has caught up with this
+    /// position contains every run that has been archived and removed from the state.
     pub fn history_position(self) -> HistoryPosition {
         self.state.runs.archived[self.namespace].position
     }

@@ -24,16 +24,17 @@ impl NamespaceView<'_> {
             .keys()
             .filter(|pool| !pool.is_mutex)
             .map(|pool| &pool.name);
-        let mut waiting: BTreeMap<&String, u64> = pools.sizes[self.namespace]
+        let mut waiting_by_pool: BTreeMap<&String, u64> = pools.sizes[self.namespace]
             .keys()
             .chain(used)
             .map(|name| (name, 0))
             .collect();
         let queues = self.runs().flat_map(|view| &view.run.queues);
+        // A queue has a key only while it has ready steps that its run may start.
         for queue in queues.filter(|queue| queue.key.is_some()) {
             let pool = self.state.scheduler.classes[queue.class].pool.as_ref();
             if let Some(pool) = pool.filter(|pool| !pool.is_mutex) {
-                *waiting.entry(&pool.name).or_default() += u64::from(queue.len);
+                *waiting_by_pool.entry(&pool.name).or_default() += u64::from(queue.len);
             }
         }
 
@@ -42,7 +43,7 @@ impl NamespaceView<'_> {
             occupancy: self.pool_occupancy(&PoolId::pool(name)),
             waiting,
         };
-        waiting.into_iter().map(view).collect()
+        waiting_by_pool.into_iter().map(view).collect()
     }
 
     pub fn pool_occupancy(self, pool: &PoolId) -> PoolOccupancy {

@@ -5,7 +5,7 @@
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::lease::PrecedingResults;
+use dagmar_common::lease::{ExitReason, PrecedingResults};
 use dagmar_common::limits::FAILURES_REPORTED_MAX;
 use dagmar_common::record::{NodeStatus, display};
 use dagmar_common::value::Value;
@@ -22,6 +22,14 @@ struct FailureCollector<'a> {
     entries: Vec<String>,
     /// The item around the current step.
     item: Option<Value>,
+}
+
+/// The last attempt of a failed step. The default stands for a step that failed without an attempt.
+#[derive(Default)]
+struct FailedAttempt {
+    number: u32,
+    reason: Option<ExitReason>,
+    last_lines: String,
 }
 
 impl RunRow {
@@ -50,9 +58,10 @@ impl RunRow {
         let location = FrameLocation::Open {
             first: frame.first_row,
         };
-        let rows = self.graph.graph.section(section);
-        let is_handled = |no: NodeNo| {
-            rows.edges(no)
+        let steps = self.graph.graph.section(section);
+        let is_handled_here = |no: NodeNo| {
+            steps
+                .edges(no)
                 .iter()
                 .any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
         };
@@ -62,7 +71,10 @@ impl RunRow {
             entries: Vec::new(),
             item: None,
         };
-        for no in rows.nodes().filter(|no| is_finalizer || is_handled(*no)) {
+        for no in steps
+            .nodes()
+            .filter(|no| is_finalizer || is_handled_here(*no))
+        {
             failures.visit_node(location, section, no, &frame.indices);
         }
 
@@ -135,6 +147,7 @@ impl FailureCollector<'_> {
                 block: range.block,
                 ended: None,
             };
+            // The items of a range ended identically, so if any has failed, the first ones suffice.
             for frame in range.first..range.first + range.count.min(FAILURES_REPORTED_MAX as u32) {
                 let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
                 let outer_item = self.item.clone();
@@ -158,41 +171,53 @@ impl FailureCollector<'_> {
         indices: &[u32],
     ) {
         let path = self.run.graph.graph.path(section, no, indices);
-        let trial = (summary.last_trial != NONE).then(|| self.run.trials.get(summary.last_trial));
-        // Attempts of earlier generations. The last one is the failure that a retry reused.
-        let earlier = self
+        let attempt = self.last_attempt(section, no, summary, indices);
+        let description = self
+            .run
+            .describe_end(location, section, no, summary, indices);
+        let reason = match attempt.reason {
+            Some(reason) if description.is_empty() => display::exit_reason(reason),
+            _ => description,
+        };
+        let item = self.item.as_ref().map(Value::raw_json);
+        self.entries.push(PrecedingResults::failure_json(
+            &path,
+            item,
+            attempt.number,
+            &reason,
+            &attempt.last_lines,
+        ));
+    }
+
+    fn last_attempt(
+        &self,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+        indices: &[u32],
+    ) -> FailedAttempt {
+        let imported = self
             .run
             .imported(section, no, indices)
             .and_then(|mut record| record.attempts.pop());
-        let mut number = earlier.as_ref().map_or(0, |earlier| earlier.number);
-        let (reason, lines) = match trial {
-            Some(trial) => {
-                number += u32::from(trial.number);
-                (
-                    trial.reason,
-                    trial
-                        .details
-                        .as_ref()
-                        .map(|details| details.last_lines.to_string()),
-                )
-            }
-            None => earlier.map_or((None, None), |earlier| {
-                (earlier.reason, Some(earlier.last_lines.to_string()))
-            }),
-        };
-
-        let text = self
-            .run
-            .describe_end(location, section, no, summary, indices);
-        let reason = match reason {
-            Some(reason) if text.is_empty() => display::exit_reason(reason),
-            _ => text,
-        };
-        let item = self.item.as_ref().map(Value::raw_json);
-        let lines = lines.unwrap_or_default();
-        self.entries.push(PrecedingResults::failure_json(
-            &path, item, number, &reason, &lines,
-        ));
+        match (self.run.last_trial(summary), imported) {
+            (Some(trial), imported) => FailedAttempt {
+                // Attempt numbers continue across the retries of a run.
+                number: imported.map_or(0, |attempt| attempt.number) + u32::from(trial.number),
+                reason: trial.reason,
+                last_lines: trial
+                    .details
+                    .as_ref()
+                    .map_or_else(String::new, |details| details.last_lines.to_string()),
+            },
+            // The step has not run in this generation: a retry has kept its earlier failure.
+            (None, Some(attempt)) => FailedAttempt {
+                number: attempt.number,
+                reason: attempt.reason,
+                last_lines: attempt.last_lines.to_string(),
+            },
+            (None, None) => FailedAttempt::default(),
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! How long steps wait for a worker.
 //!
 //! The state has only the order in which nodes became ready. An observer of the log turns that into
-//! times, at no cost for each waiting step and without adding to the replicated state.
+//! times, at no cost for each waiting step and without adding to the replicated state. A node's
+//! position in that order is its *sequence*, which `NodeRow::at` holds until the node ends.
 
 use dagmar_common::time::{Span, WallTime};
 
@@ -39,6 +40,7 @@ impl QueueClock {
         now: WallTime,
         mut report: impl FnMut(Span),
     ) {
+        // Prefer the time that the entry records, since it may be applied much later in a replay.
         let entry_time = effects.iter().find_map(|effect| match effect {
             Effect::Event(RunEvent::Node { at, .. }) => Some(*at),
             _ => None,
@@ -58,14 +60,11 @@ impl QueueClock {
 
     /// Since when the oldest step has waited that lacks nothing but a worker.
     pub fn waiting_since(&self, state: &State) -> Option<WallTime> {
-        let heads = state
-            .waiting_trials()
-            .into_keys()
-            .filter_map(|(slot, queue)| {
-                let run = state.runs.get(slot);
-                let head = run.queues[queue].head;
-                (head != NONE).then(|| run.nodes.get(head).at)
-            });
+        let heads = state.waiting_trials().into_keys().filter_map(|queue| {
+            let run = state.runs.get(queue.run_slot);
+            let head = run.queues[queue.index].head;
+            (head != NONE).then(|| run.nodes.get(head).at)
+        });
         self.time_of(heads.min()?)
     }
 
@@ -88,22 +87,27 @@ impl QueueClock {
             earliest: now,
             latest: now,
         });
-        if self.marks.len() < MARKS_MAX {
-            return;
+        if self.marks.len() >= MARKS_MAX {
+            self.compact(now);
+        }
+    }
+
+    /// Reduces the marks to at most half of [`MARKS_MAX`].
+    fn compact(&mut self, now: WallTime) {
+        // Merge neighbours whose combined span is small compared with their age, so that the error
+        // stays a small fraction of the wait.
+        for mark in std::mem::take(&mut self.marks) {
+            let tolerance = now.since(mark.latest).0 / PRECISION;
+            match self.marks.last_mut() {
+                Some(earlier) if mark.latest.since(earlier.earliest).0 <= tolerance => {
+                    earlier.sequence = mark.sequence;
+                    earlier.latest = mark.latest;
+                }
+                _ => self.marks.push(mark),
+            }
         }
 
-        // Older marks may be coarser: the error stays a small fraction of the wait.
-        self.marks.dedup_by(|later, earlier| {
-            let span = later.latest.since(earlier.earliest);
-            let is_close = span.0 <= now.since(later.latest).0 / PRECISION;
-            if is_close {
-                earlier.sequence = later.sequence;
-                earlier.latest = later.latest;
-            }
-            is_close
-        });
-
-        // Only a clock that jumps back and forth leaves this many.
+        // Merging is enough unless the clock has jumped back and forth. Then drop the oldest marks.
         self.marks
             .drain(..self.marks.len().saturating_sub(MARKS_MAX / 2));
     }

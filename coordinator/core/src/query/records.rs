@@ -27,13 +27,18 @@ use super::inputs::InputTracker;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
-use crate::state::composite::GroupRow;
+use crate::state::composite::{GroupRow, ItemRange};
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::RunRow;
 use crate::state::trial::TrialRow;
 
-/// An output of a step. The rank also tells how it was written.
-type RankedOutput = (Arc<str>, Rank, Value);
+/// An output of a step.
+struct RankedOutput {
+    name: Arc<str>,
+    /// Also encodes how the value was written; see [`output_source_of`].
+    rank: Rank,
+    value: Value,
+}
 
 /// The next record of a composite.
 enum CompositeEntry {
@@ -70,8 +75,18 @@ struct FrameCursor {
 pub(super) enum FrameLocation {
     /// An open frame: its rows start here.
     Open { first: u32 },
-    /// An ended frame: its block, and the time when it ended if the block does not hold it.
+    /// An ended frame: its summaries start at `block` in the run's `ended_nodes`. Frames that ended
+    /// identically can share a block, and `ended` is then the log index at which this one ended.
     Ended { block: u32, ended: Option<u64> },
+}
+
+impl FrameLocation {
+    fn of_range(range: &ItemRange) -> Self {
+        FrameLocation::Ended {
+            block: range.block,
+            ended: (!range.is_distinct).then_some(range.ended_at),
+        }
+    }
 }
 
 /// The frames of one composite.
@@ -79,8 +94,8 @@ struct CompositeCursor {
     group: u32,
     next: u32,
     /// Offset of item `next` in the text of the list.
-    cursor: u32,
-    /// The current range of identically ended items, and its end.
+    list_offset: u32,
+    /// The current range of identically ended items, and the first item after it.
     range: Option<(FrameLocation, u32)>,
     /// Open frames by item.
     open: BTreeMap<u32, u32>,
@@ -110,7 +125,8 @@ impl<'a> NodeRecords<'a> {
     pub(crate) fn within_failures(mut self) -> impl Iterator<Item = RunLogEntry> + 'a {
         iter::from_fn(move || {
             let entry = self.next()?;
-            // An entry with contents has just opened a level for them.
+            // If the entry is a frame or a started composite, `next` has just pushed a level for
+            // its contents. Popping that level skips them.
             let status = match (&entry, self.stack.last()) {
                 (RunLogEntry::Node(node), Some(Level::Composite(_))) => node.status,
                 (RunLogEntry::Frame(frame), _) => frame.status,
@@ -130,25 +146,25 @@ impl Iterator for NodeRecords<'_> {
     fn next(&mut self) -> Option<RunLogEntry> {
         loop {
             match self.stack.last_mut()? {
-                Level::Frame(block) => {
-                    let section = self.run.graph.graph.section(block.section);
-                    if block.next == section.len() {
+                Level::Frame(cursor) => {
+                    let section = self.run.graph.graph.section(cursor.section);
+                    if cursor.next == section.len() {
                         self.stack.pop();
                         continue;
                     }
 
-                    let no = NodeNo(block.next);
-                    block.next += 1;
+                    let no = NodeNo(cursor.next);
+                    cursor.next += 1;
                     let kind = section.kind(no);
                     if kind.is_terminal() {
                         continue;
                     }
 
-                    let record = self.run.node_record(self.state, block, no);
-                    let group = self.run.node_summary(block.location, no).group;
+                    let record = self.run.node_record(self.state, cursor, no);
+                    let group = self.run.node_summary(cursor.location, no).group;
                     if group != NONE && matches!(kind, NodeKind::Composite(_)) {
                         let view = &self.run.groups.get(group).view;
-                        let enclosing = block.enclosing.iter().chain([view]).cloned().collect();
+                        let enclosing = cursor.enclosing.iter().chain([view]).cloned().collect();
                         self.stack.push(Level::Composite(CompositeCursor::new(
                             self.run, group, enclosing,
                         )));
@@ -161,8 +177,8 @@ impl Iterator for NodeRecords<'_> {
                     return Some(RunLogEntry::Node(adjusted));
                 }
                 Level::Composite(items) => match items.next_entry(self.state, self.run) {
-                    Some(CompositeEntry::Frame(frame, block)) => {
-                        self.stack.push(Level::Frame(block));
+                    Some(CompositeEntry::Frame(frame, cursor)) => {
+                        self.stack.push(Level::Frame(cursor));
                         return Some(RunLogEntry::Frame(frame));
                     }
                     Some(CompositeEntry::Range(repeated)) => {
@@ -201,11 +217,12 @@ impl CompositeCursor {
             open.extend(own_frames.map(|(number, frame)| (frame.item, number)));
         }
 
-        let cursor = json_list::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
+        let list_offset =
+            json_list::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
         CompositeCursor {
             group,
             next: run.groups.get(group).first,
-            cursor,
+            list_offset,
             range: None,
             open,
             enclosing,
@@ -217,7 +234,7 @@ impl CompositeCursor {
         let group = run.groups.get(self.group);
         // An item that waits to be retried has neither a frame nor a record, so step over it.
         while group.retried.contains(&self.next) {
-            self.take_label(run);
+            self.advance(run);
         }
         let item = self.next;
         if item >= group.next {
@@ -233,12 +250,7 @@ impl CompositeCursor {
 
         if self.range.is_none_or(|(_, end)| item >= end) {
             let range = group.range_starting_at(item)?;
-            let ended = (!range.is_distinct).then_some(range.ended_at);
-            let location = FrameLocation::Ended {
-                block: range.block,
-                ended,
-            };
-            self.range = Some((location, item + range.count));
+            self.range = Some((FrameLocation::of_range(range), item + range.count));
         }
 
         let (location, end) = self.range?;
@@ -270,17 +282,17 @@ impl CompositeCursor {
         );
         let frame = FrameRecord {
             path: path.into(),
-            label: self.take_label(run),
+            label: self.advance(run),
             status,
         };
-        let mut block = FrameCursor::new(location, body, indices);
+        let mut cursor = FrameCursor::new(location, body, indices);
         let inputs = group.initial_values(item, composite.is_loop());
-        block.enclosing = if inputs.is_empty() {
+        cursor.enclosing = if inputs.is_empty() {
             self.enclosing.clone()
         } else {
             self.enclosing.iter().cloned().chain([inputs]).collect()
         };
-        CompositeEntry::Frame(frame, block)
+        CompositeEntry::Frame(frame, cursor)
     }
 
     /// One record for identically ended items; a long range continues in the next record.
@@ -295,19 +307,16 @@ impl CompositeCursor {
         let group = run.groups.get(self.group);
         let first = self.next;
         let count = (end - first).min(FOLDED_FRAMES_MAX);
-        let labels = (0..count).map(|_| self.take_label(run)).collect();
+        let labels = (0..count).map(|_| self.advance(run)).collect();
         let section = run.graph.graph.section(group.body);
         let indices = group.indices.iter().copied().chain([first]).collect();
-        let block = FrameCursor::new(location, group.body, indices);
-        let mut block = FrameCursor {
-            enclosing: self.enclosing.clone(),
-            ..block
-        };
+        let mut cursor = FrameCursor::new(location, group.body, indices);
+        cursor.enclosing = self.enclosing.clone();
         let steps = section
             .nodes()
             .filter(|no| !section.kind(*no).is_terminal());
         let nodes = steps.map(|no| {
-            let record = run.node_record(state, &mut block, no);
+            let record = run.node_record(state, &mut cursor, no);
             NodeRecord {
                 path: section.name(no).into(),
                 ..record
@@ -324,23 +333,21 @@ impl CompositeCursor {
         }
     }
 
-    /// The label of item `next`; then moves on to the item after it. The
-    /// branch of a conditional has the value that chose it.
-    fn take_label(&mut self, run: &RunRow) -> Arc<str> {
+    /// Moves past item `next`, and returns its label.
+    fn advance(&mut self, run: &RunRow) -> Arc<str> {
         self.next += 1;
         let group = run.groups.get(self.group);
-        let list = group.items.raw_json();
-        let span = if run.composite(group).is_map() {
-            json_list::next(list, self.cursor)
-        } else {
-            Some((0, list.len() as u32, 0))
-        };
+        if !run.composite(group).is_map() {
+            // There is no list. For a conditional, `items` is the value that chose the branch.
+            return map_items::label(group.items.raw_json()).into();
+        }
 
-        let Some((start, end, next_cursor)) = span else {
+        let list = group.items.raw_json();
+        let Some(span) = json_list::next(list, self.list_offset) else {
             return Arc::default();
         };
-        self.cursor = next_cursor;
-        map_items::label(&list[start as usize..end as usize]).into()
+        self.list_offset = span.next_cursor;
+        map_items::label(&list[span.range()]).into()
     }
 }
 
@@ -354,9 +361,9 @@ impl RunRow {
         indices: &Arc<[u32]>,
     ) -> Option<NodeRecord> {
         let location = self.locate_frame(section, indices)?;
-        let mut block = FrameCursor::new(location, section, indices.clone());
-        block.input_tracker.is_single_record = true;
-        Some(self.node_record(state, &mut block, node))
+        let mut cursor = FrameCursor::new(location, section, indices.clone());
+        cursor.input_tracker.is_single_record = true;
+        Some(self.node_record(state, &mut cursor, node))
     }
 
     pub(super) fn locate_frame(
@@ -392,12 +399,8 @@ impl RunRow {
         let range = (0..=*item)
             .rev()
             .find_map(|first| group.range_starting_at(first))?;
-        let ended = (!range.is_distinct).then_some(range.ended_at);
         let contains_item = range.first + range.count > *item;
-        contains_item.then_some(FrameLocation::Ended {
-            block: range.block,
-            ended,
-        })
+        contains_item.then(|| FrameLocation::of_range(range))
     }
 
     pub(crate) fn has_composites(&self, section: SectionNo) -> bool {
@@ -463,11 +466,11 @@ impl RunRow {
         (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial))
     }
 
-    fn node_record(&self, state: &State, block: &mut FrameCursor, no: NodeNo) -> NodeRecord {
-        let section = block.section;
-        let summary = self.node_summary(block.location, no);
-        let path: Arc<str> = self.graph.graph.path(section, no, &block.indices).into();
-        let imported = self.imported(section, no, &block.indices);
+    fn node_record(&self, state: &State, cursor: &mut FrameCursor, no: NodeNo) -> NodeRecord {
+        let section = cursor.section;
+        let summary = self.node_summary(cursor.location, no);
+        let path: Arc<str> = self.graph.graph.path(section, no, &cursor.indices).into();
+        let imported = self.imported(section, no, &cursor.indices);
         let reused = match summary.end_reason {
             EndReason::Reused => imported.as_ref(),
             _ => None,
@@ -477,19 +480,23 @@ impl RunRow {
         if let Some(reused) = reused {
             for (name, value) in &reused.outputs {
                 let rank = rank_of(self.rank(section, no), reused.source_of(name));
-                outputs.push((name.clone(), rank, value.clone()));
+                outputs.push(RankedOutput {
+                    name: name.clone(),
+                    rank,
+                    value: value.clone(),
+                });
             }
         }
 
         let reason = match reused {
             Some(reused) => reused.reason.clone(),
             None => self
-                .describe_end(block.location, section, no, &summary, &block.indices)
+                .describe_end(cursor.location, section, no, &summary, &cursor.indices)
                 .into(),
         };
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self
-                .approval_decision(section, no, &block.indices)
+                .approval_decision(section, no, &cursor.indices)
                 .cloned()
                 .map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
@@ -502,13 +509,13 @@ impl RunRow {
         // Attempt numbers continue across the retries of a run.
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
-        for mut attempt in self.own_attempts(state, block, no, &summary) {
+        for mut attempt in self.own_attempts(state, cursor, no, &summary) {
             attempt.number += earlier_attempts;
             attempts.push(attempt);
         }
 
-        let emitted = outputs.iter().map(|(name, rank, _)| (name, *rank));
-        block.input_tracker.mark_emitted(emitted);
+        let emitted = outputs.iter().map(|output| (&output.name, output.rank));
+        cursor.input_tracker.mark_emitted(emitted);
 
         let has_ended = summary.status.has_ended();
         let group = self.group_of(section, no, &summary);
@@ -523,7 +530,7 @@ impl RunRow {
             exported: exported_names(&outputs),
             outputs: outputs
                 .into_iter()
-                .map(|(name, _, value)| (name, value))
+                .map(|output| (output.name, output.value))
                 .collect(),
             frame_count: group.map_or(0, |group| group.frame_count()),
         }
@@ -539,7 +546,11 @@ impl RunRow {
         let mut outputs: Vec<RankedOutput> = Vec::new();
         if let Some(group) = self.group_of(section, no, summary) {
             group.outputs.for_each(&mut |name, rank, value| {
-                outputs.push((name.clone(), rank, value.clone()));
+                outputs.push(RankedOutput {
+                    name: name.clone(),
+                    rank,
+                    value: value.clone(),
+                });
             });
         } else if matches!(summary.status, NodeStatus::Succeeded | NodeStatus::Failed)
             && let Some(trial) = self.last_trial(summary)
@@ -550,7 +561,11 @@ impl RunRow {
                 // The parameters of a failed step are discarded.
                 if is_success || OutputKind::of(&output.key).survives_failure() {
                     let rank = rank_of(self.rank(section, no), output.source);
-                    outputs.push((output.key.clone(), rank, output.value.clone()));
+                    outputs.push(RankedOutput {
+                        name: output.key.clone(),
+                        rank,
+                        value: output.value.clone(),
+                    });
                 }
             }
         }
@@ -561,11 +576,11 @@ impl RunRow {
     fn own_attempts(
         &self,
         state: &State,
-        block: &mut FrameCursor,
+        cursor: &mut FrameCursor,
         no: NodeNo,
         summary: &NodeSummary,
     ) -> Vec<AttemptRecord> {
-        let NodeKind::Task(task) = self.graph.graph.section(block.section).kind(no) else {
+        let NodeKind::Task(task) = self.graph.graph.section(cursor.section).kind(no) else {
             return Vec::new();
         };
         let task = self.graph.graph.task(task);
@@ -580,10 +595,10 @@ impl RunRow {
 
         let mut attempts = Vec::new();
         for trial in trials.into_iter().rev() {
-            attempts.push(attempt_record(state, block, task, trial));
+            attempts.push(attempt_record(state, cursor, task, trial));
         }
         if summary.status == NodeStatus::Leased {
-            attempts.extend(self.running_attempt(state, block, task, no));
+            attempts.extend(self.running_attempt(state, cursor, task, no));
         }
         attempts
     }
@@ -592,17 +607,17 @@ impl RunRow {
     fn running_attempt(
         &self,
         state: &State,
-        block: &mut FrameCursor,
+        cursor: &mut FrameCursor,
         task: &Task,
         no: NodeNo,
     ) -> Option<AttemptRecord> {
-        let FrameLocation::Open { first } = block.location else {
+        let FrameLocation::Open { first } = cursor.location else {
             return None;
         };
         let node = self.nodes.get(first + no.0);
         let lease = state.leases.live(Fence(node.fence))?;
         let view = self.attempt_view(first + no.0);
-        let parameters = block.input_tracker.inputs(&block.enclosing, &view, task);
+        let parameters = cursor.input_tracker.inputs(&cursor.enclosing, &view, task);
         Some(AttemptRecord {
             number: u32::from(node.failed_attempts) + 1,
             status: AttemptStatus::Running,
@@ -631,8 +646,8 @@ impl RunRow {
 fn exported_names(outputs: &[RankedOutput]) -> Vec<Arc<str>> {
     outputs
         .iter()
-        .filter(|(_, rank, _)| output_source_of(*rank) == OutputSource::Variable)
-        .map(|(name, ..)| name.clone())
+        .filter(|output| output_source_of(output.rank) == OutputSource::Variable)
+        .map(|output| output.name.clone())
         .collect()
 }
 
@@ -645,13 +660,13 @@ fn log_on(state: &State, worker: WorkerNo, log: LogRange) -> LogRange {
 
 fn attempt_record(
     state: &State,
-    block: &mut FrameCursor,
+    cursor: &mut FrameCursor,
     task: &Task,
     trial: &TrialRow,
 ) -> AttemptRecord {
-    let parameters = block
+    let parameters = cursor
         .input_tracker
-        .inputs(&block.enclosing, &trial.view, task);
+        .inputs(&cursor.enclosing, &trial.view, task);
     AttemptRecord {
         number: u32::from(trial.number),
         status: trial.status,
@@ -679,6 +694,7 @@ fn worker_name(state: &State, worker: WorkerNo) -> Arc<str> {
 }
 
 impl RunRow {
+    /// The records of one step or item, followed by those of everything nested in it.
     pub(crate) fn records_of(&self, state: &State, target: RestartTarget) -> Vec<RunLogEntry> {
         let (first, level) = match target {
             RestartTarget::Step(row) => {
@@ -687,22 +703,22 @@ impl RunRow {
                 let location = FrameLocation::Open {
                     first: frame.first_row,
                 };
-                let mut block = FrameCursor::new(location, frame.section, frame.indices.clone());
-                block.enclosing = self.enclosing_views(node.frame);
-                let record = self.node_record(state, &mut block, frame.node(row));
+                let mut cursor = FrameCursor::new(location, frame.section, frame.indices.clone());
+                cursor.enclosing = self.enclosing_views(node.frame);
+                let record = self.node_record(state, &mut cursor, frame.node(row));
                 let has_frames =
                     matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
                 let items = has_frames.then(|| Level::Composite(self.composite_cursor(node.link)));
                 (Some(RunLogEntry::Node(record)), items)
             }
             RestartTarget::Item { group, item } => {
-                let mut cursor = CompositeCursor {
+                let mut items = CompositeCursor {
                     next: item,
                     ..self.composite_cursor(group)
                 };
-                match cursor.next_entry(state, self) {
-                    Some(CompositeEntry::Frame(frame, block)) => {
-                        (Some(RunLogEntry::Frame(frame)), Some(Level::Frame(block)))
+                match items.next_entry(state, self) {
+                    Some(CompositeEntry::Frame(frame, cursor)) => {
+                        (Some(RunLogEntry::Frame(frame)), Some(Level::Frame(cursor)))
                     }
                     Some(CompositeEntry::Range(repeated)) => {
                         (Some(RunLogEntry::Repeated(repeated)), None)

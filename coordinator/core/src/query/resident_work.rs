@@ -90,14 +90,11 @@ impl RunRow {
             .graph
             .calls
             .get_or_init(|| CallIndex::of(&self.graph.graph));
-        let calls = |section| index.nodes(function, section).next().is_some();
+        // Both frames and nodes count towards the limit of the search.
         let mut examined = 0;
-        let mut is_over_limit = || {
-            examined += 1;
-            examined > RESIDENT_SEARCH_ROWS_MAX
-        };
         for frame in self.frames.iter() {
-            if is_over_limit() {
+            examined += 1;
+            if examined > RESIDENT_SEARCH_ROWS_MAX {
                 return true;
             }
             if frame.is_free() {
@@ -105,16 +102,10 @@ impl RunRow {
             }
 
             for no in index.nodes(function, frame.section) {
-                let row = frame.row(no);
-                let node = self.nodes.get(row);
-                let has_work = if node.status.has_ended() {
-                    false
-                } else if self.task_of(row).is_some() || node.link == NONE {
-                    true
-                } else {
-                    self.future_sections(self.groups.get(node.link)).any(calls)
-                };
-                if has_work || is_over_limit() {
+                examined += 1;
+                if examined > RESIDENT_SEARCH_ROWS_MAX
+                    || self.has_call_ahead(frame.row(no), function, index)
+                {
                     return true;
                 }
             }
@@ -122,12 +113,31 @@ impl RunRow {
         false
     }
 
+    /// Whether the node at `row`, which `index` lists for the function, can still lead to a call.
+    fn has_call_ahead(&self, row: u32, function: &str, index: &CallIndex) -> bool {
+        let node = self.nodes.get(row);
+        if node.status.has_ended() {
+            return false;
+        }
+        if self.task_of(row).is_some() {
+            return true;
+        }
+
+        // The node is a composite, which links to its group of frames once it has started.
+        if node.link == NONE {
+            return true;
+        }
+        // `may_call` visits the open frames anyway, so only the future ones matter here.
+        self.future_sections(self.groups.get(node.link))
+            .any(|section| index.nodes(function, section).next().is_some())
+    }
+
     /// The sections of the frames that a running composite may still open.
     pub(super) fn future_sections(&self, group: &GroupRow) -> impl Iterator<Item = SectionNo> {
         let end = match self.mode(group) {
             _ if group.is_truncated() => group.next,
             CompositeMode::Parallel { .. } => group.count,
-            // One frame stands for all items or iterations.
+            // All items or iterations run the same section, so the next frame is enough.
             CompositeMode::Loop { max_iterations, .. } => (group.next + 1).min(*max_iterations),
             _ => (group.next + 1).min(group.count),
         };

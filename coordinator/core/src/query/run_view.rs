@@ -127,16 +127,19 @@ impl<'a> RunView<'a> {
     pub fn nested_maps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
         let run = self.run;
         let frames = run.frames.iter().take(FRAMES_SEARCHED_MAX);
+        // Maps are found through their open frames. A frame has one index for each composite around
+        // it, so more than one means that its composite is nested. The set removes duplicates, and
+        // orders the groups by the items that enclose them.
         let maps: BTreeSet<(&[u32], u32)> = frames
             .filter(|frame| !frame.is_free() && frame.indices.len() > 1)
             .map(|frame| (run.groups.get(frame.group), frame.group))
             .filter(|(group, _)| run.composite(group).is_map())
-            .map(|(group, number)| (&*group.indices, number))
+            .map(|(group, group_no)| (&*group.indices, group_no))
             .collect();
-        maps.into_iter().map(move |(_, number)| {
-            let group = run.groups.get(number);
+        maps.into_iter().map(move |(_, group_no)| {
+            let group = run.groups.get(group_no);
             StepProgress {
-                name: run.composite_path(number).into(),
+                name: run.composite_path(group_no).into(),
                 status: NodeStatus::Leased,
                 attempt: 0,
                 started_at: None,
@@ -180,32 +183,32 @@ impl<'a> RunView<'a> {
         self.run.enclosing_item(section, indices)
     }
 
+    /// What holds the run back, if anything, and the text that explains its status to users.
+    fn hold_and_reason(&self) -> (Option<RunHold>, String) {
+        let run = self.run;
+        if let Some(stop) = &run.stop {
+            (None, stop.to_string())
+        } else if let Some(by) = &run.paused_by {
+            let hold = run.is_live().then_some(RunHold::Paused);
+            (hold, display::paused(by))
+        } else if run.quota_status == RunQuotaStatus::Queued {
+            let reason = format!("waiting for the run quota of namespace {}", run.namespace);
+            (Some(RunHold::Queued), reason)
+        } else if run.awaits_admission {
+            let pipeline = run.context.fields.pipeline();
+            let reason = format!("waiting for other runs of {pipeline}");
+            (Some(RunHold::Queued), reason)
+        } else if let Some(reason) = run.awaited_approvals() {
+            (Some(RunHold::AwaitingApproval), reason)
+        } else {
+            (None, String::new())
+        }
+    }
+
     pub fn record(&self) -> RunRecord {
         let run = self.run;
-        let (hold, reason) = match (&run.stop, &run.paused_by) {
-            (Some(stop), _) => (None, stop.to_string()),
-            (None, Some(by)) => (
-                run.is_live().then_some(RunHold::Paused),
-                display::paused(by),
-            ),
-            (None, None) if run.quota_status == RunQuotaStatus::Queued => (
-                Some(RunHold::Queued),
-                format!("waiting for the run quota of namespace {}", run.namespace),
-            ),
-            (None, None) if run.awaits_admission => {
-                let pipeline = run.context.fields.pipeline();
-                (
-                    Some(RunHold::Queued),
-                    format!("waiting for other runs of {pipeline}"),
-                )
-            }
-            (None, None) => match run.awaited_approvals() {
-                Some(text) => (Some(RunHold::AwaitingApproval), text),
-                None => (None, String::new()),
-            },
-        };
-
-        let start = flatten_parameters(&run.initial_scope);
+        let (hold, reason) = self.hold_and_reason();
+        let initial_parameters = flatten_parameters(&run.initial_scope);
         RunRecord {
             run_id: run.id.clone(),
             tag: run.tag.to_string(),
@@ -217,11 +220,11 @@ impl<'a> RunView<'a> {
             submitted_at: run.submitted,
             ended_at: run.ended,
             final_parameters: if run.is_live() {
-                start.clone()
+                initial_parameters.clone()
             } else {
                 self.parameters_at_end()
             },
-            initial_parameters: start,
+            initial_parameters,
             context: (*run.context.fields).clone(),
             counts: self.counts(),
             first_index: run.first_index,
@@ -305,7 +308,7 @@ impl RunRow {
             } else {
                 summary.status
             },
-            // A lost attempt has the same number as the next one.
+            // A lost attempt does not use up its number, so this is not always `last.number + 1`.
             attempt: if is_running {
                 earlier_attempts + u32::from(node.failed_attempts) + 1
             } else {

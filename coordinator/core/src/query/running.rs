@@ -12,7 +12,7 @@ use crate::state::run::RunRow;
 /// The running trials, as reported to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunningTrials {
-    /// Trials that have started and were not reported, with their start time if it was reported.
+    /// Trials that have started and have no outcome yet, with their start time if it is known.
     trials: BTreeMap<Fence, Option<WallTime>>,
     /// The leader's clock. The state's time advances only with log entries.
     pub now: LogTime,
@@ -79,7 +79,8 @@ impl RunningTrials {
         self.trials.keys().copied()
     }
 
-    /// Shows a leased trial that waits for its CPUs as ready, not as an attempt.
+    /// Corrects a record from the state, which shows every leased trial as a running attempt. A
+    /// trial that has started gets its start time, and any other trial is shown as ready instead.
     pub(super) fn adjust(&self, mut node: NodeRecord) -> NodeRecord {
         let Some(attempt) = node
             .attempts
@@ -98,14 +99,15 @@ impl RunningTrials {
         node
     }
 
-    /// Counts of a run in which only running trials and maps with items count as active.
+    /// The counts of a run as users see them. The state counts every ready or leased task as
+    /// active; here, those that have not started count as waiting.
     pub(super) fn counts(&self, state: &State, run: &RunRow) -> NodeCounts {
         let leases = self.fences().filter_map(|fence| state.leases.live(fence));
         let running = leases.filter(|lease| state.runs.get(lease.slot).number == run.number);
         let queued: u64 = run.queues.iter().map(|queue| u64::from(queue.len)).sum();
-        let idle = queued + u64::from(run.leases).saturating_sub(running.count() as u64);
+        let leased_unstarted = u64::from(run.leases).saturating_sub(running.count() as u64);
         let counts = run.counts;
-        let idle = idle.min(run.counts.active);
+        let idle = (queued + leased_unstarted).min(counts.active);
         NodeCounts {
             waiting: counts.waiting + idle,
             active: counts.active - idle,

@@ -14,7 +14,6 @@ use dagmar_common::value::Value;
 
 use crate::state::composite::GroupRow;
 use crate::state::frame::FrameRow;
-use crate::state::node::NONE;
 use crate::state::run::RunRow;
 
 /// Finds one value by name, as the node at `row` sees it.
@@ -37,7 +36,7 @@ pub(crate) fn find_at_end(run: &RunRow, frame: u32, name: &str) -> Option<Value>
 
 /// Finds one value as the first step of the frame sees it.
 fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> Option<Value> {
-    while frame.group != NONE {
+    while !frame.is_root() {
         let group = run.groups.get(frame.group);
         let node = run.nodes.get(group.node);
         let found = frame_value(run, group, frame, name)
@@ -53,11 +52,13 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
 /// The value that a frame gives to its steps under this name.
 fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
     let (items, index_name) = item_names(run, group, frame);
-    // A long item has its values at hand, and is not scanned for each name.
     if let Some(position) = items.and_then(|items| items.item_names().position(|key| key == name)) {
-        let scanned = || item_bindings(items, group, frame).nth(position);
-        let value = frame.item_values.get(position).cloned();
-        return value.or_else(|| scanned().map(|(_, text)| Value::from_raw_json(text)));
+        // The frame caches the values of a long item. A short item is read from the map's list.
+        if let Some(value) = frame.item_values.get(position) {
+            return Some(value.clone());
+        }
+        let (_, text) = item_bindings(items, group, frame).nth(position)?;
+        return Some(Value::from_raw_json(text));
     }
     if index_name == Some(name) {
         return Some(Value::from_raw_json(frame.item.to_string()));
@@ -99,7 +100,7 @@ pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Sco
 /// The scope with which every node of a frame starts.
 fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
     let frame = run.frames.get(frame);
-    if frame.group == NONE {
+    if frame.is_root() {
         return run.initial_scope.clone();
     }
     let group = run.groups.get(frame.group);
@@ -120,7 +121,8 @@ pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
     let (items, index_name) = item_names(run, group, frame);
     let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
 
-    // The name of an item wins over that of its index, and both over what was written before.
+    // The highest rank makes the item and index replace initial values of the same name. Between
+    // equal ranks `with` keeps the first value, so the item wins if the index has the same name.
     for (position, (name, text)) in item_bindings(items, group, frame).enumerate() {
         view = view.with(&name.into(), Rank::MAX, item_value(frame, position, text));
     }
@@ -152,20 +154,17 @@ fn item_names<'a>(
 
 /// The names that the composites around a frame give to their lists and items, outermost first;
 /// empty for those that have no items.
-pub(crate) fn map_names(run: &RunRow, mut frame: u32) -> Arc<[MapNames]> {
+pub(crate) fn map_names(run: &RunRow, frame: u32) -> Arc<[MapNames]> {
     let mut names = Vec::new();
-    loop {
-        let parent = run.frames.get(frame).group;
-        if parent == NONE {
-            break;
-        }
-        let group = run.groups.get(parent);
-        let (items, _) = item_names(run, group, run.frames.get(frame));
+    let mut frame = run.frames.get(frame);
+    while !frame.is_root() {
+        let group = run.groups.get(frame.group);
+        let (items, _) = item_names(run, group, frame);
         names.push(items.map_or_else(MapNames::default, |items| MapNames {
             lists: items.source_names().map(Arc::from).collect(),
             items: items.item_names().map(Arc::from).collect(),
         }));
-        frame = run.nodes.get(group.node).frame;
+        frame = run.frames.get(run.nodes.get(group.node).frame);
     }
     names.reverse();
     names.into()
@@ -206,7 +205,7 @@ fn item_bindings<'a>(
         .flatten()
 }
 
-/// The value of the binding at `position`, which has this text.
+/// The binding at `position` as a value: the frame's cached copy if it has one, or else `text`.
 fn item_value(frame: &FrameRow, position: usize, text: &str) -> Value {
     frame
         .item_values

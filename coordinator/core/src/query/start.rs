@@ -105,23 +105,32 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
     }
 }
 
-/// Which stored result a trial may take instead of running.
-fn allowed_reuse(run: &RunRow, row: u32, path: &str, has_preceding_steps: bool) -> Reuse {
+/// Which stored result a trial may take instead of running. `is_handler` is set for failure
+/// handlers and finalizers, whose work depends on how the steps before them ended.
+fn allowed_reuse(run: &RunRow, row: u32, path: &str, is_handler: bool) -> Reuse {
     let failed_attempts = run.nodes.get(row).failed_attempts;
     let rerun_steps = &run.context.fields.rerun_steps;
-    if run.earlier_attempts(row) == 0 && failed_attempts == 0 {
-        Reuse::Cache
-    } else if failed_attempts > 0 || rerun_steps.iter().any(|named| is_inside(path, named)) {
+    if failed_attempts > 0 {
+        return Reuse::Nothing;
+    }
+    if run.earlier_attempts(row) == 0 {
+        return Reuse::Cache;
+    }
+
+    // The step ran in an earlier generation, and a retry of the run starts it again.
+    let is_named_by_user = rerun_steps.iter().any(|named| is_inside(path, named));
+    if is_named_by_user {
         Reuse::Nothing
-    } else if rerun_steps.is_empty() && !has_preceding_steps {
+    } else if rerun_steps.is_empty() && !is_handler {
+        // An earlier step has run again, which may have left this step's inputs unchanged.
         Reuse::OwnResult
     } else {
         Reuse::Cache
     }
 }
 
-/// The task of a trial. A reducer returns what the items of its map have written, which is known
-/// once they have ended.
+/// The task of a trial: that of the graph, with two adjustments that are known only at run time.
+/// A retry may get more memory, and a reducer returns the names that its map's items have written.
 fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     let task = &run.graph.tasks[task.0 as usize];
     let with_more_memory = run.memory_increases.get(&row).map(|memory_increase| {

@@ -40,8 +40,9 @@ impl State {
         is_exempt: impl Fn(&Namespace, &RunId) -> bool,
     ) -> ArchiveBacklog {
         let mut backlog = ArchiveBacklog::default();
+        // `runs.live()` yields every run that is not archived, including those that have ended.
         for (_, run) in self.runs.live() {
-            if run.is_live() || is_exempt(&run.namespace, &run.id) {
+            if run.status == RunStatus::Running || is_exempt(&run.namespace, &run.id) {
                 continue;
             }
             backlog.runs += 1;

@@ -33,6 +33,7 @@ impl RunView<'_> {
                         unopened.extend(graph.composite(composite).sections());
                     }
                     NodeKind::Composite(composite) => {
+                        // A composite that has started links to its group of frames.
                         let group = run.groups.get(row.link);
                         unopened.extend(run.future_sections(group));
                         if !group.is_reducing {

@@ -49,7 +49,7 @@ pub enum WaitReason {
     MaxRuns {
         pipeline: String,
         limit: u32,
-        /// The oldest of them.
+        /// The oldest of the active runs.
         active: Vec<RunId>,
         /// The queued runs that go first.
         ahead: usize,
@@ -58,7 +58,7 @@ pub enum WaitReason {
     RunQuota {
         namespace: Namespace,
         limit: u64,
-        /// The oldest of them.
+        /// The oldest of the active runs.
         active: Vec<RunId>,
         /// The queued runs that go first.
         ahead: usize,
@@ -102,7 +102,8 @@ pub enum WaitReason {
     Restored {
         until: LogTime,
     },
-    /// Follows the reason for which the step waits now.
+    /// A worker could not stage the step's inputs. This is listed after the reason for which the
+    /// step waits now.
     StagingFailed {
         worker: Arc<str>,
         reason: Arc<str>,
@@ -221,34 +222,34 @@ pub enum UnschedulableReason {
     Schedulable,
 }
 
-/// The reasons why `run`, or its step at `path`, is not progressing. Whether a trial has started is
+/// The reasons why a run, or its step at `path`, is not progressing. Whether a trial has started is
 /// only as current as `running`.
 pub fn wait_reasons(
     state: &State,
     running: &RunningTrials,
-    run: RunNo,
+    run_no: RunNo,
     path: Option<&str>,
 ) -> Vec<WaitReason> {
-    let Some(slot) = state.runs.slot(run) else {
+    let Some(slot) = state.runs.slot(run_no) else {
         return vec![WaitReason::NoSuchRun];
     };
-    let row = state.runs.get(slot);
-    if !row.is_live() {
-        return vec![WaitReason::RunEnded { status: row.status }];
+    let run = state.runs.get(slot);
+    if !run.is_live() {
+        return vec![WaitReason::RunEnded { status: run.status }];
     }
 
     let mut reasons = Vec::new();
-    if let Some(stop) = &row.stop {
+    if let Some(stop) = &run.stop {
         reasons.push(WaitReason::RunStopping {
             reason: stop.to_string().into(),
         });
-    } else if let Some(by) = &row.paused_by {
+    } else if let Some(by) = &run.paused_by {
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
 
     let mut step = None;
     if let Some(path) = path {
-        step = find_step(row, path);
+        step = find_step(run, path);
         if step.is_none() {
             reasons.push(WaitReason::NoSuchStep);
             return reasons;
@@ -256,19 +257,19 @@ pub fn wait_reasons(
     }
 
     match step {
-        _ if row.awaits_admission => reasons.extend(queue_reason(state, row)),
-        None => add_run_reasons(state, running, row, &mut reasons),
-        Some(StepLocation::Row(at)) => add_node_reasons(state, running, row, at, &mut reasons),
+        _ if run.awaits_admission => reasons.extend(queue_reason(state, run)),
+        None => add_run_reasons(state, running, run, &mut reasons),
+        Some(StepLocation::Row(row)) => add_node_reasons(state, running, run, row, &mut reasons),
         Some(StepLocation::Ended { status }) => reasons.push(WaitReason::Ended { status }),
-        Some(StepLocation::Unopened { group: number }) => {
-            let group = row.groups.get(number);
-            let noun = row.frame_noun(group);
+        Some(StepLocation::Unopened { group: group_no }) => {
+            let group = run.groups.get(group_no);
+            let noun = run.frame_noun(group);
             reasons.push(WaitReason::ItemPending {
                 noun,
                 open: group.open,
                 next: group.next,
             });
-            reasons.extend(throttle_reason(state, row, number));
+            reasons.extend(throttle_reason(state, run, group_no));
         }
     }
     reasons
@@ -351,10 +352,10 @@ fn add_run_reasons(
         for no in section.nodes() {
             let row = frame.row(no);
             let node = run.nodes.get(row);
-            let is_waiting = node.status == NodeStatus::Waiting
+            let waits_for_upstream = node.status == NodeStatus::Waiting
                 && !node.flags.has(NodeFlags::BACKOFF)
                 && !run.waits.contains_key(&row);
-            if is_waiting || node.status.has_ended() {
+            if waits_for_upstream || node.status.has_ended() {
                 continue;
             }
 
@@ -398,34 +399,21 @@ fn add_node_reasons(
 ) {
     let node = run.nodes.get(row);
     let attempt = run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1;
-    let description = run.describe_wait(row).map(Arc::<str>::from);
     match node.status {
-        NodeStatus::Waiting if description.is_some() => {
-            reasons.extend(
-                description.map(|description| match run.approval_prompt(row) {
-                    Some(prompt) => WaitReason::Approval {
-                        description,
-                        prompt: Box::new(prompt),
-                    },
-                    None => WaitReason::Waiting { description },
-                }),
-            );
+        NodeStatus::Waiting => {
+            if let Some(description) = run.describe_wait(row) {
+                reasons.push(described_reason(run, row, description.into()));
+            } else if node.flags.has(NodeFlags::BACKOFF) {
+                reasons.push(backoff_reason(state, run, row, attempt));
+            } else {
+                add_upstream_reasons(running, run, row, reasons);
+            }
         }
-        NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
-            let until = state.timers.rows.get(node.link).deadline;
-            reasons.push(match state.lost_processes.deadline(run, row) {
-                Some(deadline) if deadline >= until => WaitReason::LostProcess {
-                    until: deadline,
-                    attempt,
-                },
-                _ => WaitReason::Backoff { until, attempt },
-            });
-        }
-        NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
         NodeStatus::Leased if run.task_of(row).is_some() => {
             reasons.extend(lease_reason(state, running, run, row, attempt));
         }
+        // A running composite is `Leased` too, and links to its group of frames.
         NodeStatus::Leased => add_composite_reasons(state, run, node.link, reasons),
         status => reasons.push(WaitReason::Ended { status }),
     }
@@ -439,6 +427,30 @@ fn add_node_reasons(
             worker,
             reason: reason.clone(),
         });
+    }
+}
+
+/// The reason of a step that waits for an approval, a time, a child run or its next poll.
+fn described_reason(run: &RunRow, row: u32, description: Arc<str>) -> WaitReason {
+    match run.approval_prompt(row) {
+        Some(prompt) => WaitReason::Approval {
+            description,
+            prompt: Box::new(prompt),
+        },
+        None => WaitReason::Waiting { description },
+    }
+}
+
+/// What delays the next attempt of a step: its backoff or a lost process, whichever ends later.
+fn backoff_reason(state: &State, run: &RunRow, row: u32, attempt: u32) -> WaitReason {
+    let timer = run.nodes.get(row).link;
+    let until = state.timers.rows.get(timer).deadline;
+    match state.lost_processes.deadline(run, row) {
+        Some(deadline) if deadline >= until => WaitReason::LostProcess {
+            until: deadline,
+            attempt,
+        },
+        _ => WaitReason::Backoff { until, attempt },
     }
 }
 
@@ -479,11 +491,16 @@ fn lease_reason(
 }
 
 /// Adds what a running composite waits for: its reducer, or its items.
-fn add_composite_reasons(state: &State, run: &RunRow, number: u32, reasons: &mut Vec<WaitReason>) {
-    let group = run.groups.get(number);
+fn add_composite_reasons(
+    state: &State,
+    run: &RunRow,
+    group_no: u32,
+    reasons: &mut Vec<WaitReason>,
+) {
+    let group = run.groups.get(group_no);
     if group.is_reducing {
         let mut frames = run.frames.iter();
-        if let Some(reducer) = frames.find(|frame| !frame.is_free() && frame.group == number) {
+        if let Some(reducer) = frames.find(|frame| !frame.is_free() && frame.group == group_no) {
             reasons.push(WaitReason::Upstream {
                 step: run.path(reducer.first_row).into(),
                 status: run.nodes.get(reducer.first_row).status,
@@ -499,7 +516,7 @@ fn add_composite_reasons(state: &State, run: &RunRow, number: u32, reasons: &mut
         failed: group.failed,
         count: group.frame_count(),
     });
-    reasons.extend(throttle_reason(state, run, number));
+    reasons.extend(throttle_reason(state, run, group_no));
 }
 
 /// Adds the steps before this one that have not ended.
@@ -530,6 +547,7 @@ fn add_upstream_reasons(
         }
         let node = run.nodes.get(frame.row(from));
         if !node.status.has_ended() {
+            // A task that is ready, or leased but not started, is shown to users as waiting.
             let is_idle =
                 run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
             let status = if is_idle {
@@ -550,13 +568,14 @@ fn add_upstream_reasons(
 
 fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<WaitReason>) {
     let Some(task) = run.task_of(row) else { return };
-    let number = run.queues[run.queue_index(row, task)].class;
-    if let Some(reason) = withheld_reason(state, run, row, number) {
-        return reasons.push(reason);
+    let class_no = run.queues[run.queue_index(row, task)].class;
+    if let Some(reason) = withheld_reason(state, run, row, class_no) {
+        reasons.push(reason);
+        return;
     }
 
-    let class = &state.scheduler.classes[number];
-    reasons.push(workers_reason(state, run, row, number));
+    let class = &state.scheduler.classes[class_no];
+    reasons.push(workers_reason(state, run, row, class_no));
     if shares_workers(state, &run.namespace, class) {
         reasons.push(WaitReason::FairShare {
             namespace: run.namespace.clone(),
@@ -598,13 +617,13 @@ fn withheld_reason(state: &State, run: &RunRow, row: u32, class: ClassNo) -> Opt
     state.exhausted_quota(class).map(WaitReason::Quota)
 }
 
-/// Why each worker does not take a ready step of the class with this number.
-fn workers_reason(state: &State, run: &RunRow, row: u32, number: ClassNo) -> WaitReason {
-    let class = &state.scheduler.classes[number];
+/// Why each worker does not take a ready step of this class.
+fn workers_reason(state: &State, run: &RunRow, row: u32, class_no: ClassNo) -> WaitReason {
+    let class = &state.scheduler.classes[class_no];
     let mut workers = Vec::new();
     for (no, worker) in state.workers.serving(&run.namespace) {
-        let reason = unschedulable_reason(state, worker, number);
-        let reason = match (reason, state.avoided_until(run, row, number, no)) {
+        let reason = unschedulable_reason(state, worker, class_no);
+        let reason = match (reason, state.avoided_until(run, row, class_no, no)) {
             (UnschedulableReason::Schedulable, Some(until)) => {
                 UnschedulableReason::Avoided { until }
             }
@@ -623,7 +642,7 @@ fn workers_reason(state: &State, run: &RunRow, row: u32, number: ClassNo) -> Wai
     }
 }
 
-/// Whether another namespace with an account may use a worker that the class can use.
+/// Whether another namespace that has leases or ready steps may use a worker of this class.
 fn shares_workers(state: &State, namespace: &Namespace, class: &SchedulingClass) -> bool {
     let serves_other = |worker: &WorkerRow| {
         let mut namespaces = state.scheduler.accounts.keys();
@@ -647,9 +666,9 @@ fn steps_ahead(run: &RunRow, row: u32) -> u32 {
 pub(super) fn unschedulable_reason(
     state: &State,
     worker: &WorkerRow,
-    number: ClassNo,
+    class_no: ClassNo,
 ) -> UnschedulableReason {
-    let class = &state.scheduler.classes[number];
+    let class = &state.scheduler.classes[class_no];
     let now = state.log_time();
     if let Some(since) = worker.suspended_since(state.leader_epoch) {
         UnschedulableReason::Suspended { since }
@@ -669,7 +688,7 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Terminating {
             remaining: Span(end.0.saturating_sub(now.0)),
         }
-    } else if worker.is_reserved_against(number, class) {
+    } else if worker.is_reserved_against(class_no, class) {
         UnschedulableReason::Reserved
     } else if let Some((name, _)) = class
         .placement
@@ -682,7 +701,7 @@ pub(super) fn unschedulable_reason(
             free: worker.free_resource(name),
         }
     } else if class.free_slots(worker) == 0
-        || worker.first_prefetched != 0
+        || worker.has_prefetched()
         || worker.leases >= state.ruleset.worker_leases
     {
         UnschedulableReason::Busy {
@@ -808,12 +827,15 @@ enum FrameRows {
     Ended(u32),
 }
 
+/// Follows a dot path from the root frame. Names of steps alternate with keys of frames, as in
+/// `each.3.fit`, and each turn of the loop consumes one name and the key after it.
 pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
     let mut segments = path.split('.');
     let mut rows = FrameRows::Open(run.frames.get(0).first_row);
     let mut section = SectionNo(0);
     loop {
         let no = run.graph.graph.section(section).find(segments.next()?)?;
+        // `group` is meaningful only for a composite, and is `NONE` until that has started.
         let (group, status) = match rows {
             FrameRows::Open(first) => {
                 let node = run.nodes.get(first + no.0);
@@ -849,6 +871,7 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
             return Some(StepLocation::Unopened { group });
         }
 
+        // A reducer runs in an additional frame after the last item.
         let item = if is_reducer { row.count - 1 } else { item };
         if item >= row.count {
             return None;

@@ -96,24 +96,25 @@ impl RunRow {
                 Some((_, child)) => child_run::reason(child, RunStatus::Running),
                 None => format!("waiting to start a run of {pipeline}"),
             },
-            None => {
-                let node = self.nodes.get(row);
-                if !node.flags.has(NodeFlags::BACKOFF) {
-                    return None;
-                }
-
-                let next = active.next_poll?;
-                let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
-                let exit = last
-                    .and_then(|trial| trial.reason)
-                    .map(display::exit_reason)
-                    .map(|exit| format!(" ({exit})"))
-                    .unwrap_or_default();
-                format!(
-                    "not ready{exit}; next poll at {}{timeout}",
-                    next.rfc3339_seconds()
-                )
-            }
+            // The node is not a wait step, so it is a task that polls.
+            None => self.describe_next_poll(row)? + &timeout,
         })
+    }
+
+    /// None unless the task at `row` is between two polls.
+    fn describe_next_poll(&self, row: u32) -> Option<String> {
+        let node = self.nodes.get(row);
+        if !node.flags.has(NodeFlags::BACKOFF) {
+            return None;
+        }
+
+        let next = self.waits.get(&row)?.next_poll?.rfc3339_seconds();
+        let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
+        let exit = last
+            .and_then(|trial| trial.reason)
+            .map(display::exit_reason)
+            .map(|exit| format!(" ({exit})"))
+            .unwrap_or_default();
+        Some(format!("not ready{exit}; next poll at {next}"))
     }
 }

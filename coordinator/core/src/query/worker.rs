@@ -81,8 +81,8 @@ impl State {
         numbered.map(|(number, row)| self.worker_view(number, row))
     }
 
-    /// A worker's description of a fault, for a member of one namespace. It may name files and
-    /// steps of any namespace that the worker serves.
+    /// What a member of one namespace may see of a worker's fault. The `reason` may name files and
+    /// steps of any namespace that the worker serves, so it is withheld if there are several.
     pub fn redact_fault<'a>(&self, served: &NamespaceSet, reason: &'a str) -> &'a str {
         let is_shared = self
             .namespaces
@@ -141,6 +141,7 @@ impl State {
         let worker_setting = self.workers.get(worker).lost_after;
         let lease = self.leases.get(fence);
         let class = lease.map(|lease| &self.scheduler.classes[lease.class]);
+        // A class records its tasks' time limit as the lifetime that it requires of a worker.
         let time_limit = class.and_then(|class| class.placement.required_lifetime());
         time_limit.map_or(worker_setting, |limit| {
             worker_setting.min(limit.max(self.ruleset.lost_after_min))
@@ -154,6 +155,7 @@ impl State {
             .rows
             .get(worker.0 as usize)
             .map_or(0, |row| row.first_lease);
+        // The leases form a linked list, which ends with fence 0.
         let next = |fence: &Fence| self.leases.get(*fence).map(|lease| Fence(lease.next));
         std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
     }

@@ -65,6 +65,14 @@ impl ListEdit {
     }
 }
 
+/// The list of a map that differs from the list in the earlier run.
+#[derive(Clone, Debug)]
+pub(super) struct EditedList {
+    /// The parameter that holds the list.
+    name: Arc<str>,
+    pub edit: ListEdit,
+}
+
 /// The names of the values that steps wrote, by path with `*` for numbers of frames.
 #[derive(Clone, Debug, Default)]
 pub struct OutputNames(BTreeMap<String, BTreeSet<Arc<str>>>);
@@ -80,14 +88,15 @@ impl OutputNames {
 /// loops.
 #[derive(Clone, Debug, Default)]
 pub struct GraphChanges {
-    /// Without a reason, a step that has succeeded keeps its result.
+    /// Why each step runs again. Every step of the changed graph has an entry, so a missing entry
+    /// means that the step was removed. With an empty entry, a successful step keeps its result.
     pub(super) reasons: BTreeMap<String, Vec<PlanReason>>,
     /// Steps in single items or iterations whose inputs have changed, by dot path.
     pub(super) instances: BTreeMap<Arc<str>, Vec<PlanReason>>,
     /// Composites of which only some nested steps have changed.
     partly_changed: BTreeSet<String>,
-    /// Maps whose unchanged items keep their results, each with the name of its list and the edit.
-    lists: BTreeMap<String, (Arc<str>, ListEdit)>,
+    /// Maps whose unchanged items keep their results. Only top-level maps qualify.
+    lists: BTreeMap<String, EditedList>,
     /// The paths of all tasks, in order of declaration.
     pub(super) tasks: Vec<String>,
     /// Non-idempotent steps of the earlier run in sections that will be generated again. The
@@ -111,6 +120,7 @@ impl GraphChanges {
         };
         comparison.compare_sections("", Some(SectionNo(0)), SectionNo(0));
         let mut changes = comparison.changes;
+        // The comparison has covered the paths without an item number. Keep the others separately.
         let instances = external
             .changed_inputs
             .iter()
@@ -119,26 +129,29 @@ impl GraphChanges {
             .map(|(path, why)| (path.clone(), why.clone()))
             .collect();
 
-        // Generated sections, and branches whose names are numbers, share paths.
+        // Remove duplicates: generated sections, and branches whose names are numbers, share paths.
         let mut seen = BTreeSet::new();
         changes.tasks.retain(|path| seen.insert(path.clone()));
         if earlier.composites.iter().any(Composite::is_dynamic) {
-            let non_idempotent = earlier
-                .steps()
-                .filter(|(_, task)| task.guarantees.at_most_once);
-            let is_regenerated = |path: &String| {
-                !changes.has_step(path) && changed.may_contain(&path.replace(".*.", ".0."))
-            };
-            let regenerated = non_idempotent
-                .map(|(path, _)| wildcard_path(&path))
-                .filter(is_regenerated)
-                .collect();
-            changes.regenerated_non_idempotent = regenerated;
+            changes.regenerated_non_idempotent = changes.find_regenerated(earlier, changed);
         }
         changes
     }
 
-    /// Why a task runs again: its own reasons, or those of an enclosing step.
+    /// The non-idempotent steps of `earlier` that `changed` lacks now, but may generate again.
+    fn find_regenerated(&self, earlier: &Graph, changed: &Graph) -> BTreeSet<String> {
+        // `may_contain` takes no wildcards, so item 0 stands for all items.
+        let may_be_generated = |path: &str| changed.may_contain(&path.replace(".*.", ".0."));
+        earlier
+            .steps()
+            .filter(|(_, task)| task.guarantees.at_most_once)
+            .map(|(path, _)| wildcard_path(&path))
+            .filter(|path| !self.has_step(path) && may_be_generated(path))
+            .collect()
+    }
+
+    /// Why a task runs again: the reasons of the outermost enclosing step that has any, or else
+    /// its own. `path` is a wildcard path.
     pub(super) fn reasons_for(&self, path: &str) -> Vec<PlanReason> {
         let mut reasons = self_and_ancestors(path).filter_map(|step| self.reasons.get(step));
         reasons
@@ -160,16 +173,17 @@ impl GraphChanges {
                 .get(*candidate)
                 .is_some_and(|own| own == reasons)
         })?;
-        let section = holder.rfind('.').map_or("", |dot| &holder[..=dot]);
+        let section_prefix = holder.rfind('.').map_or("", |dot| &holder[..=dot]);
         let upstream = |reasons: &[PlanReason]| {
             reasons.iter().find_map(|reason| match reason {
-                PlanReason::DependsOn(step) => Some(format!("{section}{step}")),
+                PlanReason::DependsOn(step) => Some(format!("{section_prefix}{step}")),
                 _ => None,
             })
         };
 
         let chain =
             std::iter::successors(upstream(reasons), |step| upstream(&self.reasons_for(step)));
+        // A chain with more links than there are steps would be going round in a circle.
         let mut causes = chain.take(self.reasons.len()).map(|step| {
             let reasons = self.own_reasons(&step);
             (step, reasons)
@@ -232,15 +246,16 @@ impl GraphChanges {
 
     /// Whether a step is in an item that its list no longer has at this index.
     pub(super) fn is_in_changed_item(&self, path: &str) -> bool {
+        // `lists` has only top-level maps, so the index is the second part, as in `each.3.fit`.
         let Some(index) = path.split('.').nth(1).and_then(|key| key.parse().ok()) else {
             return false;
         };
         self.enclosing_list(&wildcard_path(path))
-            .is_some_and(|(_, edit)| edit.changed.contains(&index))
+            .is_some_and(|list| list.edit.changed.contains(&index))
     }
 
     /// The edited list whose items contain a step.
-    pub(super) fn enclosing_list(&self, pattern: &str) -> Option<&(Arc<str>, ListEdit)> {
+    pub(super) fn enclosing_list(&self, pattern: &str) -> Option<&EditedList> {
         self.lists.get(pattern.split_once(".*.")?.0)
     }
 }
@@ -311,7 +326,7 @@ impl Comparison<'_> {
 
         // Then invalidate what follows. A step without a reason of its own can still end
         // differently, if a nested step has changed or its condition reads a changed parameter.
-        let is_partly = |node: &NodeNo| {
+        let may_end_differently = |node: &NodeNo| {
             reevaluated.contains(node)
                 || self
                     .changes
@@ -321,7 +336,7 @@ impl Comparison<'_> {
 
         let sources: Vec<NodeNo> = reasons
             .iter()
-            .filter(|(node, step_reasons)| !step_reasons.is_empty() || is_partly(node))
+            .filter(|(node, step_reasons)| !step_reasons.is_empty() || may_end_differently(node))
             .map(|(node, _)| *node)
             .collect();
         let has_removed_steps = earlier_steps.keys().any(|name| !current.contains_key(name));
@@ -351,17 +366,16 @@ impl Comparison<'_> {
         kind: NodeKind,
         deciding: Vec<Arc<str>>,
     ) -> Vec<PlanReason> {
-        let enclosing = self.deciding.len();
+        let outer_len = self.deciding.len();
         self.deciding.extend(deciding);
         let reasons = match previous {
-            Some(previous) => self.compare_nodes(path, [previous.kind, kind]),
+            Some(previous) => self.compare_nodes(path, previous.kind, kind),
             None => {
-                // Called only to register the new step's tasks, including nested ones.
-                self.compare_nodes(path, [NodeKind::Stub, kind]);
+                self.register_new(path, kind);
                 vec![PlanReason::NewStep]
             }
         };
-        self.deciding.truncate(enclosing);
+        self.deciding.truncate(outer_len);
         reasons
     }
 
@@ -425,36 +439,43 @@ impl Comparison<'_> {
     }
 
     /// Compares two nodes of one name, and the steps that they hold.
-    fn compare_nodes(&mut self, path: &str, kinds: [NodeKind; 2]) -> Vec<PlanReason> {
-        match kinds {
-            [NodeKind::Task(earlier), NodeKind::Task(task)] => {
+    fn compare_nodes(
+        &mut self,
+        path: &str,
+        earlier_kind: NodeKind,
+        kind: NodeKind,
+    ) -> Vec<PlanReason> {
+        match (earlier_kind, kind) {
+            (NodeKind::Task(earlier), NodeKind::Task(task)) => {
                 self.changes.tasks.push(path.to_owned());
                 self.compare_tasks(path, self.earlier.task(earlier), self.changed.task(task))
             }
-            [NodeKind::Composite(earlier), NodeKind::Composite(composite)] => {
+            (NodeKind::Composite(earlier), NodeKind::Composite(composite)) => {
                 self.compare_composites(path, Some(earlier), composite)
             }
-            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => {
+            (NodeKind::Wait(earlier), NodeKind::Wait(wait)) => {
                 self.compare_waits(path, self.earlier.wait(earlier), self.changed.wait(wait))
             }
-            [_, NodeKind::Composite(composite)] => {
-                self.compare_composites(path, None, composite);
-                vec![PlanReason::DefinitionChanged("step type")]
-            }
-            [NodeKind::Task(_), NodeKind::Stub] if self.external.has_stand_ins => {
+            (NodeKind::Task(_), NodeKind::Stub) if self.external.has_stand_ins => {
                 self.changes.tasks.push(path.to_owned());
                 Vec::new()
             }
-            [earlier, kind] => {
-                if matches!(kind, NodeKind::Task(_)) {
-                    self.changes.tasks.push(path.to_owned());
-                }
-                if earlier == kind {
-                    Vec::new()
-                } else {
-                    vec![PlanReason::DefinitionChanged("step type")]
-                }
+            _ if earlier_kind == kind => Vec::new(),
+            _ => {
+                self.register_new(path, kind);
+                vec![PlanReason::DefinitionChanged("step type")]
             }
+        }
+    }
+
+    /// Records the tasks and nested steps of a node that has no counterpart in the earlier graph.
+    fn register_new(&mut self, path: &str, kind: NodeKind) {
+        match kind {
+            NodeKind::Task(_) => self.changes.tasks.push(path.to_owned()),
+            NodeKind::Composite(composite) => {
+                self.compare_composites(path, None, composite);
+            }
+            _ => {}
         }
     }
 
@@ -479,11 +500,12 @@ impl Comparison<'_> {
             _ => (earlier != wait).then_some("time to wait"),
         };
 
-        // An approval was granted for all of the earlier values.
+        // An approver has agreed to the run with all its parameters, so any change voids the
+        // approval. Other waits depend only on the parameters that they name.
         let is_used = |name: &str| {
             wait.is_approval() || wait.referenced_names().any(|referenced| referenced == name)
         };
-        let list = self.changes.enclosing_list(path).map(|(name, _)| name);
+        let list = self.changes.enclosing_list(path).map(|list| &list.name);
         let parameters = self
             .external
             .parameters
@@ -509,7 +531,7 @@ impl Comparison<'_> {
 
     /// The changed parameters on which the result of a task depends.
     fn changed_parameters(&self, path: &str, task: &Task) -> Vec<PlanReason> {
-        let list = self.changes.enclosing_list(path).map(|(name, _)| name);
+        let list = self.changes.enclosing_list(path).map(|list| &list.name);
         let affects_task = |name: &&Arc<str>| {
             if task
                 .referenced_names()
@@ -518,7 +540,8 @@ impl Comparison<'_> {
                 return true;
             }
 
-            // The items of an edited list are compared one by one.
+            // An edit to the list of the enclosing map does not affect every item, because
+            // `is_in_changed_item` compares the items one by one.
             let is_list = Some(*name) == list;
             let decides = !is_list && self.deciding.contains(name);
             match (&task.arguments, self.external.used_values.get(path)) {
@@ -539,14 +562,15 @@ impl Comparison<'_> {
             .collect()
     }
 
-    /// The edited list of a map of the pipeline itself. None if conditions or composites in its
+    /// The edited list of a top-level map. None if conditions or composites in its
     /// items could look at the whole list.
-    fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<(Arc<str>, ListEdit)> {
+    fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<EditedList> {
         let CompositeMode::Map { items, body, .. } = mode else {
             return None;
         };
 
-        // Any further list that has changed makes all items run again.
+        // Only the first changed list is compared item by item. Any further one counts as an
+        // ordinary changed parameter, which makes all items run again.
         let name = items
             .source_names()
             .find_map(|name| self.external.parameters.get(name))?;
@@ -559,31 +583,27 @@ impl Comparison<'_> {
         if path.contains('.') || !section.nodes().all(is_plain) {
             return None;
         }
-        Some((name.clone(), (self.external.item_edit)(items)?))
+        Some(EditedList {
+            name: name.clone(),
+            edit: (self.external.item_edit)(items)?,
+        })
     }
 
-    fn compare_composites(
+    /// Compares each section of a composite with its counterpart; true if any is new or differs.
+    fn compare_bodies(
         &mut self,
         path: &str,
-        earlier: Option<CompositeNo>,
-        composite: CompositeNo,
-    ) -> Vec<PlanReason> {
-        let changed = self.changed;
-        let earlier = earlier.map(|earlier| self.earlier.composite(earlier));
-        let composite = changed.composite(composite);
-        let list = self.edited_list(path, &composite.mode);
-        let mut differs = list.is_some();
+        earlier: Option<&Composite>,
+        composite: &Composite,
+    ) -> bool {
         let mut earlier_sections = BTreeMap::new();
-        if let Some(list) = list {
-            self.changes.lists.insert(path.to_owned(), list);
-        }
         if let Some(earlier) = earlier {
-            let sections = earlier.sections().into_iter().enumerate();
-            earlier_sections.extend(
-                sections.map(|(frame, body)| (earlier.frame_key(frame as u32, body), body)),
-            );
+            for (frame, body) in (0..).zip(earlier.sections()) {
+                earlier_sections.insert(earlier.frame_key(frame, body), body);
+            }
         }
 
+        let mut differs = false;
         let bodies = composite.sections();
         for (frame, body) in (0..).zip(&bodies) {
             let key = composite.frame_key(frame, *body);
@@ -598,17 +618,40 @@ impl Comparison<'_> {
             let prefix = format!("{}.", wildcard_path(&format!("{path}.{key}")));
             differs |= self.compare_sections(&prefix, previous, *body);
         }
+        differs
+    }
+
+    /// Returns the reasons for which a composite runs again as a whole. If only parts of it differ,
+    /// there are none, and the composite is recorded in `partly_changed`.
+    fn compare_composites(
+        &mut self,
+        path: &str,
+        earlier: Option<CompositeNo>,
+        composite: CompositeNo,
+    ) -> Vec<PlanReason> {
+        let changed = self.changed;
+        let earlier = earlier.map(|earlier| self.earlier.composite(earlier));
+        let composite = changed.composite(composite);
+        let list = self.edited_list(path, &composite.mode);
+        let mut differs = list.is_some();
+        if let Some(list) = list {
+            // The comparison of the nested steps below looks this list up.
+            self.changes.lists.insert(path.to_owned(), list);
+        }
+        differs |= self.compare_bodies(path, earlier, composite);
 
         let earlier_bodies = earlier.map_or(0, |earlier| earlier.sections().len());
-        differs |= earlier_bodies != bodies.len();
-        // The items keep their results, but the map may end differently.
+        let has_other_body_count = earlier_bodies != composite.sections().len();
+        differs |= has_other_body_count;
+        // With another `allow_failures`, the items keep their results, but the map may
+        // end differently.
         differs |= earlier.is_some_and(|earlier| earlier.allowance() != composite.allowance());
-        let is_same = earlier.is_some_and(|earlier| {
+        let has_same_settings = earlier.is_some_and(|earlier| {
             normalized_mode(&earlier.mode) == normalized_mode(&composite.mode)
         });
-        if composite.is_dynamic() && earlier_bodies != bodies.len() {
+        if composite.is_dynamic() && has_other_body_count {
             vec![PlanReason::GeneratedSection]
-        } else if !is_same {
+        } else if !has_same_settings {
             vec![PlanReason::DefinitionChanged("control flow settings")]
         } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
@@ -622,7 +665,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Marks the steps downstream of those that run again.
+/// Marks the steps downstream of those that run again. It is called only for a section that
+/// differs, so the finalizers, which follow every step, are always marked.
 fn propagate_downstream(
     graph: &Graph,
     number: SectionNo,
@@ -710,8 +754,9 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
 struct StepInfo<'a> {
     kind: NodeKind,
     rank: Rank,
-    /// The edges that lead to it, in order.
+    /// The edges that lead to it, each with the name of its source, sorted.
     needs: Vec<(EdgeKind, &'a str)>,
+    /// The condition without its node numbers, and the names of the steps that it refers to.
     condition: Option<(Condition, Vec<&'a str>)>,
 }
 

@@ -58,7 +58,8 @@ pub enum MarkError {
 }
 
 impl MarkedSteps {
-    /// A step with `returns` gets the values that it declares, and any other step gets all.
+    /// Distributes the outputs in the request among its steps. A step with `returns` gets the
+    /// outputs that it declares, and any other step gets all of them.
     pub fn new(
         graph: &Graph,
         request: &MarkSucceeded,
@@ -74,17 +75,12 @@ impl MarkedSteps {
             let task = task_to_mark(graph, path, request)?;
             let mut outputs = vec![mark.to_output()];
             for (name, text) in &request.outputs {
-                let declared = task.returns.iter().find(|declared| declared.name == *name);
-                let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
-                if declared.is_some() || (task.returns.is_empty() && is_valid) {
-                    let kind =
-                        declared.map_or(ParameterKind::Any, |declared| declared.declared_type);
-                    outputs.push((
-                        OutputKind::Parameter.key(name),
-                        parse(name, text, kind, &kinds)?,
-                    ));
-                    unused.remove(name);
-                }
+                let Some(kind) = accepted_kind(task, name) else {
+                    continue;
+                };
+                let value = parse(name, text, kind, &kinds)?;
+                outputs.push((OutputKind::Parameter.key(name), value));
+                unused.remove(name);
             }
             outputs.sort_by(|a, b| a.0.cmp(&b.0));
             steps.insert(path.clone(), outputs);
@@ -124,6 +120,17 @@ impl MarkedSteps {
     }
 }
 
+/// The type of the output `name` of a marked task; None if the task does not take that output.
+fn accepted_kind(task: &Task, name: &str) -> Option<ParameterKind> {
+    if task.returns.is_empty() {
+        let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
+        return is_valid.then_some(ParameterKind::Any);
+    }
+    let declared = task.returns.iter().find(|declared| declared.name == name)?;
+    Some(declared.declared_type)
+}
+
+/// The task at the path `step`, provided that the request has a value for each of its `returns`.
 fn task_to_mark<'g>(
     graph: &'g Graph,
     step: &str,
@@ -131,6 +138,7 @@ fn task_to_mark<'g>(
 ) -> Result<&'g Task, MarkError> {
     let path = step.to_owned();
     let Some(task) = graph.task_at(step) else {
+        // A path such as `each.3` names no step, but an item of a map.
         let exists = graph.resolve_path(step).is_some() || graph.is_map(parent(step));
         return Err(if exists {
             MarkError::NotATask { path }

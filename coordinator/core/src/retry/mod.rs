@@ -72,7 +72,8 @@ struct RerunSet {
     continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
     paths: BTreeSet<Arc<str>>,
-    /// What runs again as a whole or follows something that runs again, with all that is nested in it.
+    /// Steps and items that must not continue the work of their earlier attempts, because they run
+    /// again as a whole or follow something that runs again. This extends to their nested steps.
     from_scratch: BTreeSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
     items: BTreeSet<(Arc<str>, u32)>,
@@ -92,7 +93,8 @@ struct RerunSet {
 pub struct RetryPlan {
     non_idempotent: NonIdempotentSteps,
     rerun: RerunSet,
-    /// By path; items that ended identically and keep their results share one record.
+    /// The encoded records to import, by path. Items that ended identically and keep their results
+    /// share one record.
     steps: BTreeMap<Arc<str>, Vec<u8>>,
     marks: MarkedSteps,
     reused_count: u64,
@@ -179,7 +181,7 @@ impl<'a> RetryPlanner<'a> {
             .outcomes
             .add_non_idempotent(&changes.regenerated_non_idempotent);
         for path in changes.instances.keys() {
-            planner.outcomes.mark_frames(path);
+            planner.outcomes.list_frames_along(path);
         }
         RetryPlanner {
             changes: Some(changes),
@@ -323,7 +325,7 @@ impl RerunSet {
         }
 
         // In a frame that restarts, the path might stand for another item.
-        if self.follows_selection(marks::parent(step)) || self.is_in_changed_frame(step) {
+        if self.is_in_rerun_path(marks::parent(step)) || self.is_in_changed_frame(step) {
             return Err(MarkError::InRestartedFrame { path });
         }
         Ok(())
@@ -332,30 +334,35 @@ impl RerunSet {
     /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
     /// from scratch, because the step may then stand for another item.
     fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
-        let is_removed = self.changes.as_ref().is_some_and(|changes| {
+        let changes = self.changes.as_ref();
+        let is_removed = changes.is_some_and(|changes| {
             !changes.has_step(path)
                 && !changes
                     .regenerated_non_idempotent
                     .contains(&wildcard_path(path))
         });
-        let is_affected = self.follows_selection(path)
-            || self
-                .changes
-                .as_ref()
-                .is_some_and(|changes| changes.is_affected(path));
-        if is_removed || !is_affected {
+        if is_removed {
             return Ok(());
         }
+        if self.is_in_rerun_path(path) {
+            return Err(RetryError::NotIdempotent { path: path.clone() });
+        }
 
-        if self.follows_selection(path) || self.is_in_changed_frame(path) {
+        let is_affected = changes.is_some_and(|changes| changes.is_affected(path));
+        if !is_affected {
+            return Ok(());
+        }
+        if self.is_in_changed_frame(path) {
             return Err(RetryError::NotIdempotent { path: path.clone() });
         }
         self.protected.insert(path.clone());
         Ok(())
     }
 
-    /// A handler is not outdated just because the steps before it run again: it has reported how
-    /// they ended then.
+    /// The first protected step that has succeeded, and so keeps a result that is no longer valid.
+    ///
+    /// A failure handler or finalizer counts only if it has changed itself. Its result reports how
+    /// the steps before it ended at the time, which stays true when they run again.
     fn first_outdated(&self, graph: &Graph, outcomes: &StepOutcomes) -> Option<OutdatedStep> {
         let changes = self.changes.as_ref()?;
         let mut successful = self
@@ -400,7 +407,7 @@ impl RerunSet {
 
     /// Whether the step, or something around it, runs again.
     fn contains(&self, path: &str) -> bool {
-        self.follows_selection(path)
+        self.is_in_rerun_path(path)
             || self
                 .changes
                 .as_ref()
@@ -413,7 +420,8 @@ impl RerunSet {
             .is_some_and(|changes| changes.is_in_changed_frame(path))
     }
 
-    fn follows_selection(&self, path: &str) -> bool {
+    /// Whether `paths` or `loops` rerun the step. Unlike `contains`, this ignores `changes`.
+    fn is_in_rerun_path(&self, path: &str) -> bool {
         self.is_restarted_by(&self.paths, path)
     }
 
@@ -493,13 +501,16 @@ impl RetryPlan {
         Ok(())
     }
 
-    /// Takes the run log of an earlier generation, newest first: the attempts of items and branches
-    /// that later generations did not have.
+    /// Takes an entry from the run log of an earlier generation, to import the attempts of items
+    /// and branches that later generations did not have. The first record for a path wins, so the
+    /// caller must pass the generations from newest to oldest.
     pub fn push_earlier(&mut self, entry: RunLogEntry) -> Result<(), ArchiveDecodeError> {
         unfold(entry, &mut |entry| match entry {
+            // Only nested steps can be missing from a generation.
             RunLogEntry::Node(node) if node.path.contains('.') => {
-                // A generation that was abandoned at the state limit lacks even results, and these
-                // must not be computed again.
+                // A step that runs again needs its attempts, so that their numbering continues. A
+                // non-idempotent step needs its result, so that it does not run twice: a later
+                // generation can lack that result if it was abandoned at the state limit.
                 let is_needed =
                     self.rerun.contains(&node.path) || self.non_idempotent.has_executed(&node);
                 let is_missing = is_needed && !self.steps.contains_key(&node.path);
@@ -533,55 +544,40 @@ impl RetryPlan {
             return Ok(());
         }
 
-        // Without a result, an interrupted step would start again, so import it as failed.
+        // A cancelled step is left out of the retry if it must not run twice. Without a result it
+        // would start again nevertheless, so import it as failed.
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
             node.reason = MAY_HAVE_RUN.into();
         }
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-        let is_reused = has_result && !runs_again;
-        let is_cache_hit = node
-            .outputs
-            .iter()
-            .any(|(name, _)| OutputKind::CacheStatus.matches(name));
+        if has_result && !runs_again {
+            self.import_result(node);
+        } else {
+            self.import_attempts(node);
+        }
+        Ok(())
+    }
 
-        // A new run needs approvals, waits, children and marks of its own.
-        let is_marked = node
-            .outputs
-            .iter()
-            .any(|(key, _)| OutputKind::SuccessMark.matches(key));
-        let has_waited = self.source.is_none() && (node.has_result_without_attempt() || is_marked);
-        if node.attempts.is_empty()
-            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || has_waited))
-        {
-            return Ok(());
+    /// Imports a step that has succeeded or failed, and does not run again.
+    fn import_result(&mut self, mut node: NodeRecord) {
+        if !self.has_own_result(&node) {
+            return;
         }
 
-        self.reused_count += u64::from(is_reused && node.status == NodeStatus::Succeeded);
-        if is_reused {
-            self.stored_results.extend(StoredResult::of_step(&node));
-            let trace = node
-                .outputs
-                .iter()
-                .find(|(key, _)| OutputKind::Trace.matches(key))
-                .cloned();
+        self.reused_count += u64::from(node.status == NodeStatus::Succeeded);
+        self.stored_results.extend(StoredResult::of_step(&node));
+        let trace = node
+            .outputs
+            .iter()
+            .find(|(key, _)| OutputKind::Trace.matches(key));
+        if let Some((key, value)) = trace.cloned() {
             let step = node.path.clone();
-            self.traces
-                .extend(trace.map(|(key, value)| StoredResult { step, key, value }));
-        } else {
-            // Keep only the attempts, so that their numbering continues.
-            node.status = NodeStatus::Waiting;
-            node.reason = Arc::default();
-            node.approval = None;
-            node.outputs.clear();
-            node.exported.clear();
+            self.traces.push(StoredResult { step, key, value });
         }
 
         // A new run inherits no attempts. It sees a reused result as a cache hit from `source`.
         if let Some(source) = &self.source {
-            if !is_reused {
-                return Ok(());
-            }
             node.attempts.clear();
             node.outputs
                 .retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
@@ -590,7 +586,37 @@ impl RetryPlan {
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }
         self.steps.insert(node.path.clone(), encode(node));
-        Ok(())
+    }
+
+    /// Whether the result of a step has to be imported, rather than evaluated again like that of a
+    /// successful stub or composite.
+    fn has_own_result(&self, node: &NodeRecord) -> bool {
+        let has_output = |kind: OutputKind| node.outputs.iter().any(|(key, _)| kind.matches(key));
+        if !node.attempts.is_empty()
+            || node.status == NodeStatus::Failed
+            || has_output(OutputKind::CacheStatus)
+        {
+            return true;
+        }
+
+        // Approvals, waits, child runs and marks hold only for the run in which they happened.
+        let is_same_run = self.source.is_none();
+        is_same_run && (node.has_result_without_attempt() || has_output(OutputKind::SuccessMark))
+    }
+
+    /// Imports only the attempts of a step, so that their numbering continues in the same run.
+    fn import_attempts(&mut self, mut node: NodeRecord) {
+        let is_new_run = self.source.is_some();
+        if is_new_run || node.attempts.is_empty() {
+            return;
+        }
+
+        node.status = NodeStatus::Waiting;
+        node.reason = Arc::default();
+        node.approval = None;
+        node.outputs.clear();
+        node.exported.clear();
+        self.steps.insert(node.path.clone(), encode(node));
     }
 
     /// Whether the step at a dot path loses its result: it runs again, or was removed.

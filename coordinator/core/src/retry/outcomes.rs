@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::ids::SectionNo;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, SuccessMark};
 
@@ -36,7 +36,7 @@ impl StepOutcome {
             },
             NodeStatus::Skipped => StepOutcome::Skipped,
             NodeStatus::Succeeded => StepOutcome::Succeeded,
-            // An ended run has no other steps.
+            // The run has ended, so any other step was cancelled.
             _ if node.attempts.is_empty() => StepOutcome::Cancelled,
             _ => StepOutcome::Interrupted,
         }
@@ -48,12 +48,24 @@ impl StepOutcome {
 pub(super) struct NonIdempotentSteps(BTreeSet<String>);
 
 impl NonIdempotentSteps {
+    fn of(graph: &Graph) -> Self {
+        let mut paths = BTreeSet::new();
+        for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+            for node in section.nodes() {
+                if graph.runs_once(section.kind(node)) {
+                    paths.insert(wildcard_path(&graph.path(number, node, &[])));
+                }
+            }
+        }
+        NonIdempotentSteps(paths)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this is such a step, and may have run. An ordinary failure is known, and `retry` may
-    /// repeat it.
+    /// Whether the step must not run twice, and may have had its effect. A step that is known to
+    /// have failed does not count, so `retry` may repeat it.
     pub fn has_executed(&self, node: &NodeRecord) -> bool {
         !self.is_empty()
             && !node.attempts.is_empty()
@@ -76,42 +88,32 @@ pub(super) struct StepOutcomes {
     /// Selected steps that were marked as succeeded before.
     marked: BTreeSet<Arc<str>>,
     pub non_idempotent: NonIdempotentSteps,
-    /// The paths at which these may have run.
+    /// The paths of the steps for which [`NonIdempotentSteps::has_executed`] holds.
     executed_non_idempotent: BTreeSet<Arc<str>>,
 }
 
 impl StepOutcomes {
-    /// Also looks for the given paths.
-    pub fn new(graph: &Graph, paths: &BTreeSet<String>) -> Self {
-        let non_idempotent =
-            (0..)
-                .map(SectionNo)
-                .zip(&graph.sections)
-                .flat_map(|(number, section)| {
-                    let is_non_idempotent =
-                        move |node: &NodeNo| graph.runs_once(section.kind(*node));
-                    section
-                        .nodes()
-                        .filter(is_non_idempotent)
-                        .map(move |node| wildcard_path(&graph.path(number, node, &[])))
-                });
+    /// Calls [`Self::look_for`] with each of the `selected` paths.
+    pub fn new(graph: &Graph, selected: &BTreeSet<String>) -> Self {
         let mut outcomes = StepOutcomes {
-            unmatched: paths.clone(),
-            non_idempotent: NonIdempotentSteps(non_idempotent.collect()),
+            non_idempotent: NonIdempotentSteps::of(graph),
             ..StepOutcomes::default()
         };
-        for path in paths.iter() {
-            outcomes.mark_frames(path);
+        for path in selected {
+            outcomes.look_for(path);
         }
         outcomes
     }
 
+    /// Registers a path that the user has named, before any entry is pushed. If the run log does
+    /// not have it, [`Self::unmatched`] reports it.
     pub fn look_for(&mut self, path: &str) {
         self.unmatched.insert(path.to_owned());
-        self.mark_frames(path);
+        self.list_frames_along(path);
     }
 
-    /// Only for a path that was looked for.
+    /// Whether an earlier retry has marked the step as succeeded. This is known only for paths that
+    /// were passed to [`Self::look_for`].
     pub fn was_marked(&self, path: &str) -> bool {
         self.marked.contains(path)
     }
@@ -130,13 +132,14 @@ impl StepOutcomes {
             RunLogEntry::Frame(frame) => {
                 self.unmatched.remove(&*frame.path);
                 if frame.status != NodeStatus::Succeeded {
-                    self.mark_frames(&frame.path);
+                    self.list_frames_along(&frame.path);
                 }
             }
             RunLogEntry::Node(node) => self.push_node(node),
             RunLogEntry::Repeated(repeated) => {
-                let is_untracked = self.unmatched.is_empty() && self.non_idempotent.is_empty();
-                if repeated.status == NodeStatus::Succeeded && is_untracked {
+                // A succeeded step matters only if it is selected or must not run twice.
+                let ignores_successes = self.unmatched.is_empty() && self.non_idempotent.is_empty();
+                if repeated.status == NodeStatus::Succeeded && ignores_successes {
                     return;
                 }
                 for (frame, nodes) in repeated.unfold() {
@@ -162,17 +165,18 @@ impl StepOutcomes {
             return;
         }
         // Successful items skip steps too, such as their failure handlers. Storing those would cost
-        // an entry for every item.
+        // an entry for every item. A frame precedes its steps in the run log, so one that did not
+        // succeed is listed by now.
         let is_in_frame = node.path.contains('.');
-        if outcome == StepOutcome::Skipped && is_in_frame && !self.is_in_marked_frame(&node.path) {
+        if outcome == StepOutcome::Skipped && is_in_frame && !self.is_in_listed_frame(&node.path) {
             return;
         }
-        self.mark_frames(&node.path);
+        self.list_frames_along(&node.path);
         self.steps.insert(node.path.clone(), outcome);
     }
 
     /// Whether the frame around a step is one to look into.
-    fn is_in_marked_frame(&self, path: &str) -> bool {
+    fn is_in_listed_frame(&self, path: &str) -> bool {
         let Some((frame, _)) = path.rsplit_once('.') else {
             return true;
         };
@@ -184,8 +188,9 @@ impl StepOutcomes {
             .is_some_and(|keys| keys.contains(key))
     }
 
-    /// Notes every frame that the path leads through.
-    pub fn mark_frames(&mut self, path: &str) {
+    /// Lists every frame that the path leads through. For `each.3.both.left.fit`, these are `3` of
+    /// `each` and `left` of `each.3.both`.
+    pub fn list_frames_along(&mut self, path: &str) {
         let segments: Vec<&str> = path.split('.').collect();
         // Names of steps and keys of frames alternate.
         for index in (1..segments.len()).step_by(2) {
@@ -205,12 +210,13 @@ impl StepOutcomes {
         self.executed_non_idempotent.contains(path)
     }
 
-    /// Every such step.
+    /// The paths for which [`Self::is_executed_non_idempotent`] holds.
     pub fn executed_non_idempotent(&self) -> impl Iterator<Item = &Arc<str>> {
         self.executed_non_idempotent.iter()
     }
 
-    /// The keys of the frames of a composite in which something did not succeed.
+    /// The keys of the listed frames of a composite: those in which something did not succeed, is
+    /// selected, or has changed.
     pub fn frames(&self, composite: &str) -> impl Iterator<Item = &str> {
         self.frames
             .get(composite)

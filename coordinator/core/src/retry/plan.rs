@@ -19,9 +19,10 @@ use crate::rules::failure_causes;
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Causes {
-    Cancelled,
-    Failed,
-    AllFailed,
+    OnlyCancelled,
+    /// Also failed steps that have no handler, or whose handler led to `fail`.
+    UnhandledFailures,
+    AllFailures,
 }
 
 struct RerunSearch<'a> {
@@ -41,10 +42,10 @@ pub(super) fn rerun_set(
     changes: Option<&GraphChanges>,
 ) -> Option<RerunSet> {
     let (causes, mut selected) = match selection {
-        RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
-        RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
+        RetrySelection::Failed => (Causes::UnhandledFailures, BTreeSet::new()),
+        RetrySelection::AllFailed => (Causes::AllFailures, BTreeSet::new()),
         RetrySelection::Named(paths) => (
-            Causes::Cancelled,
+            Causes::OnlyCancelled,
             paths.iter().map(String::as_str).collect(),
         ),
     };
@@ -64,65 +65,64 @@ pub(super) fn rerun_set(
 }
 
 impl RerunSearch<'_> {
-    /// Looks at one frame; true if something in it runs again.
+    /// Adds what runs again in one frame to `self.rerun`, and returns whether there is anything.
+    /// `indices` has the number of the frame in each enclosing composite.
     fn search_frame(&mut self, number: SectionNo, indices: &[u32], causes: Causes) -> bool {
         let graph = self.graph;
-        let outcomes = self.outcomes;
         let section = graph.section(number);
         let led_to_fail = self.led_to_fail(number, indices);
 
         let mut sources = Vec::new();
         let mut rerun_nodes = BTreeSet::new();
         for node in section.nodes() {
-            if section.kind(node).is_terminal() {
+            let kind = section.kind(node);
+            if kind.is_terminal() {
                 continue;
             }
             let path = graph.path(number, node, indices);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
-            let is_cause = match outcomes.get(&path) {
+            let is_cause = match self.outcomes.get(&path) {
+                StepOutcome::Succeeded | StepOutcome::Skipped => false,
                 StepOutcome::Cancelled => true,
-                // Only by name: the task may have run, and must not run twice.
-                StepOutcome::Interrupted => !graph.runs_once(section.kind(node)),
                 StepOutcome::Failed => match causes {
-                    Causes::Cancelled => false,
-                    Causes::Failed => is_unhandled(),
-                    Causes::AllFailed => true,
+                    Causes::OnlyCancelled => false,
+                    Causes::UnhandledFailures => is_unhandled(),
+                    Causes::AllFailures => true,
                 },
-                // Only by name: the task must not be started twice automatically.
-                StepOutcome::Unknown | StepOutcome::Succeeded | StepOutcome::Skipped => false,
+                // A task that may have run and must not run twice is repeated only if it is named.
+                StepOutcome::Interrupted => !graph.runs_once(kind),
+                StepOutcome::Unknown => false,
             };
 
-            let is_changed = self
-                .changes
-                .is_some_and(|changes| changes.is_changed(&path));
-            // A named composite also repeats the steps in it that have succeeded.
-            if self.selected.contains(&*path)
-                && matches!(section.kind(node), NodeKind::Composite(_))
-            {
+            let is_named = self.selected.contains(&*path);
+            if is_named && matches!(kind, NodeKind::Composite(_)) {
+                // A named composite also repeats the steps in it that have succeeded.
                 self.rerun.from_scratch.insert(path.as_str().into());
             }
-            let is_selected = self.selected.contains(&*path)
-                || (is_changed && !outcomes.is_executed_non_idempotent(&path));
-            let is_source = match section.kind(node) {
-                NodeKind::Composite(composite) if !is_selected => {
-                    self.search_composite(composite, &path, indices, is_cause, causes)
+
+            let reruns_whole = is_named || self.reruns_for_change(&path);
+            if !reruns_whole && let NodeKind::Composite(composite) = kind {
+                // The composite stays out of `rerun_nodes`, so that it keeps its successful items.
+                if self.search_composite(composite, &path, indices, is_cause, causes) {
+                    sources.push(node);
                 }
-                _ => is_cause || is_selected,
-            };
-
-            if is_source {
+            } else if reruns_whole || is_cause {
                 sources.push(node);
-            }
-
-            // A failed composite is left out: listing it would also discard its successful items.
-            if is_selected || (is_cause && !matches!(section.kind(node), NodeKind::Composite(_))) {
                 rerun_nodes.insert(node);
             }
         }
 
-        let has_sources = !sources.is_empty();
+        if sources.is_empty() {
+            return false;
+        }
         self.add_with_downstream(number, indices, rerun_nodes, sources);
-        has_sources
+        true
+    }
+
+    /// Whether the step has changed since the earlier run, and may be repeated.
+    fn reruns_for_change(&self, path: &str) -> bool {
+        self.changes.is_some_and(|changes| changes.is_changed(path))
+            && !self.outcomes.is_executed_non_idempotent(path)
     }
 
     /// Records that these nodes of a frame run again, and so does all that follows the `sources`.
@@ -137,18 +137,23 @@ impl RerunSearch<'_> {
         let section = graph.section(number);
         let path = |node: NodeNo| graph.path(number, node, indices);
 
-        let mut reached = rerun_nodes.clone();
+        // `downstream` collects the nodes that follow a source. `reached` has `rerun_nodes` too.
         let mut downstream = BTreeSet::new();
-        if !sources.is_empty() {
-            // Finalizers come after everything that runs again.
-            for condition in &graph.conditions {
-                let is_finalizer = condition.section == number && condition.ends_section;
-                if is_finalizer && sources != [condition.node] {
-                    downstream.insert(condition.node);
-                }
-                if is_finalizer && reached.insert(condition.node) {
-                    sources.push(condition.node);
-                }
+        let mut reached = rerun_nodes.clone();
+
+        // These finalizers follow all other steps of the section, without an edge from them.
+        let finalizers = graph
+            .conditions
+            .iter()
+            .filter(|condition| condition.section == number && condition.ends_section)
+            .map(|condition| condition.node);
+        for finalizer in finalizers {
+            let is_only_source = sources == [finalizer];
+            if !is_only_source {
+                downstream.insert(finalizer);
+            }
+            if reached.insert(finalizer) {
+                sources.push(finalizer);
             }
         }
         while let Some(node) = sources.pop() {
@@ -180,7 +185,8 @@ impl RerunSearch<'_> {
             .extend(rerun_nodes.into_iter().map(|node| path(node).into()));
     }
 
-    /// Looks into the frames of a composite; true if it runs again, if only in part.
+    /// Looks into the frames of a composite; true if it runs again, if only in part. `is_cause`
+    /// says whether the way in which the composite itself ended is among the `causes`.
     fn search_composite(
         &mut self,
         composite: CompositeNo,
@@ -194,7 +200,8 @@ impl RerunSearch<'_> {
             .changes
             .is_some_and(|changes| changes.is_partly_changed(path));
 
-        // Cancelled: some frames never started. Failed without frames: its parameter was missing.
+        // The search below cannot find frames that never opened. A composite may have such frames if
+        // it was cancelled, or if it failed before the first one, as for a missing parameter.
         let is_cancelled = self.outcomes.get(path) == StepOutcome::Cancelled;
         let has_unopened_frames = is_cancelled || self.outcomes.frames(path).next().is_none();
         let mut is_source = is_changed || (is_cause && has_unopened_frames);
@@ -211,14 +218,9 @@ impl RerunSearch<'_> {
             let indices: Vec<u32> = indices.iter().copied().chain([frame]).collect();
             let item = format!("{path}.{key}");
             let runs_again = if self.selected.contains(&*item) {
-                // A frame without a failure runs again as a whole.
-                if !self.search_frame(body, &indices, Causes::Failed) {
-                    self.rerun.from_scratch.insert(item.as_str().into());
-                    self.rerun.paths.insert(item.into());
-                    self.rerun.reopens_composites = true;
-                }
+                self.rerun_named_frame(&item, body, &indices);
                 true
-            } else if is_cause || causes == Causes::AllFailed {
+            } else if is_cause || causes == Causes::AllFailures {
                 self.search_frame(body, &indices, causes)
             } else {
                 // The failures in this composite are not retried, but it may contain a selected or
@@ -227,7 +229,7 @@ impl RerunSearch<'_> {
                     .changes
                     .is_some_and(|changes| !changes.instances.is_empty());
                 (has_changes || !self.selected.is_empty())
-                    && self.search_frame(body, &indices, Causes::Cancelled)
+                    && self.search_frame(body, &indices, Causes::OnlyCancelled)
             };
 
             is_source |= runs_again;
@@ -247,6 +249,15 @@ impl RerunSearch<'_> {
             self.rerun.paths.insert(frame.into());
         }
         is_source
+    }
+
+    /// Retries the failures in a frame that the user has named, or all of it if it has none.
+    fn rerun_named_frame(&mut self, path: &str, body: SectionNo, indices: &[u32]) {
+        if !self.search_frame(body, indices, Causes::UnhandledFailures) {
+            self.rerun.from_scratch.insert(path.into());
+            self.rerun.paths.insert(path.into());
+            self.rerun.reopens_composites = true;
+        }
     }
 
     /// The nearest failed steps upstream of each reached `fail`, following taken edges backwards.

@@ -29,6 +29,7 @@ pub enum PlanReason {
     ResultMissing(String),
     /// A file that the step left behind has changed, and the catalog cannot restore it.
     OutputChanged(String),
+    /// Several steps write the value with this name, and their order, which decides, has changed.
     WritersReordered(Arc<str>),
     NewStep,
     NewItem,

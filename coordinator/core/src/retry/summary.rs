@@ -39,21 +39,31 @@ pub(super) struct PlanSummary {
     steps: BTreeMap<String, Instances>,
 }
 
+/// What happens to the instances of one step: it has one in each item or iteration around it.
 #[derive(Clone, Debug, Default)]
 struct Instances {
     reused: u64,
     /// Failures that stay as they are.
     failed: u64,
     skipped: u64,
+    /// Failures that the user marks as succeeded.
     marked: u64,
     rerun: u64,
-    /// Why the first of them runs again.
+    /// The reason of the first instance that runs again.
     reason: Option<PlanReason>,
-    /// The first changed inputs of single instances.
+    /// Changes that affect only some instances; at most [`ITEM_REASONS_MAX`] different ones.
     changed_inputs: Vec<PlanReason>,
 }
 
+impl Instances {
+    fn add_rerun(&mut self, reason: PlanReason) {
+        self.rerun += 1;
+        self.reason.get_or_insert(reason);
+    }
+}
+
 impl PlanSummary {
+    /// Counts one step of the earlier run. Only a plan that has compared the graphs is summarized.
     pub fn push(&mut self, node: &NodeRecord, rerun_set: &RerunSet, is_selected: bool) {
         let Some(changes) = &rerun_set.changes else {
             return;
@@ -66,20 +76,23 @@ impl PlanSummary {
             }
         }
 
-        let reason = match (node.status, rerun_set.contains(&node.path)) {
-            _ if changes.is_in_changed_item(&node.path) => PlanReason::NewItem,
-            (NodeStatus::Succeeded, false) => return instances.reused += 1,
-            (NodeStatus::Skipped, false) => return instances.skipped += 1,
-            (NodeStatus::Failed, false) => return instances.failed += 1,
-            (NodeStatus::Succeeded, true) if is_selected => PlanReason::Selected,
-            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => PlanReason::DependsOnRerun,
-            (NodeStatus::Failed, true) => PlanReason::FailedBefore,
-            _ if node.attempts.is_empty() => PlanReason::NotReached,
-            (_, true) => PlanReason::CancelledBefore,
-            (_, false) => return instances.failed += 1,
-        };
-        instances.rerun += 1;
-        instances.reason.get_or_insert(reason);
+        let runs_again = rerun_set.contains(&node.path);
+        match node.status {
+            _ if changes.is_in_changed_item(&node.path) => instances.add_rerun(PlanReason::NewItem),
+            NodeStatus::Succeeded if !runs_again => instances.reused += 1,
+            NodeStatus::Skipped if !runs_again => instances.skipped += 1,
+            NodeStatus::Failed if !runs_again => instances.failed += 1,
+            NodeStatus::Succeeded if is_selected => instances.add_rerun(PlanReason::Selected),
+            NodeStatus::Succeeded | NodeStatus::Skipped => {
+                instances.add_rerun(PlanReason::DependsOnRerun)
+            }
+            NodeStatus::Failed => instances.add_rerun(PlanReason::FailedBefore),
+            // All other steps were cancelled. One that had started and is not repeated counts as
+            // a failure that stays.
+            _ if node.attempts.is_empty() => instances.add_rerun(PlanReason::NotReached),
+            _ if runs_again => instances.add_rerun(PlanReason::CancelledBefore),
+            _ => instances.failed += 1,
+        }
     }
 
     pub fn push_marked(&mut self, path: &str) {
@@ -92,9 +105,10 @@ impl PlanSummary {
 
     pub fn task_plan(&self, path: &str, changes: &GraphChanges) -> TaskPlan {
         let instances = self.steps.get(path).cloned().unwrap_or_default();
+        // The list of an enclosing map may have gained or lost items since the earlier run.
         let growth = changes
             .enclosing_list(path)
-            .map_or(0, |(_, edit)| edit.growth);
+            .map_or(0, |list| list.edit.growth);
         let reused = instances.reused;
         let rerun = instances.rerun.saturating_add_signed(growth);
         let changed = [changes.reasons_for(path), instances.changed_inputs].concat();

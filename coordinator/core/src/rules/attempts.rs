@@ -15,15 +15,15 @@ impl RunTurn<'_> {
     pub(super) fn on_attempt_failed(&mut self, row: u32, reason: ExitReason, worker: WorkerNo) {
         let Some(task) = self.task(row) else { return };
         let backoff = task.backoff;
-        let failed = self.count_failure(row);
+        let attempt = self.count_failure(row);
 
-        if self.is_last_attempt(row, failed, reason) {
-            self.end_node(row, NodeStatus::Failed, EndReason::Normal, NONE);
+        if self.is_last_attempt(row, attempt, reason) {
+            self.end_node(row, NodeStatus::Failed, EndReason::Normal);
         } else if self.is_stopped(row) {
-            self.end_node(row, NodeStatus::Cancelled, self.stop_reason(), NONE);
+            self.end_node(row, NodeStatus::Cancelled, self.stop_reason());
         } else if let Some(backoff) = backoff {
-            self.avoid_after_failure(row, worker, backoff.delay_after(failed));
-            self.back_off(row, backoff.delay_after(failed));
+            self.avoid_after_failure(row, worker, backoff.delay_after(attempt));
+            self.back_off(row, backoff.delay_after(attempt));
         } else {
             self.avoid_after_failure(row, worker, Span(0));
             self.make_ready(row);
@@ -33,18 +33,18 @@ impl RunTurn<'_> {
     /// Whether the failure of the attempt with this number fails the step.
     pub(super) fn is_last_attempt(&self, row: u32, number: u32, reason: ExitReason) -> bool {
         // With `retry_on`, only the listed exit codes are worth another attempt.
-        let is_final = self.task(row).is_some_and(|task| {
+        let is_excluded_by_retry_on = self.task(row).is_some_and(|task| {
             !task.retry_on.is_empty()
                 && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code))
         });
 
         // A finalizer of a stopped run has one attempt.
-        number >= self.max_attempts(row)
-            || is_final
-            || (self.run.stop.is_some() && self.is_exempt_from_stop(row))
+        let is_finalizer_after_stop = || self.run.stop.is_some() && self.is_exempt_from_stop(row);
+        number >= self.max_attempts(row) || is_excluded_by_retry_on || is_finalizer_after_stop()
     }
 
-    /// Retries with more memory. That should fix it, so the trial does not wait for another worker.
+    /// Retries a trial that ran out of memory. The worker was not at fault, so the next trial
+    /// prefers another one only if it does not have to wait for it.
     pub(super) fn retry_with_more_memory(
         &mut self,
         row: u32,
@@ -76,6 +76,7 @@ impl RunTurn<'_> {
                 .map_or(0, |memory_increase| memory_increase.extra_attempts)
     }
 
+    /// Spends one attempt of the node, and returns the number of that attempt, counting from 1.
     pub(super) fn count_failure(&mut self, row: u32) -> u32 {
         let node = self.run.nodes.get_mut(row);
         node.failed_attempts = node.failed_attempts.saturating_add(1);

@@ -1,5 +1,9 @@
-//! The budgets of a run. Open items are throttled. What a run retains cannot be throttled, so it is
-//! charged, and the run is stopped if its namespace has no room for it.
+//! The two limits on the memory of a run.
+//!
+//! - *Open steps* are the steps of the map items in progress. A map that would open too many is
+//!   *throttled*: its next item waits until others have ended.
+//! - The *footprint* is the memory that the run keeps until it is archived, such as records and
+//!   outputs. Waiting frees none of it, so a run is stopped if its namespace has no room left.
 
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::scope::ValueView;
@@ -10,8 +14,8 @@ use crate::state::composite::GroupRow;
 use crate::state::footprint;
 use crate::state::run::{AgendaItem, RunRow, StopReason};
 
-/// A run is spared while it is this many times smaller than an equal share of the state limit, so
-/// that one runaway does not fail all others. Together they add at most this fraction of the limit.
+/// A full namespace does not stop its small runs, so that one runaway does not fail all others. A
+/// run is small up to 1/8 of an equal share of the state limit: 5 MB if 10 runs share 400 MB.
 const SPARED_FRACTION: u64 = 8;
 
 impl RunTurn<'_> {
@@ -96,7 +100,8 @@ impl RunTurn<'_> {
         }
     }
 
-    /// The view for the next trial of a node.
+    /// The input values to record in a node's next [`TrialRow`](crate::state::trial::TrialRow).
+    /// The run is charged for them, unless they replace those of the previous poll.
     pub(super) fn charged_attempt_view(&mut self, row: u32) -> ValueView {
         let view = self.run.attempt_view(row);
         if !self.replaces_last_trial(row) {
@@ -124,7 +129,7 @@ impl RunTurn<'_> {
         true
     }
 
-    /// Releases the steps of a frame that no longer counts as open.
+    /// Undoes [`RunTurn::reserve_frame`]. The caller has already subtracted the frame from `open`.
     pub(super) fn release_frame(&mut self, group: u32) {
         let steps = self.run.steps_of_further_item(self.run.groups.get(group));
         if steps > 0 {
@@ -133,8 +138,9 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Gives the room that ended items have left to the maps that wait for it, in turn. The turn goes
-    /// from newer to older ones, so that new maps cannot keep it.
+    /// Resumes one throttled map, if there is room for an item. The maps take turns from the newest
+    /// group to the oldest, and then start over. In the opposite order, a steady supply of new maps
+    /// would starve the old ones.
     pub(super) fn resume_throttled_map(&mut self) {
         let Some(newest) = self.run.throttled_maps.last() else {
             return;
@@ -156,19 +162,22 @@ impl RunTurn<'_> {
         self.run.agenda.push(AgendaItem::OpenFrames { group });
     }
 
-    /// An item may cross the limits, so one of any size gets its turn.
+    /// Whether the run is below its limits. The size of the next item is left out, since an item
+    /// larger than a limit could never open. A full namespace still grants each run a minimum.
     fn has_room_for_items(&self) -> bool {
         let own = self.run.open_steps;
-        let all = self.usage[&self.run.namespace].open_steps;
+        let in_namespace = self.usage[&self.run.namespace].open_steps;
         own < u64::from(self.ruleset.run_open_steps)
-            && (all < u64::from(self.ruleset.namespace_open_steps)
+            && (in_namespace < u64::from(self.ruleset.namespace_open_steps)
                 || own < u64::from(self.ruleset.run_open_steps_min))
     }
 }
 
 impl RunRow {
-    /// The open steps of one item beside those that the group has open. The first item of a map and
-    /// the frames of other composites are part of the frame around them.
+    /// The open steps that one more frame would add to those that the group has open now.
+    ///
+    /// The cost of a frame includes the sections nested in it once. So the enclosing frame has paid
+    /// for one item of a map, and for the frames of other composites.
     pub fn steps_of_further_item(&self, group: &GroupRow) -> u64 {
         if group.open == 0 || !self.composite(group).is_map() {
             return 0;

@@ -1,10 +1,11 @@
-//! Composites: their frames, which open lazily from a cursor, and what depends on their mode.
-//!
-//! Frames that ended identically are stored as one range.
+//! Running composites: maps, loops, parallel and conditional branches, and nested sections.
 //!
 //! A *frame* is one map item, loop iteration or branch, and a *group* is the row that tracks the
 //! frames of one composite node. A group goes through `start_group`, then `open_next_frame` and
 //! `end_nested_frame` for each frame, and finally `on_frames_ended`.
+//!
+//! An ended frame gives up its node rows, and keeps a *block* with a summary of each node.
+//! Consecutive frames that ended identically are stored as one *range*, with one block.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ const SHORT_ITEM_BYTES_MAX: usize = 32;
 /// The frame that a composite opens next.
 struct NextFrame {
     item: u32,
-    /// Where the item starts and ends in the text of the list.
+    /// The part of the group's `items` that belongs to the frame: one item of a map's list, nothing
+    /// for a reducer, and the whole text for other composites.
     start: u32,
     end: u32,
     /// The cursor of the composite once the frame is open.
@@ -43,13 +45,13 @@ struct NextFrame {
 impl RunTurn<'_> {
     pub(super) fn start_group(&mut self, row: u32, composite: CompositeNo) {
         let graph = self.run.graph.clone();
-        let mode = graph.graph.composite(composite);
-        let frames = match initial_frames(self.run, row, mode) {
+        let definition = graph.graph.composite(composite);
+        let frames = match initial_frames(self.run, row, definition) {
             Ok(Some(frames)) => frames,
             Ok(None) => return self.request_content(row),
-            Err(reason) => return self.end_node(row, NodeStatus::Failed, reason, NONE),
+            Err(reason) => return self.end_node(row, NodeStatus::Failed, reason),
         };
-        self.charge(frames.footprint(mode));
+        self.charge(frames.footprint(definition));
         self.units += (frames.end - frames.first) / self.ruleset.edges_per_unit;
 
         let node = self.run.nodes.get(row);
@@ -57,12 +59,12 @@ impl RunTurn<'_> {
         let parent = frame.group;
         let indices = frame.indices.clone();
         let old_status = node.status;
-        let is_halted = frame.flags.has(FrameFlags::STOPPED) && !self.is_exempt_from_stop(row);
+        let is_halted = frame.is_halted() && !self.is_exempt_from_stop(row);
         let view = node.view.clone();
-        let mut group = GroupRow {
+        let mut group_row = GroupRow {
             node: row,
             composite,
-            body: mode.body(frames.first.min(frames.end.saturating_sub(1))),
+            body: definition.body(frames.first),
             items: frames.items,
             item_cursors: Default::default(),
             cursor: frames.cursor,
@@ -91,9 +93,9 @@ impl RunTurn<'_> {
             outputs: ValueView::default(),
         };
         // Steps count as waiting before their frames open, so that progress shows the real total.
-        let steps = self.run.unopened_steps(&group);
-        group.counts.waiting = steps;
-        let group = self.run.groups.push(group);
+        let steps = self.run.unopened_steps(&group_row);
+        group_row.counts.waiting = steps;
+        let group = self.run.groups.push(group_row);
         self.update_counts(parent, |counts| counts.waiting += steps);
         let node = self.run.nodes.get_mut(row);
         node.link = group;
@@ -115,25 +117,27 @@ impl RunTurn<'_> {
             return self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
 
-        let next = match self.next_frame(group) {
-            Some(next) if self.reserve_frame(group) => Some(next),
-            _ => None,
-        };
-        let row = self.run.groups.get_mut(group);
-        let Some(next) = next else {
-            row.is_opening = false;
-            if row.all_ended() && row.phase == Phase::Running {
-                self.run.agenda.push(AgendaItem::GroupEnded { group });
-            }
-            return;
-        };
+        if let Some(next) = self.next_frame(group)
+            && self.reserve_frame(group)
+        {
+            return self.open_nested_frame(group, &next);
+        }
 
+        let row = self.run.groups.get_mut(group);
+        row.is_opening = false;
+        if row.all_ended() && row.phase == Phase::Running {
+            self.run.agenda.push(AgendaItem::GroupEnded { group });
+        }
+    }
+
+    fn open_nested_frame(&mut self, group: u32, next: &NextFrame) {
+        let row = self.run.groups.get_mut(group);
         let item = next.item;
-        // Any other item is an earlier one that is being retried.
-        if item == row.next {
-            row.next += 1;
-        } else {
+        let is_retried = item != row.next;
+        if is_retried {
             row.retried.retain(|other| *other != item);
+        } else {
+            row.next += 1;
         }
 
         row.open += 1;
@@ -153,11 +157,7 @@ impl RunTurn<'_> {
         let frame = self.open_frame(body, group, item, next.start..next.end, indices);
         self.bind_item(frame);
         if is_halted {
-            self.run
-                .frames
-                .get_mut(frame)
-                .flags
-                .set(FrameFlags::STOPPED);
+            self.run.frames.get_mut(frame).flags.set(FrameFlags::HALTED);
         }
 
         if self.is_in_finalizer(node) {
@@ -199,7 +199,8 @@ impl RunTurn<'_> {
         let (start, end, cursor) = if row.is_reducing {
             (0, 0, 0)
         } else if is_map {
-            json_list::next(list, row.cursor)?
+            let span = json_list::next(list, row.cursor)?;
+            (span.start, span.end, span.next_cursor)
         } else {
             (0, list.len() as u32, 0)
         };
@@ -211,7 +212,8 @@ impl RunTurn<'_> {
         })
     }
 
-    /// Charges for the item of a new frame, which labels its record, and which its attempts may keep.
+    /// Makes the shared copy of a new frame's item, if it is long. Any item is charged to the run,
+    /// because it outlives the frame: as the label of its record, and in the inputs of attempts.
     fn bind_item(&mut self, frame: u32) {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
@@ -245,31 +247,14 @@ impl RunTurn<'_> {
         // Both calls read the frame's values, which are dropped below.
         let has_next_iteration = self.has_next_iteration(frame);
         self.record_frame(frame);
-        let row = self.run.frames.get_mut(frame);
+        let row = self.run.frames.get(frame);
         let group = row.group;
         let flags = row.flags;
-        let section = row.section;
-        row.flags.set(FrameFlags::FREE);
-        row.result = ValueView::default();
-        row.indices = Arc::default();
-        row.item_values = Vec::new();
-        let first = row.first_row;
-        let length = self.run.graph.graph.section(section).len();
-        if flags.has(FrameFlags::DISTINCT) {
-            for node in first..first + length {
-                self.run.nodes.get_mut(node).view = ValueView::default();
-            }
-        }
-
-        self.run
-            .free_frames
-            .entry(section.0)
-            .or_default()
-            .push(frame);
+        self.free_frame(frame);
 
         // A frame that stopped itself after a failure has failed; it was not cancelled.
         let is_failed = flags.has(FrameFlags::FAILED);
-        let stopped_itself = is_failed && flags.has(FrameFlags::STOPPED) && self.run.stop.is_none();
+        let stopped_itself = is_failed && flags.has(FrameFlags::HALTED) && self.run.stop.is_none();
         let row = self.run.groups.get_mut(group);
         row.open -= 1;
         row.ended += 1;
@@ -291,7 +276,30 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Appends one frame.
+    /// Drops the values of an ended frame, and offers its rows to the next frame of its section.
+    fn free_frame(&mut self, frame: u32) {
+        let row = self.run.frames.get_mut(frame);
+        let section = row.section;
+        row.flags.set(FrameFlags::FREE);
+        row.result = ValueView::default();
+        row.indices = Arc::default();
+        row.item_values = Vec::new();
+        let first = row.first_row;
+        let length = self.run.graph.graph.section(section).len();
+        if row.flags.has(FrameFlags::DISTINCT) {
+            for node in first..first + length {
+                self.run.nodes.get_mut(node).view = ValueView::default();
+            }
+        }
+
+        self.run
+            .free_frames
+            .entry(section.0)
+            .or_default()
+            .push(frame);
+    }
+
+    /// Adds an unopened frame to the composite: the next iteration of a loop, or a map's reducer.
     pub(super) fn add_frame(&mut self, group: u32) {
         self.run.groups.get_mut(group).count += 1;
         let row = self.run.groups.get(group);
@@ -299,82 +307,95 @@ impl RunTurn<'_> {
         self.update_counts(group, |counts| counts.waiting += steps);
     }
 
-    /// Records how the nodes of `frame` ended. A frame that ended like the one before it only
-    /// extends that range.
+    /// Records how the nodes of `frame` ended, in as little memory as possible: the frame extends
+    /// the last range of its group, or else shares that range's block of node summaries, or else
+    /// gets a block of its own.
     fn record_frame(&mut self, frame: u32) {
         let result = self.frame_result(frame);
         let result_bytes = self.footprint_of_result(frame, &result);
+        let is_distinct = !result.is_empty() || !self.may_share_record(frame);
+        let shared_block = if is_distinct {
+            None
+        } else {
+            self.equivalent_last_block(frame)
+        };
+        let block = shared_block.unwrap_or_else(|| self.push_block(frame));
+
         let row = self.run.frames.get(frame);
-        let first = row.first_row;
         let item = row.item;
-        let length = self.run.graph.graph.section(row.section).len();
-        let group_row = self.run.groups.get(row.group);
-        let is_item = self.run.composite(group_row).is_map() && !group_row.is_reducer(item);
-        let is_distinct = row.flags.has(FrameFlags::DISTINCT)
-            || !result.is_empty()
-            || self.run.imported.is_some()
-            || !is_item;
-        let ended = self.entry.index.0;
+        let ended_at = self.entry.index.0;
         let costs = *self.run.graph.frame_costs(row.section);
         let has_succeeded =
             !row.flags.has(FrameFlags::FAILED) && !row.flags.has(FrameFlags::CANCELLED);
-
-        // The plan of a retry has an entry for each step of such a frame.
+        // The plan of a retry has an entry for each step of a frame that did not succeed.
         let plan_bytes = if has_succeeded {
             0
         } else {
-            footprint::ENTRY * u64::from(length)
+            footprint::ENTRY * u64::from(self.run.section(frame).len())
         };
 
         let group = self.run.groups.get_mut(row.group);
         group.has_results |= !result.is_empty();
-        // Store as little as possible: extend the last range, or else share its block of node
-        // summaries, or else write a new block.
-        let mut block = None;
-        if let Some(last) = group.ranges.last_mut()
-            && !is_distinct
-            && !last.is_distinct
+        if shared_block.is_some()
+            && let Some(last) = group.ranges.last_mut()
+            && last.ended_at == ended_at
+            && last.first + last.count == item
         {
-            let is_equivalent = (0..length).all(|node| {
-                let row = NodeSummary::from_row(self.run.nodes.get(first + node));
-                row.is_equivalent(self.run.ended_nodes.get(last.block + node))
-            });
-            if is_equivalent && last.ended_at == ended && last.first + last.count == item {
-                last.count += 1;
-                // Readers of the run log get such frames one by one.
-                if costs.has_composites || !has_succeeded {
-                    self.charge(costs.record + plan_bytes);
-                }
-                return;
+            last.count += 1;
+            // Readers of the run log get frames with composites or failures one by one, even if
+            // they are stored as a range.
+            if costs.has_composites || !has_succeeded {
+                self.charge(costs.record + plan_bytes);
             }
-            block = is_equivalent.then_some(last.block);
+            return;
         }
 
-        let block = block.unwrap_or_else(|| {
-            let block = self.run.ended_nodes.len() as u32;
-            for node in first..first + length {
-                self.run
-                    .ended_nodes
-                    .push(NodeSummary::from_row(self.run.nodes.get(node)));
-            }
-            block
-        });
-        let range = ItemRange {
+        let index = group.ranges.push(ItemRange {
             first: item,
             count: 1,
             block,
             is_distinct,
-            ended_at: ended,
+            ended_at,
             result,
-        };
-        let index = group.ranges.push(range);
+        });
         group.index_range(item, index);
-
         // Even if the block is shared, the run log has it once for each range.
         self.charge(footprint::RANGE + costs.record + plan_bytes + result_bytes);
     }
 
-    /// What the result of an iteration has copied. Other frames keep the result that they had.
+    /// Only the items of a map share records, and not in a retried run, where each of their steps
+    /// may have an imported record of its own.
+    fn may_share_record(&self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let group = self.run.groups.get(row.group);
+        let is_item = self.run.composite(group).is_map() && !group.is_reducer(row.item);
+        is_item && !row.flags.has(FrameFlags::DISTINCT) && self.run.imported.is_none()
+    }
+
+    /// The block of the last range in the frame's group, if its nodes ended like those of `frame`.
+    fn equivalent_last_block(&self, frame: u32) -> Option<u32> {
+        let row = self.run.frames.get(frame);
+        let last = self.run.groups.get(row.group).ranges.last()?;
+        let is_equivalent = !last.is_distinct
+            && self.run.section(frame).nodes().all(|no| {
+                let summary = NodeSummary::from_row(self.run.nodes.get(row.row(no)));
+                summary.is_equivalent(self.run.ended_nodes.get(last.block + no.0))
+            });
+        is_equivalent.then_some(last.block)
+    }
+
+    /// Appends a summary of each node of `frame` to `ended_nodes`, and returns the first new row.
+    fn push_block(&mut self, frame: u32) -> u32 {
+        let block = self.run.ended_nodes.len() as u32;
+        for no in self.run.section(frame).nodes() {
+            let node = self.run.nodes.get(self.run.frames.get(frame).row(no));
+            self.run.ended_nodes.push(NodeSummary::from_row(node));
+        }
+        block
+    }
+
+    /// The memory that [`RunTurn::frame_result`] has allocated for `result`. It is 0 except in a
+    /// loop, where each iteration builds a new view and rewrites the values of its artifacts.
     fn footprint_of_result(&self, frame: u32, result: &ValueView) -> u64 {
         let mut bytes = footprint::of_new_view(result);
         if bytes > 0 {
@@ -405,7 +426,7 @@ impl RunTurn<'_> {
 
         row.cancelled += dropped;
         row.ended += dropped;
-        // `next` stays where the composite was truncated; later frames are never opened.
+        // This marks the group as truncated. `next` stays, so it is the first frame that was dropped.
         row.cursor = NONE;
         let is_halted = row.is_halted;
         self.update_counts(group, |counts| {
@@ -427,6 +448,7 @@ impl RunTurn<'_> {
         let (status, reason) = self.run.final_status(row);
         let is_loop = self.run.composite(row).is_loop();
         let makes_lists = self.run.makes_lists(row);
+        // Even without results, a map publishes its list of failed items and its declared lists.
         let has_values = row.has_results
             || self.run.composite(row).allowance().is_some()
             || (makes_lists && !self.declared_lists(row.composite).is_empty());
@@ -457,7 +479,7 @@ impl RunTurn<'_> {
         row.merge = MergeState::default();
         let node = row.node;
         self.run.throttled_maps.remove(&group);
-        self.end_node(node, status, reason, NONE);
+        self.end_node(node, status, reason);
     }
 }
 
@@ -470,14 +492,19 @@ impl RunRow {
             .allowance()
             .is_some_and(|allowance| allowance.allows(failing));
         let tolerated = if is_allowed { failing as u32 } else { 0 };
-        match (group.cancelled, group.failed - tolerated) {
-            (0, 0) if tolerated > 0 => (NodeStatus::Succeeded, EndReason::FailuresAllowed),
-            (0, 0) => (NodeStatus::Succeeded, EndReason::Normal),
-            (0, _) => (NodeStatus::Failed, EndReason::ItemsFailed),
-            // `fail_fast` cancelled the other frames, but the failure is the cause to report.
-            (_, 1..) if group.is_halted => (NodeStatus::Failed, EndReason::ItemsFailed),
-            (_, _) if group.is_halted => (NodeStatus::Cancelled, EndReason::FailFast),
-            (_, _) => (NodeStatus::Cancelled, EndReason::RunStopped),
+        let has_failed = group.failed > tolerated;
+
+        // If `fail_fast` has cancelled the other frames, the failure is still the cause to report.
+        if has_failed && (group.cancelled == 0 || group.is_halted) {
+            (NodeStatus::Failed, EndReason::ItemsFailed)
+        } else if group.cancelled > 0 && group.is_halted {
+            (NodeStatus::Cancelled, EndReason::FailFast)
+        } else if group.cancelled > 0 {
+            (NodeStatus::Cancelled, EndReason::RunStopped)
+        } else if tolerated > 0 {
+            (NodeStatus::Succeeded, EndReason::FailuresAllowed)
+        } else {
+            (NodeStatus::Succeeded, EndReason::Normal)
         }
     }
 }
@@ -603,7 +630,8 @@ fn resolve_arguments(
 
 /// The branch whose name is the value in JSON or Python notation; otherwise the default.
 fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Option<u32> {
-    let last = branches.len() - usize::from(has_default);
+    // The default branch comes after the named ones.
+    let named_count = branches.len() - usize::from(has_default);
     let json = value.raw_json();
     let bare = value.unquoted();
     let python = match json {
@@ -614,12 +642,12 @@ fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Optio
     };
 
     let spellings = [json, &bare, python];
-    let named = branches[..last]
+    let named = branches[..named_count]
         .iter()
         .position(|branch| spellings.contains(&branch.name.as_str()));
     match named {
         Some(index) => Some(index as u32),
-        None if has_default => Some(last as u32),
+        None if has_default => Some(named_count as u32),
         None => None,
     }
 }
@@ -642,25 +670,27 @@ impl RunTurn<'_> {
             scope::find_at_end(self.run, frame, name)
                 .is_some_and(|value| with_views(&value).raw_json() == "true")
         };
-        let is_stopped = row.flags.has(FrameFlags::CANCELLED) || row.flags.has(FrameFlags::STOPPED);
+        let is_stopped = row.flags.has(FrameFlags::CANCELLED) || row.is_halted();
         !row.flags.has(FrameFlags::FAILED)
             && (!is_stopped || self.continues_when_halted(frame))
             && row.item + 1 < *max_iterations
             && !break_on.as_ref().is_some_and(is_true)
     }
 
-    /// Whether a loop halted by `fail_fast` still opens its next iteration. A reused failure can
-    /// halt it before its own reused iterations, which may have run earlier, are imported. The
-    /// first iteration without a result ends the loop as cancelled.
+    /// Whether a loop that `fail_fast` has halted still opens its next iteration.
+    ///
+    /// In a retry, a failure that is reused halts the loop at once, although in the earlier
+    /// generation the loop may have completed iterations before that failure. To keep their results,
+    /// the loop goes on until an iteration has none. That iteration ends the loop as cancelled.
     fn continues_when_halted(&self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
         let Some(imported) = &self.run.imported else {
             return false;
         };
-        let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
+        let next_iteration = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
         self.run.groups.get(row.group).is_halted
             && self.run.may_reuse_results()
-            && (!row.flags.has(FrameFlags::CANCELLED) || imported.has_result_in(&next()))
+            && (!row.flags.has(FrameFlags::CANCELLED) || imported.has_result_in(&next_iteration()))
     }
 
     /// The results of an ended frame: its own values and, in a loop, those of earlier iterations
@@ -671,11 +701,12 @@ impl RunTurn<'_> {
         if group.failing_items.contains(&row.item) {
             return ValueView::default();
         }
-        if !self.run.composite(group).is_loop() {
+        let is_loop = self.run.composite(group).is_loop();
+        if !is_loop {
             return row.result.clone();
         }
 
-        let mut result = group.initial_values(row.item, true);
+        let mut result = group.initial_values(row.item, is_loop);
         row.result.for_each(&mut |name, rank, value| {
             // A name that is list-valued in one iteration is list-valued for the whole loop.
             let sources = [
@@ -688,6 +719,7 @@ impl RunTurn<'_> {
                 OutputSource::Variable
             };
             let value = artifact::nest(name, value, &[rank]);
+            // The value ranks above those of all earlier iterations.
             result = result.with(name, rank_of(row.item + 1, source), value);
         });
         result

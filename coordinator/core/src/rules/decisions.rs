@@ -13,7 +13,7 @@ use crate::command::NodeDecision;
 use crate::effect::Effect;
 use crate::rules::RunTurn;
 use crate::state::footprint;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NodeFlags};
 use crate::state::run::RunRow;
 
 impl RunRow {
@@ -35,7 +35,7 @@ impl RunTurn<'_> {
         };
         // A condition without an expression stands for `enabled: false`.
         if condition.when.is_none() {
-            return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled, NONE);
+            return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled);
         }
         self.request_decision(row);
     }
@@ -48,8 +48,7 @@ impl RunTurn<'_> {
             node: row,
         });
         self.request_decision(row);
-        // The status is unchanged, but watchers need an event to notice the approval request.
-        self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+        self.report_wait(row);
     }
 
     /// Requests the generated section or the items of the composite at `row`.
@@ -74,7 +73,7 @@ impl RunTurn<'_> {
 
     /// Applies the decision for a pending request.
     pub fn apply_decision(&mut self, row: u32, decision: NodeDecision) {
-        let is_content = self.run.awaiting_content.contains(&row);
+        let was_content_request = self.run.awaiting_content.contains(&row);
         // A wait for a wall time stays pending, so that each new leader sets its timer again.
         if !matches!(decision, NodeDecision::WaitUntil(_)) {
             self.clear_decision_request(row);
@@ -94,7 +93,7 @@ impl RunTurn<'_> {
                 let text = path.len() + approval.user.len() + approval.comment.len();
                 self.charge(2 * footprint::ENTRY + text as u64);
                 self.run.approvals.insert(path, approval);
-                self.end_node(row, status, EndReason::ApprovalDecided, NONE);
+                self.end_node(row, status, EndReason::ApprovalDecided);
             }
             NodeDecision::True | NodeDecision::Section(_) | NodeDecision::Items(_) => {
                 self.start_node(row)
@@ -104,11 +103,13 @@ impl RunTurn<'_> {
             NodeDecision::Error(error) => {
                 self.record_reason(row, error);
                 let reason = match self.run.composite_at(row) {
-                    Some(composite) if is_content && composite.is_map() => EndReason::ItemsError,
-                    Some(_) if is_content => EndReason::SectionError,
+                    Some(composite) if was_content_request && composite.is_map() => {
+                        EndReason::ItemsError
+                    }
+                    Some(_) if was_content_request => EndReason::SectionError,
                     _ => EndReason::ConditionError,
                 };
-                self.end_node(row, NodeStatus::Failed, reason, NONE);
+                self.end_node(row, NodeStatus::Failed, reason);
             }
         }
     }
@@ -118,15 +119,16 @@ impl RunTurn<'_> {
         let follows_failure = node.flags.has(NodeFlags::UPSTREAM_FAILED);
         let cause = node.back_link;
         if self.is_bypassed_when_false(row) {
-            self.end_node(row, NodeStatus::Skipped, EndReason::Bypassed, NONE);
+            self.end_node(row, NodeStatus::Skipped, EndReason::Bypassed);
         } else if follows_failure && self.run.finalizer(row).is_none() {
             // Otherwise a condition would hide the failure from the conditions downstream.
-            self.end_node(row, NodeStatus::Skipped, EndReason::UpstreamFailed, cause);
+            self.end_node_with_cause(row, NodeStatus::Skipped, EndReason::UpstreamFailed, cause);
         } else {
-            self.end_node(row, NodeStatus::Skipped, EndReason::ConditionFalse, NONE);
+            self.end_node(row, NodeStatus::Skipped, EndReason::ConditionFalse);
         }
     }
 
+    /// Skips a node whose condition reads a step that an upstream failure has kept from running.
     fn skip_blocked(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         if !node.flags.has(NodeFlags::UPSTREAM_FAILED) {
@@ -134,14 +136,15 @@ impl RunTurn<'_> {
             return self.skip_for_false_condition(row);
         }
 
-        // Ending a chain on its way to `fail` would make the run succeed.
+        // A blocked node normally ends its chain. A chain that leads to `fail` must continue,
+        // however, or the run would succeed.
         let reason = if self.is_bypassed_when_false(row) && self.chain_ends_in_fail(row) {
             EndReason::BlockedBeforeFail
         } else {
             EndReason::Blocked
         };
         let cause = node.back_link;
-        self.end_node(row, NodeStatus::Skipped, reason, cause);
+        self.end_node_with_cause(row, NodeStatus::Skipped, reason, cause);
     }
 
     fn chain_ends_in_fail(&self, row: u32) -> bool {
@@ -156,7 +159,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Keeps the text that explains the end of a node, under the path that it returns.
+    /// Stores the text that explains the end of a node. Returns its key, the path of the node.
     pub(super) fn record_reason(&mut self, row: u32, reason: Arc<str>) -> Arc<str> {
         let path: Arc<str> = self.run.path(row).into();
         self.charge(footprint::ENTRY + (path.len() + reason.len()) as u64);
@@ -164,18 +167,16 @@ impl RunTurn<'_> {
         path
     }
 
-    /// Whether the chain continues after a node whose condition is false. A node whose condition
-    /// overrides its join may not have been reached at all.
+    /// Whether the node takes its `next` edge if its condition is false. It does if its chain has
+    /// reached it. That is certain unless the condition overrides the join, because only such a
+    /// condition is evaluated when no edge was taken.
     fn is_bypassed_when_false(&self, row: u32) -> bool {
-        let (section, node) = self.run.locate(row);
-        let Some(condition) = self.run.condition(row) else {
+        if !self.condition_overrides_join(row) {
             return true;
-        };
-        let overrides_join =
-            !condition.referenced_steps.is_empty() || condition.finalizer.is_some();
+        }
+        let (section, node) = self.run.locate(row);
         let is_head = self.run.graph.graph.section(section).is_head(node);
-        let is_reached = !is_head && self.run.nodes.get(row).flags.has(NodeFlags::EDGE_TAKEN);
-        !overrides_join || is_reached
+        !is_head && self.run.nodes.get(row).flags.has(NodeFlags::EDGE_TAKEN)
     }
 
     pub(super) fn clear_decision_request(&mut self, row: u32) {

@@ -1,5 +1,7 @@
 //! `fail_fast`: a section or composite that is certain to fail stops its remaining steps.
 //!
+//! Such a frame or group is *halted*, whereas a whole run is *stopped*, for example by a cancel.
+//!
 //! Failure handlers are exempt once their chain has started, so that a cleanup is never
 //! interrupted. The composite ends when its last trial has ended.
 
@@ -17,25 +19,25 @@ impl RunTurn<'_> {
         let is_tolerated = self.charge_allowance(frame);
         let row = self.run.frames.get_mut(frame);
         row.flags.set(FrameFlags::FAILED);
-        if !self.run.graph.has_fail_fast || row.flags.has(FrameFlags::STOPPED) {
+        if !self.run.graph.has_fail_fast || row.is_halted() {
             return;
         }
 
         let section = row.section;
         let group = row.group;
         let remaining = row.remaining_nodes;
-        let fails_fast = group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
-        if fails_fast && !is_tolerated {
+        let composite_fails_fast =
+            group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
+        let section_fails_fast = self
+            .run
+            .graph
+            .graph
+            .fail_fast
+            .binary_search(&section)
+            .is_ok();
+        if composite_fails_fast && !is_tolerated {
             self.halt_group(group);
-        } else if remaining > 0
-            && self
-                .run
-                .graph
-                .graph
-                .fail_fast
-                .binary_search(&section)
-                .is_ok()
-        {
+        } else if remaining > 0 && section_fails_fast {
             self.halt_frame(frame);
         }
     }
@@ -62,7 +64,7 @@ impl RunTurn<'_> {
     /// Whether this node must not start, because its run or an enclosing section was stopped.
     pub(super) fn is_stopped(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
-        let is_halted = self.run.frames.get(frame).flags.has(FrameFlags::STOPPED);
+        let is_halted = self.run.frames.get(frame).is_halted();
         (self.run.stop.is_some() || is_halted) && !self.is_exempt_from_stop(row)
     }
 
@@ -103,35 +105,28 @@ impl RunTurn<'_> {
     }
 
     fn halt_frame(&mut self, frame: u32) {
-        self.run
-            .frames
-            .get_mut(frame)
-            .flags
-            .set(FrameFlags::STOPPED);
+        self.run.frames.get_mut(frame).flags.set(FrameFlags::HALTED);
         self.run
             .agenda
             .push(AgendaItem::HaltNodes { frame, from: 0 });
     }
 
-    pub(super) fn halt_frames(&mut self, group: u32, mut frame: u32, unit_limit: u32) {
-        let mut scanned = 0;
-        while (frame as usize) < self.run.frames.len() {
+    /// Halts the open frames of `group`. A group has no list of them, so this scans all frames of
+    /// the run, starting at `from`.
+    pub(super) fn halt_frames(&mut self, group: u32, from: u32, unit_limit: u32) {
+        for frame in from..self.run.frames.len() as u32 {
+            let next = frame + 1;
+            let rest = AgendaItem::HaltFrames { group, frame: next };
+            self.count_visit(next - from);
+
             let row = self.run.frames.get(frame);
-            let is_stopped = row.is_free() || row.flags.has(FrameFlags::STOPPED);
-            let is_in_group = row.group == group && !is_stopped;
-            frame += 1;
-            scanned += 1;
-            self.units += u32::from(scanned % self.ruleset.edges_per_unit == 0);
-            // Push the continuation first: the agenda is a stack, so the frame is halted before
-            // this scan resumes.
-            if is_in_group || self.units >= unit_limit {
-                self.run
-                    .agenda
-                    .push(AgendaItem::HaltFrames { group, frame });
-                if is_in_group {
-                    self.halt_frame(frame - 1);
-                }
-                return;
+            if row.group == group && !row.is_free() && !row.is_halted() {
+                // The agenda is a stack, so the frame is halted before this scan resumes.
+                self.run.agenda.push(rest);
+                return self.halt_frame(frame);
+            }
+            if self.units >= unit_limit {
+                return self.run.agenda.push(rest);
             }
         }
 
@@ -145,14 +140,13 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let first = row.first_row;
         let length = self.run.section(frame).len();
-        let flags = row.flags;
 
         // The rows may have been reused by a later frame.
-        if flags.has(FrameFlags::FREE) || !flags.has(FrameFlags::STOPPED) {
+        if row.is_free() || !row.is_halted() {
             return;
         }
         for no in from..length {
-            self.units += u32::from((no + 1) % self.ruleset.edges_per_unit == 0);
+            self.count_visit(no + 1);
             if self.units >= unit_limit {
                 return self
                     .run
@@ -160,15 +154,7 @@ impl RunTurn<'_> {
                     .push(AgendaItem::HaltNodes { frame, from: no });
             }
 
-            let node = self.run.nodes.get(first + no);
-            let is_active = match node.status {
-                NodeStatus::Waiting => {
-                    node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
-                }
-                NodeStatus::Ready | NodeStatus::Leased => true,
-                _ => false,
-            };
-
+            let is_active = self.run.nodes.get(first + no).is_in_progress();
             if is_active && !self.is_exempt_from_stop(first + no) {
                 self.units += 1;
                 self.run.agenda.push(AgendaItem::HaltNodes {
@@ -183,10 +169,12 @@ impl RunTurn<'_> {
     fn halt_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         match node.status {
+            // A running composite also has the status `Leased`, and links to its group.
             NodeStatus::Leased if self.run.task_of(row).is_none() => self.halt_group(node.link),
             NodeStatus::Leased => self.cancel_trial(row),
-            // Any earlier lease may have run, even a prefetched one that left no attempt.
-            _ if node.fence != 0 || node.last_trial != NONE => {
+            // A node counts as skipped only if it cannot have run. Any earlier lease may have run,
+            // even a prefetched one that left no attempt.
+            _ if node.was_ever_leased() || node.last_trial != NONE => {
                 self.end_waiting(row, NodeStatus::Cancelled, EndReason::FailFast);
             }
             _ => self.end_waiting(row, NodeStatus::Skipped, EndReason::FailFast),
@@ -196,6 +184,7 @@ impl RunTurn<'_> {
     /// Asks the worker of a running trial to stop it.
     pub(super) fn cancel_trial(&mut self, row: u32) {
         let node = self.run.nodes.get_mut(row);
+        // The request is sent only once, except that a stopped run repeats it.
         if node.flags.has(NodeFlags::CANCELLING) && self.run.stop.is_none() {
             return;
         }

@@ -9,8 +9,16 @@ use dagmar_common::graph::{EdgeKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 
+/// A node that its own condition skips still takes its `next`, but other skipped nodes do not. The
+/// status does not tell them apart, so a search has to assume one or the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SkippedNodes {
+    EndPath,
+    ContinuePath,
+}
+
 /// The nearest failed nodes upstream of each `fail`, following taken edges backwards. Paths through
-/// bypassed nodes count only if there is no other.
+/// skipped nodes count only if no other path leads to a failure.
 pub(crate) fn failure_causes(
     section: &Section,
     status: impl Fn(NodeNo) -> NodeStatus,
@@ -23,9 +31,9 @@ pub(crate) fn failure_causes(
         return BTreeSet::new();
     }
     let status: Vec<NodeStatus> = section.nodes().map(status).collect();
-    let causes = search(section, &status, &fail_nodes, false);
+    let causes = search(section, &status, &fail_nodes, SkippedNodes::EndPath);
     if causes.is_empty() {
-        search(section, &status, &fail_nodes, true)
+        search(section, &status, &fail_nodes, SkippedNodes::ContinuePath)
     } else {
         causes
     }
@@ -35,7 +43,7 @@ fn search(
     section: &Section,
     status: &[NodeStatus],
     fail_nodes: &[NodeNo],
-    follow_bypassed: bool,
+    skipped: SkippedNodes,
 ) -> BTreeSet<NodeNo> {
     // A section stores only outgoing edges, so reverse the ones that were taken.
     let mut taken_from: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
@@ -45,7 +53,7 @@ fn search(
             let is_taken = match kind {
                 EdgeKind::Next | EdgeKind::Needs => {
                     status == NodeStatus::Succeeded
-                        || (follow_bypassed && status == NodeStatus::Skipped)
+                        || (skipped == SkippedNodes::ContinuePath && status == NodeStatus::Skipped)
                 }
                 EdgeKind::OnFailure => status == NodeStatus::Failed,
                 EdgeKind::State => false,

@@ -51,7 +51,8 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Queues the finalizers last on the agenda, because an edge to `fail` may still be pending.
+    /// Puts the finalizers at the bottom of the agenda, so that all other work comes first: an edge
+    /// to `fail` may still be pending.
     pub(super) fn schedule_finalizers(&mut self, frame: u32) {
         self.run
             .agenda
@@ -68,35 +69,7 @@ impl RunTurn<'_> {
         };
 
         if from == 0 {
-            let has_failed = self.has_failed_before_finalizers(frame);
-            let row = self.run.frames.get_mut(frame);
-            if has_failed {
-                row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
-            }
-
-            let first = row.first_row;
-            let mut result = row.result.clone();
-            // Like failure handlers, finalizers see the files of failed steps.
-            for no in graph.graph.section(section).nodes() {
-                let node = self.run.nodes.get(first + no.0);
-                if node.status == NodeStatus::Failed {
-                    result = result.join(&node.view);
-                }
-            }
-
-            self.charge(footprint::of_new_view(&result));
-            for node in &finalizers.nodes {
-                self.run
-                    .nodes
-                    .get_mut(first + node.0)
-                    .flags
-                    .set(NodeFlags::EDGE_TAKEN);
-                self.extend_view(first + node.0, &result);
-                // This loop cannot yield, since the finalizers must all get the same result.
-                if self.must_yield() {
-                    self.stop_if_oversized();
-                }
-            }
+            self.release_finalizers(frame, &finalizers.nodes);
         }
 
         let Some(node) = finalizers.nodes.get(from as usize) else {
@@ -118,6 +91,40 @@ impl RunTurn<'_> {
         }
     }
 
+    /// Gives the finalizers the outputs of their frame, and lets them proceed. No edge leads to
+    /// them from the end of the section, so this sets `EDGE_TAKEN` as such an edge would.
+    fn release_finalizers(&mut self, frame: u32, finalizers: &[NodeNo]) {
+        let has_failed = self.has_failed_before_finalizers(frame);
+        let row = self.run.frames.get_mut(frame);
+        if has_failed {
+            row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
+        }
+
+        let first = row.first_row;
+        let mut result = row.result.clone();
+        // Like failure handlers, finalizers see the files of failed steps.
+        for no in self.run.section(frame).nodes() {
+            let node = self.run.nodes.get(first + no.0);
+            if node.status == NodeStatus::Failed {
+                result = result.join(&node.view);
+            }
+        }
+
+        self.charge(footprint::of_new_view(&result));
+        for node in finalizers {
+            self.run
+                .nodes
+                .get_mut(first + node.0)
+                .flags
+                .set(NodeFlags::EDGE_TAKEN);
+            self.extend_view(first + node.0, &result);
+            // This loop cannot yield, since the finalizers must all get the same result.
+            if self.must_yield() {
+                self.stop_if_oversized();
+            }
+        }
+    }
+
     /// Whether the regular steps make the frame fail. The `FAILED` mark is not enough, because
     /// an ended finalizer may have set it.
     fn has_failed_before_finalizers(&mut self, frame: u32) -> bool {
@@ -134,8 +141,8 @@ impl RunTurn<'_> {
         false
     }
 
-    /// Whether a node whose edges have all ended may proceed; a finalizer may also have to wait
-    /// for its section.
+    /// Whether a node whose edges have all ended may proceed. A finalizer that follows its whole
+    /// section also waits until [`RunTurn::release_finalizers`] has set its `EDGE_TAKEN`.
     pub(super) fn may_proceed(&self, row: u32) -> bool {
         let ends_section = self
             .run
@@ -169,11 +176,11 @@ impl RunTurn<'_> {
         let Some(finalizer) = self.run.finalizer(row) else {
             return false;
         };
-        let is_match = match self.run.stop {
+        let runs_for_this_stop = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
             Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) | None => true,
         };
-        is_match && !self.run.is_force_cancelled && self.has_started(frame)
+        runs_for_this_stop && !self.run.is_force_cancelled && self.has_started(frame)
     }
 
     /// Whether anything in the frame was started before it was stopped.
@@ -185,7 +192,7 @@ impl RunTurn<'_> {
             let node = self.run.nodes.get(row.row(node));
             let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
             let has_frames = matches!(kind, NodeKind::Composite(_)) && node.link != NONE;
-            !kind.is_terminal() && (has_run || has_frames || node.fence != 0)
+            !kind.is_terminal() && (has_run || has_frames || node.was_ever_leased())
         };
         section.nodes().any(started)
     }
@@ -214,6 +221,7 @@ impl RunTurn<'_> {
         self.run.finalizer_timers.remove(&row);
         match self.run.nodes.get(row).status {
             NodeStatus::Leased if self.run.task_of(row).is_some() => self.cancel_trial(row),
+            // The finalizer is a running composite, which links to its group.
             NodeStatus::Leased => self.halt_group(self.run.nodes.get(row).link),
             status if status.has_ended() => {}
             _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::FinalizerTimeout),

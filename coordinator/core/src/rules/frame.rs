@@ -5,15 +5,16 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use dagmar_common::ids::SectionNo;
-use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::record::RunStatus;
 use dagmar_common::scope::ValueView;
 
 use crate::effect::{Effect, RunEvent};
 use crate::rules::RunTurn;
+use crate::rules::join::JoinResult;
 use crate::state::footprint;
 use crate::state::frame::{FrameFlags, FrameRow};
-use crate::state::node::{EndReason, NONE, NodeRow};
+use crate::state::node::{NONE, NodeRow};
 use crate::state::run::{AgendaItem, StopReason};
 
 impl RunTurn<'_> {
@@ -27,7 +28,9 @@ impl RunTurn<'_> {
         indices: Arc<[u32]>,
     ) -> u32 {
         let length = self.run.graph.graph.section(section).len();
-        let mut row = FrameRow {
+        let finalizers = self.run.graph.finalizers.get(&section);
+        let steps_before_finalizers = finalizers.map(|finalizers| finalizers.regular_steps);
+        let row = FrameRow {
             section,
             group,
             item,
@@ -35,19 +38,30 @@ impl RunTurn<'_> {
             item_end: item_text.end,
             first_row: NONE,
             remaining_nodes: length,
-            remaining_steps: self
-                .run
-                .graph
-                .finalizers
-                .get(&section)
-                .map_or(0, |finalizers| finalizers.regular_steps),
+            remaining_steps: steps_before_finalizers.unwrap_or(0),
             flags: FrameFlags::default(),
             result: ValueView::default(),
             indices,
             item_values: Vec::new(),
         };
-        // Reuse the rows of an ended frame of this section, for which the run is charged already.
-        let frame = match self.run.free_frames.get_mut(&section.0).and_then(Vec::pop) {
+        let frame = self.allocate_frame(row);
+
+        self.run
+            .agenda
+            .push(AgendaItem::StartFrame { frame, from: 0 });
+        // The last regular step to end triggers the finalizers, but a section may have none.
+        if steps_before_finalizers == Some(0) {
+            self.schedule_finalizers(frame);
+        }
+        frame
+    }
+
+    /// Gives a new frame its node rows, sets its `first_row`, and returns its number. If possible,
+    /// it takes the rows of an ended frame of the same section, for which the run is charged already.
+    fn allocate_frame(&mut self, mut row: FrameRow) -> u32 {
+        let section = row.section;
+        let length = self.run.graph.graph.section(section).len();
+        match self.run.free_frames.get_mut(&section.0).and_then(Vec::pop) {
             Some(frame) => {
                 row.first_row = self.run.frames.get(frame).first_row;
                 for node in row.first_row..row.first_row + length {
@@ -57,86 +71,40 @@ impl RunTurn<'_> {
                 frame
             }
             None => {
-                let path = footprint::INDEX * row.indices.len() as u64;
-                self.charge(self.run.graph.frame_costs(section).rows + path);
+                let path_bytes = footprint::INDEX * row.indices.len() as u64;
+                self.charge(self.run.graph.frame_costs(section).rows + path_bytes);
                 let frame = self.run.frames.len() as u32;
                 row.first_row = self.run.nodes.extend(length, &NodeRow::new(frame));
                 self.run.frames.push(row)
             }
-        };
-
-        self.run
-            .agenda
-            .push(AgendaItem::StartFrame { frame, from: 0 });
-        // The last regular step to end triggers the finalizers, but a section may have none.
-        if self
-            .run
-            .graph
-            .finalizers
-            .get(&section)
-            .is_some_and(|finalizers| finalizers.regular_steps == 0)
-        {
-            self.schedule_finalizers(frame);
         }
-        frame
     }
 
-    /// Starts the heads, which wait for no edge, and skips nodes that no head leads to.
+    /// Visits the nodes without incoming edges, from node number `from` on. It starts those that
+    /// are the head of a chain, and skips the others, which nothing can reach. This is a
+    /// [scan](crate::rules), so it may pause.
     pub(super) fn start_frame(&mut self, frame: u32, from: u32, unit_limit: u32) {
-        let row = self.run.frames.get(frame);
-        let first = row.first_row;
-        let section = row.section;
-        let length = self.run.graph.graph.section(section).len();
-        let mut cursor = from;
-        let mut scanned = 0;
-        while cursor < length {
-            let rows = self.run.graph.graph.section(section);
-            let no = dagmar_common::ids::NodeNo(cursor);
-            cursor += 1;
-            scanned += 1;
-            if scanned % self.ruleset.edges_per_unit == 0 {
-                self.units += 1;
-            }
+        let length = self.run.section(frame).len();
+        for no in (from..length).map(NodeNo) {
+            let next = no.0 + 1;
+            let rest = (next < length).then_some(AgendaItem::StartFrame { frame, from: next });
+            self.count_visit(next - from);
 
-            if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
-                let is_head = rows.is_head(no);
-                // A plain task only joins a queue, so the scan can go on. Any other node may add
-                // agenda items that go first, so the scan saves its position beneath them and
-                // returns.
-                let only_enqueues = is_head
-                    && self.run.is_plain_task(rows.kind(no))
-                    && self.run.condition(first + no.0).is_none()
-                    && self.reusable_record(first + no.0).is_none();
-                if !only_enqueues && cursor < length {
-                    self.run.agenda.push(AgendaItem::StartFrame {
-                        frame,
-                        from: cursor,
-                    });
-                }
-
-                if is_head {
-                    self.run_node(first + no.0);
+            let section = self.run.section(frame);
+            let row = self.run.frames.get(frame).row(no);
+            if section.incoming(no) == 0 && self.may_proceed(row) {
+                let join = if section.is_head(no) {
+                    JoinResult::Run
                 } else {
-                    self.end_node(
-                        first + no.0,
-                        NodeStatus::Skipped,
-                        EndReason::NotReached,
-                        NONE,
-                    );
-                }
-
-                if !only_enqueues {
+                    JoinResult::NotReached
+                };
+                if self.apply_join(row, join, rest).is_break() {
                     return;
                 }
-                self.units += 1;
             }
 
-            if self.units >= unit_limit && cursor < length {
-                self.run.agenda.push(AgendaItem::StartFrame {
-                    frame,
-                    from: cursor,
-                });
-                return;
+            if self.units >= unit_limit {
+                return self.run.agenda.extend(rest);
             }
         }
     }

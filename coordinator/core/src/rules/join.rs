@@ -6,6 +6,7 @@
 //! which ends its own edges in turn.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::NodeNo;
@@ -14,7 +15,6 @@ use dagmar_common::scope::ValueView;
 use dagmar_common::time::Span;
 
 use crate::rules::RunTurn;
-use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::AgendaItem;
 
@@ -25,81 +25,78 @@ struct EndedNode {
     /// In the state `UpstreamFailed`: the node that has failed.
     cause: NodeNo,
     view: ValueView,
-    /// Whether the node was bypassed, so that its chain continues.
+    /// Whether the node was skipped by its own condition, in which case `next` is still taken.
     is_bypassed: bool,
     /// The kind of edge, if any, that marks its target as part of a failure handler.
     handler_edge: Option<EdgeKind>,
 }
 
 /// The decision of a join whose edges have all ended.
-enum JoinResult {
+pub(super) enum JoinResult {
     Run,
-    Skip(EndReason, u32),
+    /// The node is skipped, because no edge into it was taken.
+    NotReached,
+    /// The node is skipped because of the node whose number in the section is `cause`.
+    Skip {
+        reason: EndReason,
+        cause: u32,
+    },
 }
 
 impl RunTurn<'_> {
-    /// Ends the edges out of `row`, from the given one on.
+    /// Ends the edges out of `row`, starting with edge number `from`, and runs or skips each
+    /// successor that waited for nothing else. This is a [scan](crate::rules), so it may pause.
     pub(super) fn end_edges(&mut self, row: u32, from: u32, unit_limit: u32) {
+        let graph = self.run.graph.clone();
+        let frame = self.run.nodes.get(row).frame;
+        let section = graph.graph.section(self.run.frames.get(frame).section);
         let source = self.ended_node(row);
-        let frame = self.run.frames.get(self.run.nodes.get(row).frame);
-        let first = frame.first_row;
-        let section = frame.section;
-        let mut edge = from;
-        loop {
-            let section = self.run.graph.graph.section(section);
-            let edges = section.edges(source.no);
-            let Some(&target) = edges.targets.get(edge as usize) else {
-                return;
-            };
+        let edges = section.edges(source.no);
+        let edge_count = edges.targets.len() as u32;
 
-            let kind = edges.kinds[edge as usize];
-            let is_last = edge as usize + 1 == edges.targets.len();
-            let incoming = section.incoming(target);
-            let target_kind = section.kind(target);
-            edge += 1;
-            self.extend_view(first + target.0, &source.view);
-            let successor = self.run.nodes.get_mut(first + target.0);
-            source.deliver(successor, kind);
-            let is_reached = successor.flags.has(NodeFlags::EDGE_TAKEN);
-            // `fail_fast` must not wait for the other edges into `fail`: they come from the very
-            // steps that it should stop.
-            if target_kind == NodeKind::Fail && is_reached && self.run.graph.has_fail_fast {
-                self.mark_failing(self.run.nodes.get(row).frame);
+        for edge in from..edge_count {
+            let target = edges.targets[edge as usize];
+            let target_row = self.run.frames.get(frame).row(target);
+            self.deliver_edge(&source, edges.kinds[edge as usize], target_row);
+            if section.kind(target) == NodeKind::Fail {
+                self.fail_fast_if_reached(target_row);
             }
 
-            if self.run.nodes.get(first + target.0).ended_edges == incoming
-                && self.may_proceed(first + target.0)
-            {
-                let join = self.evaluate_join(first + target.0);
-                // A plain task only joins a queue. Others may end at once and add agenda items,
-                // which go first: this keeps the agenda as short as the longest path.
-                let only_enqueues = self.run.is_plain_task(target_kind)
-                    && matches!(join, JoinResult::Run)
-                    && self.run.condition(first + target.0).is_none()
-                    && self.reusable_record(first + target.0).is_none();
-                if !only_enqueues && !is_last {
-                    self.run
-                        .agenda
-                        .push(AgendaItem::EndEdges { node: row, edge });
-                }
-
-                self.apply_join(first + target.0, join);
-                if !only_enqueues {
+            let next = edge + 1;
+            let rest = (next < edge_count).then_some(AgendaItem::EndEdges {
+                node: row,
+                edge: next,
+            });
+            let all_edges_ended =
+                self.run.nodes.get(target_row).ended_edges == section.incoming(target);
+            if all_edges_ended && self.may_proceed(target_row) {
+                let join = self.evaluate_join(target_row);
+                if self.apply_join(target_row, join, rest).is_break() {
                     return;
                 }
-                self.units += 1;
             }
 
-            if is_last {
-                return;
+            if let Some(rest) = rest {
+                self.count_visit(next);
+                if self.units >= unit_limit {
+                    return self.run.agenda.push(rest);
+                }
             }
-            self.units += u32::from(edge.is_multiple_of(self.ruleset.edges_per_unit));
-            if self.units >= unit_limit {
-                self.run
-                    .agenda
-                    .push(AgendaItem::EndEdges { node: row, edge });
-                return;
-            }
+        }
+    }
+
+    /// Ends one edge: its target inherits the values of the source, and records how that ended.
+    fn deliver_edge(&mut self, source: &EndedNode, kind: EdgeKind, target_row: u32) {
+        self.extend_view(target_row, &source.view);
+        source.deliver(self.run.nodes.get_mut(target_row), kind);
+    }
+
+    /// Fails a frame as soon as one edge into its `fail` node is taken. `fail_fast` must not wait
+    /// for the other edges, because they come from the very steps that it should stop.
+    fn fail_fast_if_reached(&mut self, fail_row: u32) {
+        let node = self.run.nodes.get(fail_row);
+        if node.flags.has(NodeFlags::EDGE_TAKEN) && self.run.graph.has_fail_fast {
+            self.mark_failing(node.frame);
         }
     }
 
@@ -118,48 +115,47 @@ impl RunTurn<'_> {
     /// Replays the edges from all other ended nodes of the frame into the restarted `rows`.
     pub(super) fn replay_edges(&mut self, frame: u32, rows: &BTreeSet<u32>) {
         let graph = self.run.graph.clone();
-        let row = self.run.frames.get(frame);
-        let first = row.first_row;
-        let section = graph.graph.section(row.section);
-        for no in section.nodes().filter(|no| !rows.contains(&(first + no.0))) {
-            if !self.run.nodes.get(first + no.0).status.has_ended() {
+        let section = graph.graph.section(self.run.frames.get(frame).section);
+        for no in section.nodes() {
+            let source_row = self.run.frames.get(frame).row(no);
+            if rows.contains(&source_row) || !self.run.nodes.get(source_row).status.has_ended() {
                 continue;
             }
 
-            let edges = section.edges(no).iter();
-            for (kind, target) in edges.filter(|(_, target)| rows.contains(&(first + target.0))) {
-                let source = self.ended_node(first + no.0);
-                self.extend_view(first + target.0, &source.view);
-                source.deliver(self.run.nodes.get_mut(first + target.0), kind);
+            for (kind, target) in section.edges(no).iter() {
+                let target_row = self.run.frames.get(frame).row(target);
+                if rows.contains(&target_row) {
+                    let source = self.ended_node(source_row);
+                    self.deliver_edge(&source, kind, target_row);
+                }
             }
         }
     }
 
     /// Evaluates the join of a node once all of its edges have ended.
     fn evaluate_join(&self, row: u32) -> JoinResult {
-        // A finalizer, or a condition that reads the states of steps, may want to run precisely
-        // because a predecessor failed. So the condition decides, not the edges.
-        let overrides_join = self.run.condition(row).is_some_and(|condition| {
-            !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
-        });
-        if overrides_join {
+        if self.condition_overrides_join(row) {
             JoinResult::Run
         } else {
             self.run.nodes.get(row).join_result()
         }
     }
 
+    /// Whether the node's condition decides if it runs, whatever its edges say. A finalizer, or a
+    /// condition that reads the states of steps, may want to run because a predecessor failed.
+    pub(super) fn condition_overrides_join(&self, row: u32) -> bool {
+        self.run.condition(row).is_some_and(|condition| {
+            !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
+        })
+    }
+
     /// The kind of edge, if any, along which an ended node propagates [`NodeFlags::IN_HANDLER`].
     fn handler_edge(&self, row: u32) -> Option<EdgeKind> {
         let node = self.run.nodes.get(row);
-        let is_halted = self
-            .run
-            .frames
-            .get(node.frame)
-            .flags
-            .has(FrameFlags::STOPPED);
+        let is_halted = self.run.frames.get(node.frame).is_halted();
         let is_in_handler = node.flags.has(NodeFlags::IN_HANDLER);
         match node.status {
+            // A failure starts a new handler only until `fail_fast` has halted the frame.
             NodeStatus::Failed if !is_halted || is_in_handler => Some(EdgeKind::OnFailure),
             NodeStatus::Succeeded if is_in_handler => Some(EdgeKind::Next),
             _ if is_in_handler && node.end_reason.is_bypassed() => Some(EdgeKind::Next),
@@ -167,13 +163,40 @@ impl RunTurn<'_> {
         }
     }
 
-    fn apply_join(&mut self, row: u32, join: JoinResult) {
+    /// Runs or skips a node that a scan has reached, and returns whether the scan can go on.
+    /// `rest_of_scan` is the agenda item that resumes the scan, if anything is left to visit.
+    pub(super) fn apply_join(
+        &mut self,
+        row: u32,
+        join: JoinResult,
+        rest_of_scan: Option<AgendaItem>,
+    ) -> ControlFlow<()> {
+        if matches!(join, JoinResult::Run) && self.only_enqueues(row) {
+            self.run_node(row);
+            self.units += 1;
+            return ControlFlow::Continue(());
+        }
+
+        // The node may end at once and push agenda items. The scan waits beneath them, so that the
+        // graph is walked depth first and the agenda stays as short as the longest path.
+        self.run.agenda.extend(rest_of_scan);
         match join {
             JoinResult::Run => self.run_node(row),
-            JoinResult::Skip(reason, cause) => {
-                self.end_node(row, NodeStatus::Skipped, reason, cause)
+            JoinResult::NotReached => {
+                self.end_node(row, NodeStatus::Skipped, EndReason::NotReached)
+            }
+            JoinResult::Skip { reason, cause } => {
+                self.end_node_with_cause(row, NodeStatus::Skipped, reason, cause);
             }
         }
+        ControlFlow::Break(())
+    }
+
+    /// Whether the node is a task that goes straight into a queue when it runs.
+    fn only_enqueues(&self, row: u32) -> bool {
+        self.run.is_plain_task(self.run.kind(row))
+            && self.run.condition(row).is_none()
+            && self.reusable_record(row).is_none()
     }
 
     /// Starts a node whose join decided that it runs.
@@ -182,7 +205,8 @@ impl RunTurn<'_> {
             return self.reuse(row, &record);
         }
 
-        // A composite of a retried run may contain results to reuse.
+        // A retried run keeps its earlier results even if it is stopped. To reach them, it still
+        // starts composites and the other nodes that neither execute nor wait.
         let may_reuse = self.run.may_reuse_results()
             && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Wait(_));
         if self.is_stopped(row) && !may_reuse {
@@ -190,7 +214,7 @@ impl RunTurn<'_> {
                 Some(_) => NodeStatus::Cancelled,
                 None => NodeStatus::Skipped,
             };
-            return self.end_node(row, status, self.stop_reason(), NONE);
+            return self.end_node(row, status, self.stop_reason());
         }
         self.check_condition(row);
     }
@@ -200,7 +224,7 @@ impl RunTurn<'_> {
         self.units += self.run.binding_units(row, self.ruleset);
         if let Err(error) = self.run.check_binding(row) {
             self.record_reason(row, error.to_string().into());
-            return self.end_node(row, NodeStatus::Failed, EndReason::BindError, NONE);
+            return self.end_node(row, NodeStatus::Failed, EndReason::BindError);
         }
         if self.run.stop.is_some() {
             self.set_finalizer_timer(row);
@@ -213,11 +237,11 @@ impl RunTurn<'_> {
             }
             NodeKind::Wait(wait) => self.start_wait(row, wait),
             NodeKind::Stub | NodeKind::Success => {
-                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal);
             }
             NodeKind::Fail => {
                 self.mark_failing(self.run.nodes.get(row).frame);
-                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal);
             }
             NodeKind::Composite(composite) => self.start_group(row, composite),
         }
@@ -259,7 +283,8 @@ impl EndedNode {
 }
 
 impl NodeRow {
-    /// Records how the source of one incoming edge ended.
+    /// Records how the source of one incoming edge ended. While a node waits for edges, its
+    /// `back_link` is the node to name as the cause if it is skipped, or `NONE`.
     fn record_edge(&mut self, kind: EdgeKind, source: &EndedNode) {
         match (kind, source.state) {
             (EdgeKind::Next | EdgeKind::Needs, StepState::Succeeded)
@@ -270,11 +295,16 @@ impl NodeRow {
         }
 
         if kind == EdgeKind::Needs && source.state != StepState::Succeeded {
-            self.flags.set(NodeFlags::NEEDS_UNMET);
-            // `back_link` names the cause of the skip, and a failure takes precedence.
-            if !self.flags.has(NodeFlags::UPSTREAM_FAILED) {
-                self.back_link = self.back_link.min(source.no.0);
-            }
+            self.record_unmet_need(source.no);
+        }
+    }
+
+    /// Keeps the unmet need that was declared first, unless a failure is already the cause.
+    fn record_unmet_need(&mut self, needed: NodeNo) {
+        self.flags.set(NodeFlags::NEEDS_UNMET);
+        let is_first = self.back_link == NONE || needed.0 < self.back_link;
+        if is_first && !self.flags.has(NodeFlags::UPSTREAM_FAILED) {
+            self.back_link = needed.0;
         }
     }
 
@@ -291,11 +321,17 @@ impl NodeRow {
         if self.flags.has(NodeFlags::EDGE_TAKEN) && !has_unmet_needs {
             JoinResult::Run
         } else if self.flags.has(NodeFlags::UPSTREAM_FAILED) {
-            JoinResult::Skip(EndReason::UpstreamFailed, self.back_link)
+            JoinResult::Skip {
+                reason: EndReason::UpstreamFailed,
+                cause: self.back_link,
+            }
         } else if has_unmet_needs {
-            JoinResult::Skip(EndReason::UpstreamSkipped, self.back_link)
+            JoinResult::Skip {
+                reason: EndReason::UpstreamSkipped,
+                cause: self.back_link,
+            }
         } else {
-            JoinResult::Skip(EndReason::NotReached, NONE)
+            JoinResult::NotReached
         }
     }
 }

@@ -23,12 +23,13 @@ const CHECKPOINT_CRASH_FACTOR: u32 = 20;
 /// How a lease ended without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseExpiry<'a> {
-    /// The worker returned the lease and is not running it. `started`: the process had started and
-    /// was lost. `is_crash`: the trial may have caused that. `backs_off`: the trial backs off, because
-    /// the worker would immediately return it again.
+    /// The worker returned the lease and is not running it.
     Returned {
+        /// The process had started, and was lost.
         started: bool,
+        /// The trial itself may have caused the loss.
         is_crash: bool,
+        /// The trial has to wait, because the worker would immediately return it again.
         backs_off: bool,
     },
     /// The worker could not stage the trial, for this reason.
@@ -81,7 +82,7 @@ impl RunTurn<'_> {
         let row = lease.node;
         self.run.leases -= 1;
         self.touch();
-        let next = self.after_expiry(lease, expiry);
+        let next = self.count_expiry(lease, expiry);
         if expiry.had_started() {
             let status = match next {
                 AfterExpiry::End(_, EndReason::OutcomeUnknown) => AttemptStatus::Unknown,
@@ -98,13 +99,14 @@ impl RunTurn<'_> {
             AfterExpiry::Backoff(wait) => self.back_off(row, wait),
             AfterExpiry::End(status, reason) => {
                 self.leases.remove(fence);
-                self.end_node(row, status, reason, NONE);
+                self.end_node(row, status, reason);
             }
         }
         self.end_if_timed_out(row);
     }
 
-    fn after_expiry(&mut self, lease: &LeaseRow, expiry: LeaseExpiry<'_>) -> AfterExpiry {
+    /// Counts a crash or a staging failure against the node, and returns its next state.
+    fn count_expiry(&mut self, lease: &LeaseRow, expiry: LeaseExpiry<'_>) -> AfterExpiry {
         let row = lease.node;
         let task = self.task(row);
         let guarantees = task.map(|task| task.guarantees).unwrap_or_default();
@@ -180,28 +182,32 @@ impl RunTurn<'_> {
             })),
             usage: None,
         };
-        // Count the consecutive losses under this attempt number, newest first.
-        let last = node.last_trial;
-        let mut previous = 0;
-        let mut count = 0;
-        let mut index = last;
-        while index != NONE && count < self.ruleset.lost_attempts {
-            let trial = self.run.trials.get(index);
-            if (trial.number, trial.status) != (lost.number, AttemptStatus::Lost) {
-                break;
-            }
-            count += 1;
-            if count == 1 {
-                previous = trial.previous;
-            }
-            index = trial.previous;
-        }
 
-        if count == self.ruleset.lost_attempts {
-            *self.run.trials.get_mut(last) = TrialRow { previous, ..lost };
+        if self.has_max_lost_attempts(row, lost.number) {
+            let newest = self.run.trials.get_mut(node.last_trial);
+            *newest = TrialRow {
+                previous: newest.previous,
+                ..lost
+            };
         } else {
             self.add_trial(row, lost);
         }
+    }
+
+    /// Whether the newest `lost_attempts` trials of the node are all losses of attempt `number`.
+    fn has_max_lost_attempts(&self, row: u32, number: u8) -> bool {
+        let mut index = self.run.nodes.get(row).last_trial;
+        for _ in 0..self.ruleset.lost_attempts {
+            if index == NONE {
+                return false;
+            }
+            let trial = self.run.trials.get(index);
+            if trial.number != number || trial.status != AttemptStatus::Lost {
+                return false;
+            }
+            index = trial.previous;
+        }
+        true
     }
 
     /// The worker that held the expired lease is back and still runs the trial.

@@ -3,6 +3,9 @@
 //! For example, if three map items return `score` as 1, 2 and 3, the steps after the map see `[1,
 //! 2, 3]`, in item order whichever ended first. A map with a reducer merges twice: once to build
 //! the reducer's lists, and again to take its results.
+//!
+//! Only values with [`OutputSource::File`], which steps write to `$DAGMAR_OUTPUT`, become lists.
+//! The source of a value is part of its rank; see [`rank_of`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,27 +43,28 @@ impl RunTurn<'_> {
         let row = self.run.groups.get(group);
         let node = row.node;
         let composite = graph.graph.composite(row.composite);
-        let mut names = self.take_merged_values(group, makes_lists);
+        let mut values = self.take_merged_values(group, makes_lists);
 
         let failures_as = composite
             .allowance()
             .map(|allowance| Arc::from(allowance.failures_as.as_str()));
         // This name is reserved for the map's own list of failed items, which is added below.
         if let Some(name) = &failures_as {
-            names.remove::<Arc<str>>(name);
+            values.remove::<Arc<str>>(name);
         }
 
-        let is_reduced = makes_lists && composite.reducer().is_some();
+        let feeds_reducer = makes_lists && composite.reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
         let mut outputs = ValueView::default();
-        for (name, merged) in names {
-            let (source, value) = merged.finish(makes_lists, is_reduced);
+        for (name, merged) in values {
+            let (source, value) = merged.finish(makes_lists, feeds_reducer);
             outputs = outputs.with(&name, rank_of(rank, source), value);
         }
 
-        if is_reduced {
+        if feeds_reducer {
             let inputs = reducer_inputs(&graph.graph, &outputs);
+            // Without a list to reduce, the reducer does not run.
             if !list_names(&inputs).is_empty() {
                 return self.reduce(group, &outputs, inputs);
             }
@@ -112,14 +116,14 @@ impl RunTurn<'_> {
             Vec::new()
         };
 
-        let mut names = std::mem::take(&mut self.run.groups.get_mut(group).merge.names);
+        let mut values = std::mem::take(&mut self.run.groups.get_mut(group).merge.names);
         self.charge(footprint::ENTRY * declared.len() as u64);
         for name in declared {
-            let merged = names.entry(name).or_insert_with(MergedValue::empty_list);
+            let merged = values.entry(name).or_insert_with(MergedValue::empty_list);
             // The value has the same type regardless of which items ran.
             merged.is_list = true;
         }
-        names
+        values
     }
 
     /// The names that become lists even if no item of the map writes them.
@@ -131,6 +135,7 @@ impl RunTurn<'_> {
     /// Opens one more frame, in which the reducer gets the lists. Its results replace them.
     fn reduce(&mut self, group: u32, lists: &ValueView, inputs: ValueView) {
         let row = self.run.groups.get_mut(group);
+        // The second merge starts from these values, so those that the reducer does not write stay.
         lists.for_each(&mut |name, rank, value| {
             let is_list = output_source_of(rank) == OutputSource::File;
             let merged = MergedValue {
@@ -171,7 +176,8 @@ fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
     inputs
 }
 
-/// The names under which merged values have lists with at least one item.
+/// The names of the lists among the inputs of a reducer. None of them is empty, because
+/// [`MergedValue::finish`] has turned the empty ones into null.
 pub(crate) fn list_names(merged: &ValueView) -> Vec<Arc<str>> {
     let mut names = Vec::new();
     merged.for_each(&mut |name, rank, value| {
@@ -198,7 +204,8 @@ impl GroupRow {
         Value::from_raw_json(format!("[{entries}]"))
     }
 
-    /// Returns the footprint of what it has copied.
+    /// Merges the result of the next range of frames, and returns the number of bytes copied. A
+    /// range with a result has exactly one frame.
     fn merge_next(&mut self, makes_lists: bool) -> u64 {
         // The frames of a conditional start at the chosen branch, not at 0.
         let item = self.merge.next.max(self.first);
@@ -219,9 +226,10 @@ impl GroupRow {
         result.for_each(&mut |name, rank, value| {
             let value = &artifact::nest(name, value, &[item, rank]);
             if makes_lists {
-                // A list exists twice when it becomes a value.
+                // The item is copied into `values` now, and again when that text becomes a `Value`.
                 copied += 2 * (value.raw_json().len() + ", ".len());
             } else if OutputKind::File.matches(name) {
+                // `nest` has made a new value for the artifact.
                 copied += value.raw_json().len();
             }
 
@@ -234,10 +242,10 @@ impl GroupRow {
                     last: value.clone(),
                     is_list: false,
                 });
-            if makes_lists && !merged.values.is_empty() {
-                merged.values.push_str(", ");
-            }
             if makes_lists {
+                if !merged.values.is_empty() {
+                    merged.values.push_str(", ");
+                }
                 merged.values.push_str(value.raw_json());
             }
             merged.last = value.clone();
@@ -258,19 +266,20 @@ impl MergedValue {
     }
 
     /// The merged value. Reducing an empty list gives null.
-    fn finish(mut self, makes_lists: bool, is_reduced: bool) -> (OutputSource, Value) {
-        match (self.is_list, makes_lists) {
-            (true, true) if is_reduced && self.values.is_empty() => {
-                (OutputSource::File, Value::from_raw_json("null"))
-            }
-            (true, true) => {
-                self.values.insert(0, '[');
-                self.values.push(']');
-                (OutputSource::File, Value::from_raw_json(self.values))
-            }
-            // An enclosing map still turns it into a list.
-            (true, false) => (OutputSource::File, self.last),
-            (false, _) => (OutputSource::Variable, self.last),
+    fn finish(mut self, makes_lists: bool, feeds_reducer: bool) -> (OutputSource, Value) {
+        if !self.is_list {
+            return (OutputSource::Variable, self.last);
         }
+        let value = if !makes_lists {
+            // The value keeps its source, so an enclosing map still turns it into a list.
+            self.last
+        } else if feeds_reducer && self.values.is_empty() {
+            Value::from_raw_json("null")
+        } else {
+            self.values.insert(0, '[');
+            self.values.push(']');
+            Value::from_raw_json(self.values)
+        };
+        (OutputSource::File, value)
     }
 }

@@ -5,6 +5,10 @@
 //! process it. A turn is measured in *units* of work rather than in time, so all replicas stop at
 //! the same point.
 //!
+//! A *scan* is an agenda item that visits many edges, nodes or frames. To pause, it pushes a copy of
+//! itself with the position at which it continues. It pauses when its turn is over, and before it
+//! does something that pushes further items, so that those are processed first.
+//!
 //! Most arguments are row numbers in the run: `row` is a node, `frame` an instance of a section
 //! (such as one map item), and `group` a started composite with its frames.
 
@@ -35,7 +39,7 @@ use crate::ruleset::Ruleset;
 use crate::state::budget::NamespaceUsage;
 use crate::state::lease::Leases;
 use crate::state::lost_process::LostProcesses;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NONE};
 use crate::state::per_namespace::PerNamespace;
 use crate::state::run::{AgendaItem, RunRow};
 use crate::state::staging::Staging;
@@ -60,11 +64,13 @@ pub(crate) struct RunTurn<'a> {
     pub leases: &'a mut Leases,
     pub lost_processes: &'a LostProcesses,
     pub ready_sequence: &'a mut u64,
+    /// The slots of the runs whose queues or leases have changed in this entry.
     pub touched: &'a mut Vec<u32>,
     pub out: &'a mut ApplyOutput,
     pub entry: EntryContext,
     /// Capacity of all workers in milli-CPUs.
     pub capacity: u64,
+    /// The units of work done so far. The turn is over once they reach its `unit_limit`.
     pub units: u32,
 }
 
@@ -100,39 +106,34 @@ impl RunTurn<'_> {
         }
     }
 
+    /// Accounts for the `nth` edge, node or frame that a scan visits, counting from 1. A visit is
+    /// cheap, so `edges_per_unit` of them make one unit.
+    fn count_visit(&mut self, nth: u32) {
+        self.units += u32::from(nth.is_multiple_of(self.ruleset.edges_per_unit));
+    }
+
     /// Stops the run: ends nodes that wait for a worker or a timer, and cancels running ones.
-    fn sweep(&mut self, mut row: u32, unit_limit: u32) {
-        let mut scanned = 0;
-        while (row as usize) < self.run.nodes.len() {
-            if scanned >= self.ruleset.edges_per_unit {
-                scanned = 0;
-                self.units += 1;
+    fn sweep(&mut self, from: u32, unit_limit: u32) {
+        for row in from..self.run.nodes.len() as u32 {
+            if row > from {
+                self.count_visit(row - from);
             }
             if self.units >= unit_limit {
                 self.run.agenda.push(AgendaItem::Sweep { row });
                 return;
             }
 
-            scanned += 1;
             let node = self.run.nodes.get(row);
-            let is_open = !self.run.frames.get(node.frame).is_free();
-            let is_waiting = match node.status {
-                NodeStatus::Ready => true,
-                NodeStatus::Waiting => {
-                    node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
-                }
-                _ => false,
-            };
-
-            let is_active = is_open && (is_waiting || node.status == NodeStatus::Leased);
-            row += 1;
-            if is_active && self.runs_after_stop(row - 1) {
-                self.set_finalizer_timer(row - 1);
-            } else if is_active {
+            if self.run.frames.get(node.frame).is_free() || !node.is_in_progress() {
+                continue;
+            }
+            if self.runs_after_stop(row) {
+                self.set_finalizer_timer(row);
+            } else {
                 // Ending a node adds agenda items, which must be done before the sweep continues.
                 self.units += 1;
-                self.run.agenda.push(AgendaItem::Sweep { row });
-                return self.stop_node(row - 1);
+                self.run.agenda.push(AgendaItem::Sweep { row: row + 1 });
+                return self.stop_node(row);
             }
         }
 

@@ -23,7 +23,19 @@ use crate::state::trial::{TrialDetails, TrialRow};
 
 impl RunTurn<'_> {
     /// Ends the node. The consequences go on the agenda.
-    pub fn end_node(&mut self, row: u32, status: NodeStatus, reason: EndReason, cause: u32) {
+    pub fn end_node(&mut self, row: u32, status: NodeStatus, reason: EndReason) {
+        self.end_node_with_cause(row, status, reason, NONE);
+    }
+
+    /// Like [`RunTurn::end_node`]. `cause` is the number of the node in the same section because of
+    /// which this one is skipped, or `NONE`.
+    pub(super) fn end_node_with_cause(
+        &mut self,
+        row: u32,
+        status: NodeStatus,
+        reason: EndReason,
+        cause: u32,
+    ) {
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = status;
@@ -32,17 +44,9 @@ impl RunTurn<'_> {
         node.at = self.entry.index.0;
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
-        let has_error = matches!(
-            reason,
-            EndReason::ConditionError
-                | EndReason::SectionError
-                | EndReason::ItemsError
-                | EndReason::BindError
-                | EndReason::WaitEnded
-        );
-        // Frames that end alike share one record, which cannot hold trials, nested frames or
-        // errors.
-        let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
+        // Frames that end alike share one record, which cannot hold trials, nested frames (to
+        // which a composite links) or the text of a reason.
+        let needs_own_record = node.last_trial != NONE || node.link != NONE || reason.has_text();
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);
         frame.remaining_nodes -= 1;
@@ -79,7 +83,7 @@ impl RunTurn<'_> {
     }
 
     /// Records the outcome of the node's latest lease, which was already removed from the table.
-    /// `memory_increase`: its trial ran out of memory, and another one can have more.
+    /// `memory_increase` is given if the trial ran out of memory, and another one can have more.
     pub fn record_outcome(
         &mut self,
         lease: &LeaseRow,
@@ -140,12 +144,8 @@ impl RunTurn<'_> {
 
         match ending {
             _ if is_unanswered => self.poll_again(row),
-            TrialStatus::Succeeded => {
-                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE)
-            }
-            TrialStatus::Cancelled => {
-                self.end_node(row, NodeStatus::Cancelled, EndReason::Normal, NONE)
-            }
+            TrialStatus::Succeeded => self.end_node(row, NodeStatus::Succeeded, EndReason::Normal),
+            TrialStatus::Cancelled => self.end_node(row, NodeStatus::Cancelled, EndReason::Normal),
             TrialStatus::Failed(reason) => match memory_increase {
                 Some(memory_increase) => self.retry_with_more_memory(row, memory_increase, worker),
                 None => self.on_attempt_failed(row, reason, worker),
@@ -167,8 +167,8 @@ impl RunTurn<'_> {
     /// The items of a large map often have no details but the name of their environment, so equal
     /// ones share their memory.
     fn share_details(&self, details: TrialDetails) -> Arc<TrialDetails> {
-        if let Some(row) = self.run.trials.len().checked_sub(1)
-            && let Some(last) = &self.run.trials.get(row as u32).details
+        if let Some(trial) = self.run.trials.last()
+            && let Some(last) = &trial.details
             && **last == details
         {
             return last.clone();
@@ -198,7 +198,8 @@ impl RunTurn<'_> {
     pub fn stop_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         match node.status {
-            // Unopened items may have results to reuse, so they are still opened.
+            // A `Leased` node with a link is a running composite. In a retry, its unopened items may
+            // have results to reuse, so they are still opened.
             NodeStatus::Leased if node.link != NONE && self.run.may_reuse_results() => {}
             NodeStatus::Leased if node.link != NONE => {
                 let group = node.link;
@@ -223,10 +224,10 @@ impl RunTurn<'_> {
         let fence = Fence(self.run.nodes.get(row).fence);
         self.stop_waiting(row);
         self.leases.remove(fence);
-        self.end_node(row, status, reason, NONE);
+        self.end_node(row, status, reason);
     }
 
-    /// Takes the node out of its queue or cancels its backoff.
+    /// Takes the node out of its queue, cancels its backoff, or withdraws its decision request.
     pub(super) fn stop_waiting(&mut self, row: u32) {
         let node = self.run.nodes.get_mut(row);
         if node.status == NodeStatus::Ready {
@@ -245,8 +246,6 @@ impl RunTurn<'_> {
     }
 
     /// Builds a view of the node's outputs without those that no other step sees, such as metrics.
-    /// The lowest bit of a rank says how the value was written: 1 if the items of a map turn it
-    /// into a list.
     pub(super) fn output_view(&self, row: u32, outputs: &[OutputValue]) -> ValueView {
         let (section, no) = self.run.locate(row);
         let rank = self.run.rank(section, no);
@@ -265,7 +264,8 @@ impl RunTurn<'_> {
     /// Adds the outputs of a succeeded node to its own view and to the result of its frame.
     pub fn publish_outputs(&mut self, row: u32, output_view: ValueView) {
         let frame = self.run.nodes.get(row).frame;
-        // The result of the frame keeps no earlier version, so it grows only by these entries.
+        // The entries are charged once for `output_view`, and once more for their copy in the
+        // frame's result. An empty result needs no copy, since it can share `output_view`.
         let copies = if self.run.frames.get(frame).result.is_empty() {
             1
         } else {

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Composite, NodeKind};
-use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 use dagmar_common::step_path::format_step_path;
@@ -61,56 +60,52 @@ pub(crate) enum RestartError {
 impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
     pub fn restart_target(&self, path: &str) -> Result<RestartTarget, RestartError> {
-        let mut section = SectionNo(0);
-        let mut first = self.frames.get(0).first_row;
-        // A path alternates between node names and frame keys, as in `each.3.fit`. Descend through
-        // the open frames until a node or an item has ended.
+        // A path alternates between node names and frame keys, as in `each.3.fit`. Descend from the
+        // root frame through the open frames, until a node or an item has ended.
+        let mut frame = self.frames.get(0);
         let mut segments = path.split('.');
-        loop {
-            let name = segments.next().ok_or(RestartError::NotEnded)?;
-            let no = self
-                .graph
-                .graph
-                .section(section)
-                .find(name)
-                .ok_or(RestartError::NotFound)?;
-            let node = self.nodes.get(first + no.0);
+        while let Some(name) = segments.next() {
+            let section = self.graph.graph.section(frame.section);
+            let row = frame.row(section.find(name).ok_or(RestartError::NotFound)?);
             let key = match segments.next() {
-                Some(key) if !node.status.has_ended() => key,
-                _ => return Ok(RestartTarget::Step(first + no.0)),
+                Some(key) if !self.nodes.get(row).status.has_ended() => key,
+                _ => return Ok(RestartTarget::Step(row)),
             };
-            if self.composite_at(first + no.0).is_none() || node.link == NONE {
+
+            let group = self.started_group(row).ok_or(RestartError::NotFound)?;
+            let item = self
+                .item_with_key(group, key)
+                .ok_or(RestartError::NotFound)?;
+            let is_open_item =
+                |other: &&FrameRow| !other.is_free() && other.group == group && other.item == item;
+            if let Some(open) = self.frames.iter().find(is_open_item) {
+                frame = open;
+            } else if self.groups.get(group).range_starting_at(item).is_some() {
+                return Ok(RestartTarget::Item { group, item });
+            } else {
                 return Err(RestartError::NotFound);
             }
-
-            let group = self.groups.get(node.link);
-            let composite = self.composite(group);
-            let frames = composite.frames_with_key(key);
-
-            // A composite runs only one of the sections that were generated for it.
-            let frame = frames
-                .iter()
-                .find(|(_, body)| !composite.is_dynamic() || *body == group.body);
-            let (item, _) = frame.ok_or(RestartError::NotFound)?;
-            let is_match = |frame: &&FrameRow| {
-                !frame.is_free() && frame.group == node.link && frame.item == *item
-            };
-            match self.frames.iter().find(is_match) {
-                Some(frame) => {
-                    section = frame.section;
-                    first = frame.first_row;
-                }
-                None if group.range_starting_at(*item).is_none() => {
-                    return Err(RestartError::NotFound);
-                }
-                None => {
-                    return Ok(RestartTarget::Item {
-                        group: node.link,
-                        item: *item,
-                    });
-                }
-            }
         }
+        // The path names a frame that is still open.
+        Err(RestartError::NotEnded)
+    }
+
+    /// The number of the group's frame that has this key in paths.
+    fn item_with_key(&self, group: u32, key: &str) -> Option<u32> {
+        let group = self.groups.get(group);
+        let composite = self.composite(group);
+        // All sections that were generated for a composite share a key, but a group runs only one.
+        let (item, _) = composite
+            .frames_with_key(key)
+            .into_iter()
+            .find(|(_, body)| !composite.is_dynamic() || *body == group.body)?;
+        Some(item)
+    }
+
+    /// The group of the node at `row`, if it is a composite that has started.
+    fn started_group(&self, row: u32) -> Option<u32> {
+        let link = self.nodes.get(row).link;
+        (matches!(self.kind(row), NodeKind::Composite(_)) && link != NONE).then_some(link)
     }
 
     /// Checks that a part with at most `max_steps` steps can be restarted.
@@ -131,7 +126,8 @@ impl RunRow {
             RestartTarget::Item { group, item } => self.check_item(group, item)?,
         };
 
-        // A cancel opens all items but not the composites in them, whose results would be lost.
+        // The restarted part gets its earlier results back only as its steps are reached again. If
+        // the run were cancelled before that, the results inside nested composites could be lost.
         if counts.succeeded > 0 && self.has_nested_composites(target) {
             return Err(RestartError::NestedResults);
         }
@@ -148,7 +144,7 @@ impl RunRow {
         let bodies = match target {
             RestartTarget::Item { group, item } => vec![self.body(self.groups.get(group), item)],
             RestartTarget::Step(row) => match self.composite_at(row) {
-                // The body was generated by a step.
+                // A step generates the body, so it may contain anything.
                 Some(composite) if composite.is_dynamic() => return true,
                 composite => composite.map_or_else(Vec::new, Composite::sections),
             },
@@ -182,14 +178,14 @@ impl RunRow {
             return Err(RestartError::DownstreamStarted { path });
         }
 
-        let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
-        let group = has_frames.then(|| self.groups.get(node.link));
-        match group {
-            Some(group) if !group.outputs.is_empty() => Err(RestartError::OutputsPublished),
-            group => Ok(group.map_or_else(NodeCounts::default, |group| group.counts)),
+        match self.started_group(row).map(|group| self.groups.get(group)) {
+            None => Ok(NodeCounts::default()),
+            Some(group) if group.outputs.is_empty() => Ok(group.counts),
+            Some(_) => Err(RestartError::OutputsPublished),
         }
     }
 
+    /// Checks that the ended item can be restarted, and returns the counts of its steps.
     fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, RestartError> {
         let row = self.groups.get(group);
         let has_own_record = row
@@ -209,13 +205,13 @@ impl RunRow {
     /// Whether a node has done anything that cannot be undone.
     fn has_started(&self, row: u32) -> bool {
         let node = self.nodes.get(row);
-        let waiting_flags = NodeFlags(NodeFlags::BACKOFF.0 | NodeFlags::DECIDING.0);
         matches!(node.status, NodeStatus::Ready | NodeStatus::Leased)
-            || node.flags.has(waiting_flags)
+            || node.flags.has(NodeFlags::BACKOFF)
+            || node.flags.has(NodeFlags::DECIDING)
             || node.end_reason == EndReason::Reused
             || node.end_reason == EndReason::WaitEnded
-            || node.fence != 0
-            || (matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE)
+            || node.was_ever_leased()
+            || self.started_group(row).is_some()
     }
 
     /// The node at `row` and all rows downstream of it.
@@ -268,10 +264,16 @@ impl RunTurn<'_> {
     fn restart_step(&mut self, row: u32) {
         let frame = self.run.nodes.get(row).frame;
         let downstream = self.run.downstream(row);
-        for row in downstream.iter() {
+        for row in &downstream {
             self.reset_node(*row);
         }
+        self.clear_failure_if_resolved(frame);
+        // The reset also erased the edges from nodes that stay ended, and will not end again.
+        self.replay_edges(frame, &downstream);
+        self.run_node(row);
+    }
 
+    fn clear_failure_if_resolved(&mut self, frame: u32) {
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
         // The frame stays failed if another step, which is not being retried, also fails it.
@@ -291,18 +293,14 @@ impl RunTurn<'_> {
                 self.run.groups.get_mut(group).failing_items.remove(&item);
             }
         }
-        // The reset also erased the edges from nodes that stay ended, and will not end again.
-        self.replay_edges(frame, &downstream);
-        self.run_node(row);
     }
 
     /// Resets a node as if none of its predecessors had ended.
     fn reset_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         let old_status = node.status;
-        let link = node.link;
         let frame = node.frame;
-        let is_composite = matches!(self.run.kind(row), NodeKind::Composite(_));
+        let own_group = self.run.started_group(row);
         *self.run.nodes.get_mut(row) = NodeRow::new(frame);
         if !old_status.has_ended() {
             return;
@@ -313,8 +311,8 @@ impl RunTurn<'_> {
         frame_row.remaining_nodes += 1;
         frame_row.remaining_steps += u32::from(is_counted);
         let group = frame_row.group;
-        if is_composite && link != NONE {
-            let nested_counts = self.run.groups.get(link).counts;
+        if let Some(own_group) = own_group {
+            let nested_counts = self.run.groups.get(own_group).counts;
             self.update_counts(group, |counts| *counts -= nested_counts);
         }
         self.report_status(row, old_status, NodeStatus::Waiting);

@@ -30,6 +30,7 @@ impl RunTurn<'_> {
             NodeKind::Wait(wait) if !self.run.graph.graph.wait(wait).is_approval() => {
                 NodeStatus::has_ended
             }
+            // An approval that was not granted is requested again.
             NodeKind::Wait(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };
@@ -60,11 +61,12 @@ impl RunTurn<'_> {
         row.index_range(first, index);
         row.next += count;
         row.ended += count;
-        let labels = u64::from(cursor - row.cursor);
+        // The text of each item labels its record in the run log.
+        let label_bytes = u64::from(cursor - row.cursor);
         row.cursor = cursor;
 
         let record = self.run.graph.frame_costs(body).record;
-        self.charge(footprint::RANGE + record + labels);
+        self.charge(footprint::RANGE + record + label_bytes);
 
         let steps = self.run.graph.step_counts[body.0 as usize] * u64::from(count);
         self.update_counts(group, |counts| {
@@ -88,7 +90,8 @@ impl RunTurn<'_> {
         }
 
         let repeated = imported.range_containing(&self.run.composite_path(group), row.next)?;
-        // A range says that all steps have succeeded, but not that the items have.
+        // All steps in an imported range have succeeded. An item can still have failed by reaching
+        // `fail`, which only opening it reveals.
         if may_fail_without_failed_step(self.run.graph.graph.section(row.body)) {
             return None;
         }
@@ -97,8 +100,7 @@ impl RunTurn<'_> {
         let list = row.items.raw_json();
         let mut cursor = row.cursor;
         for _ in 0..count {
-            let (.., next_cursor) = json_list::next(list, cursor)?;
-            cursor = next_cursor;
+            cursor = json_list::next(list, cursor)?.next_cursor;
         }
         Some(ReusableItems { count, cursor })
     }
@@ -145,10 +147,11 @@ impl RunTurn<'_> {
         } else {
             self.publish_files(row, &outputs);
         }
-        self.end_node(row, record.status, EndReason::Reused, NONE);
+        self.end_node(row, record.status, EndReason::Reused);
     }
 }
 
+/// Whether `fail` can be reached by another way than an `on_failure` edge.
 fn may_fail_without_failed_step(section: &Section) -> bool {
     let is_fail = |node| section.kind(node) == NodeKind::Fail;
     section.nodes().any(|node| {

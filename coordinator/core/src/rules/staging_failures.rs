@@ -23,17 +23,13 @@ const EIO: i32 = 5;
 const WAIT_GROWTH_FACTOR: u64 = 4;
 
 impl RunTurn<'_> {
-    /// Records a failed attempt; the next one is ready after `backoff`.
+    /// Makes the next trial prefer other workers than the one on which an attempt has failed. Its
+    /// wait for a busy one begins when the `backoff` is over.
     pub(super) fn avoid_after_failure(&mut self, row: u32, worker: WorkerNo, backoff: Span) {
-        self.avoid(
-            row,
-            worker,
-            Span(
-                backoff
-                    .0
-                    .saturating_add(self.ruleset.other_worker_timeout.0),
-            ),
-        );
+        let max_wait = backoff
+            .0
+            .saturating_add(self.ruleset.other_worker_timeout.0);
+        self.avoid(row, worker, Span(max_wait));
     }
 
     /// Backs off without spending an attempt, or fails the step after too many staging failures.
@@ -58,7 +54,8 @@ impl RunTurn<'_> {
         ))
     }
 
-    /// Makes the next trial prefer other workers, and wait for a busy one for `max_wait`.
+    /// Makes the next trial prefer other workers. If those are busy, it waits up to `max_wait` for
+    /// one of them before it accepts `worker` again.
     pub(super) fn avoid(&mut self, row: u32, worker: WorkerNo, max_wait: Span) {
         let avoidance = self.run.avoidances.entry(row).or_default();
         avoidance.workers.retain(|other| *other != worker);
@@ -66,6 +63,7 @@ impl RunTurn<'_> {
         avoidance.until = self.entry.now + max_wait;
     }
 
+    /// Records a failed attempt, so that users see why the step never started.
     fn add_staging_failure(&mut self, lease: &LeaseRow, last_lines: &str) {
         let node = self.run.nodes.get(lease.node);
         let details = TrialDetails {

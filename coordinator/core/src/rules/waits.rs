@@ -1,5 +1,8 @@
 //! Steps that hold no worker while they wait: for a user, a duration, a time or a child run, and
 //! tasks between their polls.
+//!
+//! A task with `poll` runs again and again until it succeeds. Each of its trials is a *poll*, and a
+//! nonzero exit code means "not yet".
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use dagmar_common::time::{Span, WallTime};
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NodeFlags};
 use crate::state::run::{ActiveWait, RunRow};
 use crate::state::timer::TimerEvent;
 
@@ -89,9 +92,10 @@ impl RunTurn<'_> {
         }
         self.request_decision(row);
 
-        // A time and a child are reported once they are known.
+        // Watchers learn of a wait once its end or its child run is known. So far, that is only
+        // true of a duration.
         if matches!(wait, Wait::Duration(_)) {
-            self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+            self.report_wait(row);
         }
     }
 
@@ -110,11 +114,11 @@ impl RunTurn<'_> {
     }
 
     /// Waits for a wall time. Its request stays pending, so each new leader sets the timer again:
-    /// log time stands still while there is none.
+    /// log time stands still while there is no leader.
     pub(super) fn wait_until(&mut self, row: u32, time: WallTime) {
         if time <= self.entry.wall {
             let reason = format!("waited until {}", time.rfc3339_seconds());
-            return self.end_wait(row, NodeStatus::Succeeded, reason);
+            return self.stop_and_finish_wait(row, NodeStatus::Succeeded, reason);
         }
         let is_new = self
             .run
@@ -123,8 +127,13 @@ impl RunTurn<'_> {
             .is_some_and(|wait| wait.ends_at.is_none());
         self.set_wait_timer(row, time.since(self.entry.wall));
         if is_new {
-            self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+            self.report_wait(row);
         }
+    }
+
+    /// Sends watchers an event, so that they notice what the node waits for. Its status stays.
+    pub(super) fn report_wait(&mut self, row: u32) {
+        self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
 
     fn set_wait_timer(&mut self, row: u32, span: Span) {
@@ -150,7 +159,7 @@ impl RunTurn<'_> {
         wait.timer = None;
         let time = wait.ends_at.unwrap_or_default();
         let (status, reason) = match self.run.wait_at(row) {
-            // The leader's wall clock may be behind the log's.
+            // The timer runs in log time. If the wall clock is behind, the wait continues.
             Some(Wait::Time(_)) => return self.wait_until(row, time),
             Some(Wait::Duration(span)) => (
                 NodeStatus::Succeeded,
@@ -164,13 +173,14 @@ impl RunTurn<'_> {
                 )
             }
             Some(Wait::Run { .. }) => return,
-            // The poll may still succeed before its worker stops it.
+            // The node is a polled task that has timed out. A running poll may still succeed before
+            // its worker stops it, so its outcome ends the node.
             None if self.run.nodes.get(row).status == NodeStatus::Leased => {
                 return self.cancel_trial(row);
             }
             None => return self.end_if_timed_out(row),
         };
-        self.end_wait(row, status, reason);
+        self.stop_and_finish_wait(row, status, reason);
     }
 
     /// The reason with which a polled task fails, once its timeout has passed.
@@ -184,18 +194,18 @@ impl RunTurn<'_> {
     /// Fails a polled task that is not running, if its timeout has passed.
     pub(super) fn end_if_timed_out(&mut self, row: u32) {
         if let Some(reason) = self.poll_timeout_reason(row) {
-            self.end_wait(row, NodeStatus::Failed, reason);
+            self.stop_and_finish_wait(row, NodeStatus::Failed, reason);
         }
     }
 
     /// Whether a trial was a poll that says "not yet", or one that its timeout has stopped.
     pub(super) fn is_unanswered_poll(&self, row: u32, status: TrialStatus) -> bool {
-        // A finalizer of a stopped run has one attempt.
-        let may_poll = self.run.stop.is_none() || self.is_stopped(row);
+        // A finalizer of a stopped run has one attempt, so its exit code is final.
+        let is_finalizer_after_stop = self.run.stop.is_some() && self.is_exempt_from_stop(row);
         self.run.poll_at(row).is_some()
             && match status {
                 TrialStatus::Failed(ExitReason::Code(code)) => {
-                    may_poll && !CANNOT_RUN.contains(&code)
+                    !is_finalizer_after_stop && !CANNOT_RUN.contains(&code)
                 }
                 TrialStatus::Failed(_) | TrialStatus::Cancelled => {
                     self.poll_timeout_reason(row).is_some()
@@ -207,7 +217,7 @@ impl RunTurn<'_> {
     /// Schedules the next poll, unless the step was stopped or has timed out.
     pub(super) fn poll_again(&mut self, row: u32) {
         if self.is_stopped(row) {
-            return self.end_node(row, NodeStatus::Cancelled, self.stop_reason(), NONE);
+            return self.end_node(row, NodeStatus::Cancelled, self.stop_reason());
         }
         if let Some(reason) = self.poll_timeout_reason(row) {
             return self.finish_wait(row, NodeStatus::Failed, reason);
@@ -222,16 +232,17 @@ impl RunTurn<'_> {
         self.back_off(row, every);
     }
 
-    /// Links the node to the child that was submitted for it. The new ticket makes any other answer
-    /// to its request obsolete.
+    /// Links the node to the child that was submitted for it.
     pub fn on_child_started(&mut self, row: u32, child: (RunNo, RunId)) {
         let Some(wait) = self.run.waits.get_mut(&row) else {
             return;
         };
         wait.child = Some(child);
+        // A decision must quote the ticket in `at`. A new ticket invalidates any further answer to
+        // the request for a child.
         *self.ready_sequence += 1;
         self.run.nodes.get_mut(row).at = *self.ready_sequence;
-        self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+        self.report_wait(row);
     }
 
     pub fn on_child_ended(&mut self, row: u32, status: RunStatus) {
@@ -246,7 +257,7 @@ impl RunTurn<'_> {
             RunStatus::Cancelled => (NodeStatus::Failed, status),
             RunStatus::Failed | RunStatus::Running => (NodeStatus::Failed, RunStatus::Failed),
         };
-        self.end_wait(row, status, child_run::reason(&child, child_status));
+        self.stop_and_finish_wait(row, status, child_run::reason(&child, child_status));
     }
 
     /// Corrects the times that are shown to users, after log time has stood still.
@@ -262,24 +273,26 @@ impl RunTurn<'_> {
 
         for row in self.run.waits.keys().copied().collect::<Vec<_>>() {
             let node = self.run.nodes.get(row);
-            let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
+            let backoff_timer = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
             let is_wall_time = matches!(self.run.wait_at(row), Some(Wait::Time(_)));
             if let Some(wait) = self.run.waits.get_mut(&row)
                 && !is_wall_time
             {
                 wait.ends_at = wait.timer.map(due);
-                wait.next_poll = backoff.map(due);
+                wait.next_poll = backoff_timer.map(due);
             }
         }
     }
 
-    /// Ends a node that is pending, queued or between two polls.
-    fn end_wait(&mut self, row: u32, status: NodeStatus, reason: String) {
+    /// Like [`RunTurn::finish_wait`], for a node that still has a decision request, a place in a
+    /// queue or a backoff timer.
+    fn stop_and_finish_wait(&mut self, row: u32, status: NodeStatus, reason: String) {
         self.stop_waiting(row);
         self.leases.remove(Fence(self.run.nodes.get(row).fence));
         self.finish_wait(row, status, reason);
     }
 
+    /// Ends the node, and records when and why its wait ended.
     pub(super) fn finish_wait(
         &mut self,
         row: u32,
@@ -289,7 +302,7 @@ impl RunTurn<'_> {
         let path = self.record_reason(row, reason.into());
         self.charge(footprint::ENTRY);
         self.run.wait_ends.insert(path, self.entry.wall);
-        self.end_node(row, status, EndReason::WaitEnded, NONE);
+        self.end_node(row, status, EndReason::WaitEnded);
     }
 
     /// Frees the timer of a node that ends, and has its child cancelled.

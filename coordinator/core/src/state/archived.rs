@@ -1,8 +1,11 @@
 //! What the state remembers of archived runs.
 //!
 //! The history of a cluster is in its store, and can be of any length. The state only counts the
-//! changes to it, and keeps the summaries of the runs that left last. A submission says what its
-//! proposer found in the history, and the summaries cover the changes that it had not seen.
+//! changes to it, as a *position*, and keeps summaries of the runs that were archived last.
+//!
+//! `apply` cannot read the store to see whether a run id is taken. So the leader looks the id up,
+//! and the submission carries the answer and the position at which it was true. The summaries cover
+//! the runs that were archived between that lookup and `apply`.
 
 use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
 use dagmar_common::record::RunStatus;

@@ -8,7 +8,8 @@ use super::run::RunRow;
 use super::staging::Staging;
 use crate::ruleset::Ruleset;
 
-/// A namespace counts the footprints of its runs in whole pages, so most charges need no lookup.
+/// A namespace rounds the footprint of each run up to a multiple of this size. So most charges to a
+/// run leave the namespace's sum as it is, and need not look it up.
 const PAGE_BYTES: u64 = 4_096;
 
 /// The sums over the runs of a namespace in the state, including those that await their archive.
@@ -20,7 +21,7 @@ pub(crate) struct NamespaceUsage {
 }
 
 /// What happens as a namespace fills up, in eighths of its state limit. The gaps leave room for the
-/// runs in progress to grow, and for the stopped ones to end in order.
+/// runs in progress to grow, and for the stopped ones to run their finalizers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Threshold {
     RefuseRuns = 6,

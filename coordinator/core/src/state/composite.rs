@@ -31,24 +31,28 @@ pub(crate) struct GroupRow {
     pub item_cursors: ItemCursors,
     /// The arguments of a nested section, or the inputs of a reducer.
     pub inputs: ValueView,
-    /// `NONE`: the composite was truncated, and opens no more frames.
+    /// For a map, the byte offset of item `next` in `items`. For any composite, `NONE` means that
+    /// it was *truncated*: a stop has dropped the frames from `next` on.
     pub cursor: u32,
     /// The number of its first frame, which is not 0 for a branch that was chosen.
     pub first: u32,
-    /// One past its last frame, as far as known.
+    /// One past the number of its last frame, so it has `count - first` frames. This grows with
+    /// each iteration of a loop, and for a reducer.
     pub count: u32,
+    /// The number of the first frame that has never been opened.
     pub next: u32,
     /// Ended frames that wait to be reopened for a retry.
     pub retried: Vec<u32>,
     /// Open frames.
     pub open: u32,
+    /// Ended frames, including the `failed` and `cancelled` ones. Dropped frames count as cancelled.
     pub ended: u32,
     pub failed: u32,
     pub cancelled: u32,
     /// The items that have failed or are certain to; only for a map with `allow_failures`.
     pub failing_items: BTreeSet<u32>,
     pub phase: Phase,
-    /// An `Open` item is on the agenda.
+    /// An `OpenFrames` item is on the agenda.
     pub is_opening: bool,
     /// Whether `fail_fast` stopped its frames.
     pub is_halted: bool,
@@ -58,6 +62,7 @@ pub(crate) struct GroupRow {
     pub has_results: bool,
     /// All nodes inside, including those of frames that are not open yet.
     pub counts: NodeCounts,
+    /// The `indices` of the frame that contains the composite node.
     pub indices: Arc<[u32]>,
     /// The view of the composite node, which every item inherits.
     pub view: ValueView,
@@ -98,10 +103,11 @@ pub(crate) struct ItemRange {
     pub first: u32,
     /// 0 if they are being retried.
     pub count: u32,
-    /// The first of their nodes in the run's past nodes.
+    /// The row in the run's `ended_nodes` at which the summaries of their nodes start.
     pub block: u32,
     /// The block belongs to this range alone, and holds the end of each node.
     pub is_distinct: bool,
+    /// The index of the log entry in which they ended.
     pub ended_at: u64,
     /// Values written by the frame, until they are merged; in a loop also by those before it.
     pub result: ValueView,
@@ -148,6 +154,7 @@ impl GroupRow {
         if self.is_reducing {
             self.frame_count() - self.failed_frame_count()
         } else {
+            // A frame can count as both failed and cancelled.
             self.ended
                 .saturating_sub(self.failed + self.cancelled)
                 .min(self.frame_count())
@@ -157,6 +164,7 @@ impl GroupRow {
     /// The number of frames that have failed, excluding a reducer's frame.
     pub fn failed_frame_count(&self) -> u32 {
         if self.is_reducing {
+            // `failed` may include the reducer, which runs only if all failed items were tolerated.
             self.failing_items.len() as u32
         } else {
             self.failed
@@ -170,7 +178,7 @@ impl GroupRow {
             .item_cursors
             .0
             .get_or_init(|| json_list::cursors(list).collect());
-        json_list::next(list, *cursors.get(item as usize)?).map(|(start, end, _)| (start, end))
+        json_list::next(list, *cursors.get(item as usize)?).map(|span| (span.start, span.end))
     }
 
     /// An item of a map as users see it.

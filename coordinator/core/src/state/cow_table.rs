@@ -48,7 +48,12 @@ impl<T, const ROWS: usize> Column<T, ROWS> {
         self.pages[row / ROWS].row(row % ROWS)
     }
 
-    /// Drops the last pages, which can hold `rows`; false once the table is empty.
+    pub fn last(&self) -> Option<&T> {
+        let last = self.len.checked_sub(1)?;
+        Some(self.get(last as u32))
+    }
+
+    /// Drops about `rows` rows from the end, in whole pages. Returns whether any rows are left.
     pub fn drop_rows(&mut self, rows: usize) -> bool {
         self.pages
             .truncate(self.pages.len().saturating_sub(rows.div_ceil(ROWS)));
@@ -79,8 +84,8 @@ impl<T: Clone, const ROWS: usize> Column<T, ROWS> {
         row as u32
     }
 
-    /// Appends `count` copies of `value` and returns the number of the first. Costs one pointer a
-    /// page.
+    /// Appends `count` copies of `value` and returns the number of the first. Pages that are
+    /// filled entirely share a single copy.
     pub fn extend(&mut self, count: u32, value: &T) -> u32 {
         let first = self.len as u32;
         let mut remaining = count as usize;
@@ -168,8 +173,8 @@ impl<T> Page<T> {
 }
 
 impl<T: Clone> Page<T> {
+    /// Returns the rows for writing. A uniform page is first expanded to `len` rows.
     #[inline]
-    /// Returns the rows for writing; a full page has `len` of them.
     pub fn make_mut(&mut self, len: usize) -> &mut Vec<T> {
         if !matches!(self, Page::Owned(_)) {
             self.unshare(len);

@@ -33,6 +33,7 @@ impl<T, const ROWS: usize> Fifo<T, ROWS> {
         if number < self.first || number >= self.next {
             return None;
         }
+        // Pages start at multiples of `ROWS`, and the front page is the one with row `first`.
         let rows = ROWS as u64;
         let page = (number / rows - self.first / rows) as usize;
         Some(self.pages[page].row((number % rows) as usize))

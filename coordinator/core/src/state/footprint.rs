@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::{Graph, NodeKind, SecretSource, Task};
-use dagmar_common::ids::SectionNo;
+use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
@@ -52,14 +52,14 @@ pub(crate) struct FrameCosts {
     /// opening more than these.
     pub open_steps: u64,
     pub has_composites: bool,
-    /// The length of its path.
-    path: u64,
+    path_length: u64,
 }
 
 /// Appends the costs of the sections that `costs` does not cover yet. A section comes after its
 /// parent.
 pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
-    let mut branch_names = BTreeMap::new();
+    // The name of a branch is part of its path. Its parent notes the length here, by section.
+    let mut branch_name_lengths = BTreeMap::new();
     for number in (costs.len() as u32..graph.sections.len() as u32).map(SectionNo) {
         let section = graph.section(number);
         let mut frame = FrameCosts {
@@ -68,31 +68,17 @@ pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
         };
         if let Some((parent, node)) = section.parent() {
             let name = graph.section(parent).name(node).len() as u64;
-            let key = FRAME_KEY + branch_names.remove(&number).unwrap_or(0);
-            frame.path = costs[parent.0 as usize].path + name + key;
+            let key = FRAME_KEY + branch_name_lengths.remove(&number).unwrap_or(0);
+            frame.path_length = costs[parent.0 as usize].path_length + name + key;
         }
 
         for node in section.nodes() {
-            frame.rows += NODE;
-            frame.record += NODE_SUMMARY + frame.path + section.name(node).len() as u64;
-            match section.kind(node) {
-                NodeKind::Composite(composite) => {
-                    frame.rows += PENDING_NODE;
-                    frame.has_composites = true;
-                    for branch in graph.composite(composite).branches() {
-                        branch_names.insert(branch.body, branch.name.len() as u64);
-                    }
-                }
-                NodeKind::Wait(wait) => {
-                    frame.rows += PENDING_NODE + ENTRY * graph.wait(wait).arguments().len() as u64;
-                }
-                _ => {}
-            }
-
-            if let Some(condition) = graph.condition(number, node) {
-                frame.rows += PENDING_NODE + condition.when.as_ref().map_or(0, String::len) as u64;
-                for step in &condition.referenced_steps {
-                    frame.rows += NAME + section.name(*step).len() as u64;
+            frame.rows += of_open_node(graph, number, node);
+            frame.record += NODE_SUMMARY + frame.path_length + section.name(node).len() as u64;
+            if let NodeKind::Composite(composite) = section.kind(node) {
+                frame.has_composites = true;
+                for branch in graph.composite(composite).branches() {
+                    branch_name_lengths.insert(branch.body, branch.name.len() as u64);
                 }
             }
         }
@@ -102,6 +88,24 @@ pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
             costs[enclosing.0 as usize].open_steps += u64::from(section.len());
         }
     }
+}
+
+/// The row of a node, and the requests and timers that it may have while its frame is open.
+fn of_open_node(graph: &Graph, number: SectionNo, node: NodeNo) -> u64 {
+    let section = graph.section(number);
+    let mut footprint = NODE;
+    footprint += match section.kind(node) {
+        NodeKind::Composite(_) => PENDING_NODE,
+        NodeKind::Wait(wait) => PENDING_NODE + ENTRY * graph.wait(wait).arguments().len() as u64,
+        _ => 0,
+    };
+    if let Some(condition) = graph.condition(number, node) {
+        footprint += PENDING_NODE + condition.when.as_ref().map_or(0, String::len) as u64;
+        for step in &condition.referenced_steps {
+            footprint += NAME + section.name(*step).len() as u64;
+        }
+    }
+    footprint
 }
 
 /// A section and those around it, up to the root or to a generated one. So the costs of a section do
@@ -127,7 +131,8 @@ pub(crate) fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
             graph.section(*parent).parent()
         });
 
-        // Each map around a task lists the names that the task returns.
+        // Each map around a task lists the names that the task returns. As an upper bound, every
+        // enclosing composite counts as a map.
         let maps = (depth + parents.count()) as u64;
         if maps == 0 {
             continue;
@@ -143,7 +148,8 @@ pub(crate) fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
     footprint
 }
 
-/// The labels in the scheduling class of a task repeat the affixes for each secret.
+/// The scheduling class of a task has a label for each secret. For a secret from the environment,
+/// the label includes the prefix and the suffix of the variable.
 fn of_secret_labels(task: &Task) -> u64 {
     let affixes = match &task.secrets.source {
         SecretSource::Environment { prefix, suffix } => prefix.len() + suffix.len(),
@@ -167,7 +173,8 @@ pub(crate) fn of_outputs(outputs: &[OutputValue]) -> u64 {
         .sum()
 }
 
-/// Without its view. Details count even if they are shared, because a snapshot does not share them.
+/// The footprint of a trial without its view. Details count even if they are shared, because a
+/// snapshot does not share them.
 pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
     let mut footprint = TRIAL;
     if trial.usage.is_some() {
@@ -179,8 +186,11 @@ pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
     footprint
 }
 
-/// What making a view has allocated. Call it while the views from which it was made still exist, and
-/// before it is cloned. Snapshots preserve which entries views share, so replicas agree.
+/// The footprint of the entries that a new view shares with no other view.
+///
+/// Call this before the view is cloned, which would share all entries, and while the views from
+/// which it was made still exist, or their entries would look new. Snapshots preserve which entries
+/// views share, so replicas agree.
 pub(crate) fn of_new_view(view: &ValueView) -> u64 {
     let mut footprint = 0;
     view.for_each_unshared(&mut |name| footprint += ENTRY + name.len() as u64);

@@ -19,14 +19,14 @@ pub(crate) struct FrameRow {
     pub group: u32,
     /// The number of the frame in its composite.
     pub item: u32,
-    /// The item's text in the map's list.
+    /// The byte offsets of the item's text in the map's list.
     pub item_start: u32,
     pub item_end: u32,
     /// The first of its node rows.
     pub first_row: u32,
     /// Nodes that have not ended.
     pub remaining_nodes: u32,
-    /// Regular steps that have not ended; counted only in sections with finalizers.
+    /// Steps other than finalizers that have not ended; counted only in sections with finalizers.
     pub remaining_steps: u32,
     pub flags: FrameFlags,
     /// Values written by its succeeded nodes, by rank.
@@ -51,7 +51,7 @@ impl FrameFlags {
     /// The frame has ended and its rows can be reused.
     pub const FREE: FrameFlags = FrameFlags(8);
     /// Stopped by `fail_fast`: only failure handlers still start here.
-    pub const STOPPED: FrameFlags = FrameFlags(16);
+    pub const HALTED: FrameFlags = FrameFlags(16);
     /// Inside a finalizer, which also runs after a stop.
     pub const IN_FINALIZER: FrameFlags = FrameFlags(32);
     /// Failure was certain when the finalizers started.
@@ -81,6 +81,10 @@ impl FrameRow {
 
     pub fn is_root(&self) -> bool {
         self.group == NONE
+    }
+
+    pub fn is_halted(&self) -> bool {
+        self.flags.has(FrameFlags::HALTED)
     }
 
     pub fn is_free(&self) -> bool {

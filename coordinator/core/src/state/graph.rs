@@ -47,7 +47,7 @@ pub(crate) struct SharedGraph {
 pub(crate) struct SectionFinalizers {
     /// The number of steps that are not finalizers.
     pub regular_steps: u32,
-    /// Finalizers that wait for all of these.
+    /// The finalizers without `needs`, which wait for all regular steps.
     pub nodes: Vec<NodeNo>,
 }
 
@@ -158,17 +158,15 @@ impl SharedGraph {
             });
         }
 
-        // All tasks mask all secrets, so a new one makes each of them larger.
+        // Each task lists all secrets of the graph, to mask them in its output. So if the section
+        // declares a new secret, the existing tasks change too.
         let mut secrets = self.secrets.clone();
-        let first_changed = if secrets.add(&section.tasks) {
-            0
-        } else {
-            self.tasks.len()
-        };
+        let has_new_secrets = secrets.add(&section.tasks);
+        let first_changed = if has_new_secrets { 0 } else { self.tasks.len() };
 
-        let changed = self.tasks.len() + section.tasks.len() - first_changed;
+        let changed_tasks = self.tasks.len() + section.tasks.len() - first_changed;
         let generated_bytes =
-            self.generated_bytes + bytes + changed as u64 * secrets.bytes() as u64;
+            self.generated_bytes + bytes + changed_tasks as u64 * secrets.bytes() as u64;
         if generated_bytes > u64::from(ruleset.generated_kib) << 10 {
             return Err(ExtendError::TooLarge {
                 limit_mib: ruleset.generated_kib >> 10,
@@ -177,6 +175,7 @@ impl SharedGraph {
         let kinds = ParameterKinds::of(&section);
         let fails_fast = has_fail_fast(&section);
 
+        // Nothing has been changed up to here, and nothing can fail after `add_dynamic_section`.
         let graph = Arc::make_mut(&mut self.graph);
         graph.add_dynamic_section(node, source, section)?;
         secrets.propagate(&mut graph.tasks[first_changed..]);
@@ -219,7 +218,13 @@ impl SharedGraph {
                 }
             }
         }
+        self.derive_finalizers(first);
+    }
 
+    /// Fills `finalizers` for the sections from number `first` on.
+    fn derive_finalizers(&mut self, first: usize) {
+        let graph = &*self.graph;
+        // Conditions are sorted by section.
         let known = graph
             .conditions
             .partition_point(|condition| (condition.section.0 as usize) < first);
@@ -227,6 +232,7 @@ impl SharedGraph {
             if condition.finalizer.is_none() {
                 continue;
             }
+            // The count starts with all steps of the section, and each finalizer subtracts itself.
             let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
             let section = self
                 .finalizers

@@ -11,7 +11,7 @@ use dagmar_common::record::{NodeRecord, RepeatedFrames, RunLogEntry};
 use super::footprint;
 
 /// Records by dot path, still in their archive encoding: decoding all at once would make one entry
-/// slow. Items that ended identically share one record, keyed by the first.
+/// slow. Items that ended identically share one record, under a [`range_key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ImportedSteps {
     pub records: BTreeMap<Arc<str>, Box<[u8]>>,
@@ -65,12 +65,14 @@ impl ImportedSteps {
 
     /// The range of identically ended items with reusable results that contains `item`.
     pub fn range_containing(&self, composite: &str, item: u32) -> Option<RepeatedFrames> {
+        // Only the last range that starts at or before `item` can contain it.
         let key = range_key(composite, item);
         let up_to = (Bound::Unbounded, Bound::Included(&*key));
-        let (first, record) = self.records.range::<str, _>(up_to).next_back()?;
+        let (found_key, record) = self.records.range::<str, _>(up_to).next_back()?;
 
-        // For most steps the preceding record is no such range; avoid decoding it.
-        if !first.starts_with(&key[..key.len() - ITEM_DIGITS]) {
+        // The record that was found may belong to a step, or to a range of another composite.
+        let range_prefix = &key[..key.len() - ITEM_DIGITS];
+        if !found_key.starts_with(range_prefix) {
             return None;
         }
         match decode_entry(record) {
@@ -85,7 +87,8 @@ impl ImportedSteps {
 /// Digits of an item in a key, so that keys are in the order of the items.
 const ITEM_DIGITS: usize = 10;
 
-/// The key of a range of identically ended items. It cannot collide with a step's path.
+/// The key of a range of identically ended items, such as `each.#0000000003` for one that starts
+/// with item 3. It cannot collide with a step's path.
 pub(crate) fn range_key(composite: &str, first: u32) -> String {
     format!("{composite}.#{first:0ITEM_DIGITS$}")
 }

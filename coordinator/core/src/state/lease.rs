@@ -10,8 +10,11 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use super::cow_table::{Column, Freeze, Page};
 use crate::placement::ClassNo;
 
-/// The bits above this one hold the restore epoch of a fence, those below a counter.
+/// The low 48 bits of a fence count grants. The bits above them are its *epoch*, which is raised
+/// when fences may exist that this state does not know, as after a restore from a backup.
 const EPOCH_SHIFT: u32 = 48;
+/// Stands for the absence of a lease. The first fence that is granted is 1.
+pub(crate) const NO_FENCE: u64 = 0;
 /// Consecutive fences in one block.
 const BLOCK_FENCES: u64 = 64;
 /// Blocks in one page: the unit that is frozen, and copied by the first write after that.
@@ -24,17 +27,20 @@ pub(crate) const RECORDED_OUTCOMES_MAX: u64 = 1 << 16;
 /// granted again.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseRow {
+    /// The slot of its run in the run table.
     pub slot: u32,
+    /// The row of its node in that run.
     pub node: u32,
     pub class: ClassNo,
     pub worker: WorkerNo,
     pub is_live: bool,
     /// Whether it occupies CPUs of its worker; otherwise it was prefetched.
     pub is_charged: bool,
+    /// Whether its worker was asked to return it.
     pub is_recalled: bool,
     /// The index of the entry that granted it.
     pub granted_at: u64,
-    /// The worker's previous and next lease; 0: none.
+    /// The fences of the worker's previous and next lease, or [`NO_FENCE`].
     pub previous: u64,
     pub next: u64,
 }
@@ -52,7 +58,7 @@ pub(crate) struct Leases {
 /// The part of a recorded outcome needed to detect a duplicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RecordedOutcome {
-    /// 0: none.
+    /// [`NO_FENCE`] in a row that was never written.
     pub fence: u64,
     pub digest: u64,
 }
@@ -60,13 +66,13 @@ pub(crate) struct RecordedOutcome {
 #[derive(Clone, Debug)]
 struct LeasePage {
     blocks: Page<Option<LeaseBlock>>,
-    used: u32,
+    used_blocks: u32,
 }
 
 #[derive(Clone, Debug)]
 struct LeaseBlock {
     rows: Box<[Option<LeaseRow>]>,
-    used: u32,
+    used_rows: u32,
 }
 
 /// Page, block in the page, and row in the block of a fence.
@@ -105,14 +111,15 @@ impl Leases {
             .as_mut()
     }
 
+    /// Adds a lease whose fence is not in the table.
     pub fn insert(&mut self, fence: Fence, lease: LeaseRow) {
         let (page, block, row) = address_of(fence);
         let page = self.pages.entry(page).or_insert_with(LeasePage::new);
         let block = &mut page.blocks.make_mut(PAGE_BLOCKS as usize)[block];
-        page.used += u32::from(block.is_none());
+        page.used_blocks += u32::from(block.is_none());
         let block = block.get_or_insert_with(LeaseBlock::new);
         block.rows[row] = Some(lease);
-        block.used += 1;
+        block.used_rows += 1;
     }
 
     pub fn remove(&mut self, fence: Fence) -> Option<LeaseRow> {
@@ -120,12 +127,12 @@ impl Leases {
         let page = self.pages.get_mut(&page_number)?;
         let block = page.blocks.make_mut(PAGE_BLOCKS as usize)[block_index].as_mut()?;
         let lease = block.rows[row].take()?;
-        block.used -= 1;
-        if block.used == 0 {
+        block.used_rows -= 1;
+        if block.used_rows == 0 {
             page.blocks.make_mut(PAGE_BLOCKS as usize)[block_index] = None;
-            page.used -= 1;
+            page.used_blocks -= 1;
         }
-        if page.used == 0 {
+        if page.used_blocks == 0 {
             self.pages.remove(&page_number);
         }
         Some(lease)
@@ -146,7 +153,7 @@ impl Leases {
     /// Whether exactly this outcome was recorded.
     pub fn is_recorded(&self, fence: Fence, digest: u64) -> bool {
         let row = (fence.0 % RECORDED_OUTCOMES_MAX) as u32;
-        fence.0 != 0
+        fence.0 != NO_FENCE
             && (row as usize) < self.recorded.len()
             && *self.recorded.get(row)
                 == RecordedOutcome {
@@ -193,7 +200,7 @@ impl LeasePage {
     fn new() -> Self {
         LeasePage {
             blocks: Page::Owned(vec![None; PAGE_BLOCKS as usize]),
-            used: 0,
+            used_blocks: 0,
         }
     }
 }
@@ -202,7 +209,7 @@ impl LeaseBlock {
     fn new() -> Self {
         LeaseBlock {
             rows: vec![None; BLOCK_FENCES as usize].into(),
-            used: 0,
+            used_rows: 0,
         }
     }
 }

@@ -98,7 +98,7 @@ pub(crate) struct RunTable {
     pub slots: Column<Option<Box<RunRow>>, 16>,
     pub free: Vec<u32>,
     pub archived: PerNamespace<RecentArchives>,
-    /// Derived from the rows.
+    /// The slot of each run. This and the next four fields are derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: PerNamespace<BTreeMap<RunId, RunLocation>>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
@@ -117,7 +117,9 @@ const RUNS_DROPPED_PER_ENTRY: usize = 64;
 /// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunLocation {
+    /// Its slot in the run table.
     Live(u32),
+    /// The row of its summary in the [`RecentArchives`] of its namespace.
     Archived(u64),
 }
 
@@ -154,14 +156,16 @@ impl State {
     /// old one, so each gets a new id. The lower half of the id is unchanged.
     pub fn scoped_worker_id(&self, worker: WorkerId) -> WorkerId {
         // XOR is its own inverse, so the same call also recovers the worker's own id.
-        WorkerId(worker.0 ^ (self.cluster.0 >> 64 << 64))
+        let upper_half_of_cluster = self.cluster.0 >> 64 << 64;
+        WorkerId(worker.0 ^ upper_half_of_cluster)
     }
 
     pub fn audit(&self) -> &AuditBacklog {
         &self.audit
     }
 
-    /// Whether this is the state of a run in a directory. Only its worker enforces pools.
+    /// Whether this is the state of a run in a directory. Such a state is recognised by leaving
+    /// pools to its worker, which a cluster never does.
     pub(crate) fn is_local(&self) -> bool {
         self.scheduler.pools.are_external
     }
@@ -339,8 +343,9 @@ impl RunTable {
             let Some(run) = self.pending_drop.last_mut() else {
                 return;
             };
-            // Rows are left, so this run has used up the entry's share of the work.
-            if run.drop_rows(ROWS_DROPPED_PER_ENTRY) {
+            let has_rows_left = run.drop_rows(ROWS_DROPPED_PER_ENTRY);
+            if has_rows_left {
+                // This run has used up the entry's share of the work.
                 return;
             }
             let digest = run.graph.digest;
@@ -359,6 +364,8 @@ impl RunTable {
         }
     }
 
+    /// All runs that have a slot, with that slot. This includes ended runs that await their archive,
+    /// for which [`RunRow::is_live`] is false.
     pub fn live(&self) -> impl DoubleEndedIterator<Item = (u32, &RunRow)> {
         self.by_number.values().map(|slot| (*slot, self.get(*slot)))
     }
@@ -367,7 +374,7 @@ impl RunTable {
     pub fn rebuild_indexes(&mut self) {
         self.by_number.clear();
         self.by_id = PerNamespace::default();
-        // First, because a live run may continue an archived one of the same id.
+        // Archived runs come first, so that a live retry with the same id overwrites their entry.
         for (namespace, archived) in self.archived.iter() {
             for (row, summary) in archived.summaries.iter() {
                 self.by_id[namespace].insert(summary.run_id.clone(), RunLocation::Archived(row));

@@ -4,15 +4,17 @@ use dagmar_common::record::{NodeStatus, StepState};
 use dagmar_common::scope::ValueView;
 
 use super::cow_table::Freeze;
+use super::lease::NO_FENCE;
 
 /// The empty link: no row.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// One node of an open frame. Some fields change their meaning when the node ends.
+/// One node of an open frame. A run can have millions, so to keep the row small, `link`,
+/// `back_link` and `at` each serve several phases of the node's life.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRow {
+    /// A running composite is `Leased` too, although it has no lease.
     pub status: NodeStatus,
-    /// Failed attempts.
     pub failed_attempts: u8,
     /// Losses that count towards the crash limit, since its last failed attempt.
     pub crashes: u8,
@@ -23,18 +25,23 @@ pub(crate) struct NodeRow {
     /// Incoming edges that have ended.
     pub ended_edges: u32,
     pub frame: u32,
-    /// Ready: the next node in its queue. Backoff: its timer. Composite: its group, also after the
-    /// end.
+    /// - While the node is ready: the row of the next node in its queue.
+    /// - During a backoff: its timer.
+    /// - For a composite that has started or ended: its group.
+    /// - Otherwise [`NONE`].
     pub link: u32,
-    /// Waiting: the node to name if it is skipped. Ready: the previous node in its queue. Ended:
-    /// the node that caused the end.
+    /// - While the node is ready: the row of the previous node in its queue.
+    /// - While it waits for edges, and once it is skipped: the cause of the skip, as the number of a
+    ///   node in its section.
+    /// - [`NONE`] if there is no such node.
     pub back_link: u32,
-    /// The latest trial.
+    /// The row of its latest ended trial, or [`NONE`].
     pub last_trial: u32,
-    /// The fence of its latest lease, live or expired; 0 if there was none.
+    /// The fence of its latest lease, live or expired, or [`NO_FENCE`].
     pub fence: u64,
-    /// Ready, or waiting for its condition: its ready sequence. Ended: the index of the entry that
-    /// ended it.
+    /// - While the node is ready: its position in the order in which nodes became ready.
+    /// - While it waits for a decision: the ticket that the decision must quote.
+    /// - Once it has ended: the index of the log entry that ended it.
     pub at: u64,
     /// Values written by its ancestors and, once it has succeeded, by itself.
     pub view: ValueView,
@@ -120,7 +127,7 @@ pub(crate) enum EndReason {
     FailuresAllowed,
     /// The values in the `with` of a section are too large together.
     ArgumentsTooLarge,
-    /// The condition reads a step in the state `upstream_failed`, which it does not name.
+    /// The condition reads a step in the state `upstream_failed`, and does not mention that state.
     Blocked,
     /// Like `Blocked`, but `next` is taken, because the chain leads to `fail`.
     BlockedBeforeFail,
@@ -132,6 +139,18 @@ impl EndReason {
         matches!(
             self,
             EndReason::Disabled | EndReason::Bypassed | EndReason::BlockedBeforeFail
+        )
+    }
+
+    /// Whether the run keeps a text that explains this end, in its `decision_errors`.
+    pub fn has_text(self) -> bool {
+        matches!(
+            self,
+            EndReason::ConditionError
+                | EndReason::SectionError
+                | EndReason::ItemsError
+                | EndReason::BindError
+                | EndReason::WaitEnded
         )
     }
 
@@ -157,10 +176,25 @@ impl NodeRow {
             link: NONE,
             back_link: NONE,
             last_trial: NONE,
-            fence: 0,
+            fence: NO_FENCE,
             at: 0,
             view: ValueView::default(),
         }
+    }
+
+    /// Whether the node no longer waits for its predecessors, and has not ended.
+    pub fn is_in_progress(&self) -> bool {
+        match self.status {
+            NodeStatus::Waiting => {
+                self.flags.has(NodeFlags::BACKOFF) || self.flags.has(NodeFlags::DECIDING)
+            }
+            NodeStatus::Ready | NodeStatus::Leased => true,
+            _ => false,
+        }
+    }
+
+    pub fn was_ever_leased(&self) -> bool {
+        self.fence != NO_FENCE
     }
 
     pub fn step_state(&self) -> StepState {
@@ -208,7 +242,7 @@ impl NodeSummary {
         self.last_trial == NONE && self.group == NONE
     }
 
-    /// Whether both are plain and equal, ignoring their end time.
+    /// Whether both are trivial and equal, ignoring their end time.
     pub fn is_equivalent(&self, other: &NodeSummary) -> bool {
         self.is_trivial()
             && other.is_trivial()

@@ -41,6 +41,7 @@ impl Requests {
         });
     }
 
+    /// Forgets the requests that are older than `ttl`, and all but the newest `kept`.
     pub fn expire(&mut self, now: LogTime, ttl: Span, kept: u32) {
         while let Some(oldest) = self.log.rows.first() {
             if oldest.at + ttl > now && self.log.rows.len() <= u64::from(kept) {

@@ -43,8 +43,9 @@ pub(crate) struct RunRow {
     pub id: RunId,
     pub tag: Arc<str>,
     pub graph: Arc<SharedGraph>,
-    /// One queue for each class of task, and the queue of each task.
+    /// One queue for each scheduling class of its tasks.
     pub queues: Vec<ReadyQueue>,
+    /// For each task of the graph, the index of its usual queue in `queues`.
     pub queue_of: Arc<[u32]>,
     pub initial_scope: Arc<Scope>,
     pub context: StoredContext,
@@ -86,16 +87,19 @@ pub(crate) struct RunRow {
     pub avoidances: BTreeMap<u32, Avoidance>,
     /// The workers that have run each function with `reuse`, the most recent first.
     pub resident_workers: BTreeMap<Arc<str>, Vec<WorkerNo>>,
+    /// The log entries that started and ended the run.
     pub first_index: LogIndex,
     pub last_index: LogIndex,
     pub counts: NodeCounts,
     /// Live leases.
     pub leases: u32,
+    /// The timer of the run's time limit, or [`NONE`].
     pub time_limit_timer: u32,
     pub nodes: Column<NodeRow, 512>,
     pub frames: Column<FrameRow, 128>,
     pub trials: Column<TrialRow, 512>,
     pub groups: Column<GroupRow, 8>,
+    /// The summaries of the nodes of ended frames, to which the ranges of `groups` refer.
     pub ended_nodes: Column<NodeSummary, 512>,
     /// Frames whose rows can be reused, by section.
     pub free_frames: BTreeMap<u32, Vec<u32>>,
@@ -114,6 +118,7 @@ pub(crate) struct RunRow {
     pub open_steps: u64,
     /// The maps whose next item waits until there are fewer open steps.
     pub throttled_maps: BTreeSet<u32>,
+    /// The group that last left `throttled_maps`, so that the maps can take turns.
     pub last_resumed_map: u32,
     /// The run kept growing after a stop, far beyond the state limit. It now ends without its
     /// finalizers, further outputs and imported results.
@@ -176,7 +181,8 @@ pub(crate) struct ReadyQueue {
     pub head: u32,
     pub tail: u32,
     pub len: u32,
-    /// The run's lease count as its class knows it. Derived between entries.
+    /// The [`RunRow::serving_key`] under which the class lists this run as waiting; None if it does
+    /// not list it. While an entry is applied, the run's current key may differ.
     pub key: Option<u32>,
     /// The queue for this class's isolated trials, once one was needed.
     pub isolated: Option<u32>,
@@ -297,11 +303,11 @@ impl RunRow {
     /// The rank of a node's outputs. A finalizer ranks after all other steps of its section.
     pub fn rank(&self, section: SectionNo, node: NodeNo) -> Rank {
         let graph = &self.graph.graph;
-        let rows = graph.section(section);
         let ends_section = graph
             .condition(section, node)
             .is_some_and(|condition| condition.ends_section);
-        rows.rank(node) + if ends_section { rows.len() } else { 0 }
+        let section = graph.section(section);
+        section.rank(node) + if ends_section { section.len() } else { 0 }
     }
 
     /// The record that was imported for a node, if any.

@@ -22,7 +22,7 @@ pub(crate) struct QuotaRuns {
     pub queued: BTreeSet<RunNo>,
 }
 
-/// Has only namespaces with such runs.
+/// A namespace without counted or queued runs has no entry.
 pub(crate) type RunQuotas = BTreeMap<Namespace, QuotaRuns>;
 
 impl RunTable {
@@ -31,20 +31,20 @@ impl RunTable {
         run.quota_status = status;
         let namespace = run.namespace.clone();
         let number = run.number;
-        index(&mut self.quotas, &namespace, number, status);
+        update_index(&mut self.quotas, &namespace, number, status);
     }
 
     /// Derives the index from the rows.
     pub fn count_quotas(&self) -> RunQuotas {
         let mut quotas = RunQuotas::new();
         for (_, run) in self.live() {
-            index(&mut quotas, &run.namespace, run.number, run.quota_status);
+            update_index(&mut quotas, &run.namespace, run.number, run.quota_status);
         }
         quotas
     }
 }
 
-fn index(quotas: &mut RunQuotas, namespace: &Namespace, run: RunNo, status: RunQuotaStatus) {
+fn update_index(quotas: &mut RunQuotas, namespace: &Namespace, run: RunNo, status: RunQuotaStatus) {
     let QuotaRuns { counted, queued } = quotas.entry(namespace.clone()).or_default();
     counted.remove(&run);
     queued.remove(&run);

@@ -24,6 +24,7 @@ pub(crate) struct Staging {
 #[derive(Debug)]
 pub(crate) struct StagedPayload {
     pub part: StagedPart,
+    /// The length of the whole payload in bytes, and how many of them have arrived.
     pub total: u64,
     pub received: u64,
     pub chunks: Vec<Arc<[u8]>>,
@@ -79,6 +80,7 @@ pub(crate) enum GraphError {
 impl Staging {
     /// Appends the part of a chunk that is still missing. Duplicate chunks are harmless, as are
     /// chunks of another size from a client that gave up. The footprint grows by at most `room`.
+    /// A graph is invalid if it needs a higher rule level than `level`.
     pub fn add(
         &mut self,
         now: LogTime,
@@ -104,22 +106,25 @@ impl Staging {
                 .ok_or(ChunkError::Full { needed })?;
         }
 
-        let blob = self
+        let staged = self
             .payloads
             .entry(digest)
             .or_insert_with(|| StagedPayload::new(part, total, now));
-        blob.touched_at = now;
+        staged.touched_at = now;
         let end = offset.saturating_add(bytes.len() as u64);
-        if end <= blob.received {
+        if end <= staged.received {
             return Ok(());
         }
-        if offset > blob.received || end > blob.total || (part, total) != (blob.part, blob.total) {
+        if offset > staged.received
+            || end > staged.total
+            || (part, total) != (staged.part, staged.total)
+        {
             return Err(ChunkError::Gap);
         }
 
         // Skip the part that overlaps earlier chunks.
-        bytes.drain(..(blob.received - offset) as usize);
-        let added = blob.add(bytes, level, room);
+        bytes.drain(..(staged.received - offset) as usize);
+        let added = staged.add(bytes, level, room);
         if added.is_err() {
             self.payloads.remove(&digest);
         }
@@ -130,21 +135,25 @@ impl Staging {
         self.payloads.values().map(StagedPayload::footprint).sum()
     }
 
-    /// Decodes the graphs again, which count towards the footprint.
+    /// Decodes the staged graphs after a restore. This cannot wait until they are needed: they count
+    /// towards the footprint, on which all replicas must agree.
     pub fn rebuild_assemblers(&mut self) {
-        for blob in self.payloads.values_mut() {
-            if blob.part == StagedPart::Graph {
-                blob.assembler = blob.assembler().ok();
+        for staged in self.payloads.values_mut() {
+            if staged.part == StagedPart::Graph {
+                staged.assembler = staged.take_assembler().ok();
             }
         }
     }
 
     /// Whether the payload is complete and its checks are done.
     pub fn is_ready(&self, digest: Digest, part: StagedPart) -> bool {
-        let blob = self.payloads.get(&digest).filter(|blob| blob.part == part);
-        blob.is_some_and(|blob| {
+        let staged = self
+            .payloads
+            .get(&digest)
+            .filter(|staged| staged.part == part);
+        staged.is_some_and(|staged| {
             matches!(
-                blob.phase,
+                staged.phase,
                 StagingPhase::Complete | StagingPhase::Invalid { .. }
             )
         })
@@ -167,9 +176,9 @@ impl Staging {
 
     /// Checks staged graphs for at most `units` nodes and edges; returns the units left.
     pub fn validate(&mut self, mut units: u64) -> u64 {
-        for blob in self.payloads.values_mut() {
-            while units > 0 && blob.is_validating() {
-                units = blob.validate(units);
+        for staged in self.payloads.values_mut() {
+            while units > 0 && staged.is_validating() {
+                units = staged.validate(units);
             }
         }
         units
@@ -185,13 +194,13 @@ impl Staging {
     /// Removes a checked graph from the staging, or the reason why it is invalid. None if it does
     /// not match its digest.
     pub fn take_graph(&mut self, digest: Digest) -> Option<Result<DecodedGraph, GraphError>> {
-        let mut blob = self.payloads.remove(&digest)?;
-        if let StagingPhase::Invalid { reason } = blob.phase {
+        let mut staged = self.payloads.remove(&digest)?;
+        if let StagingPhase::Invalid { reason } = staged.phase {
             return Some(Err(GraphError::Rejected { reason }));
         }
-        let graph = blob
-            .assembler()
-            .and_then(|assembler| DecodedGraph::finish(*assembler, blob.total));
+        let graph = staged
+            .take_assembler()
+            .and_then(|assembler| DecodedGraph::finish(*assembler, staged.total));
         match graph {
             Ok(graph) => (graph.digest == digest).then_some(Ok(graph)),
             Err(error) => Some(Err(GraphError::Decode(error))),
@@ -200,16 +209,17 @@ impl Staging {
 
     /// Drops payloads that have been neither used nor extended for `ttl`.
     pub fn expire(&mut self, now: LogTime, ttl: Span) {
-        self.payloads.retain(|_, blob| blob.touched_at + ttl > now);
+        self.payloads
+            .retain(|_, staged| staged.touched_at + ttl > now);
     }
 
     pub fn freeze(&self) -> Self {
-        let blobs = self
+        let copies = self
             .payloads
             .iter()
-            .map(|(digest, blob)| (*digest, blob.freeze()));
+            .map(|(digest, staged)| (*digest, staged.freeze()));
         Staging {
-            payloads: blobs.collect(),
+            payloads: copies.collect(),
         }
     }
 }
@@ -275,8 +285,8 @@ impl StagedPayload {
             Err(error) => self.reject(&error),
         }
 
-        // The graph is invalid. Its chunks are accepted but not kept, and the command that names it
-        // gets the reason.
+        // Only an invalid graph leaves `Receiving` before its last chunk is stored. Its chunks are
+        // accepted but not kept, and the command that names it gets the reason.
         if self.phase != StagingPhase::Receiving {
             return Ok(());
         }
@@ -321,14 +331,14 @@ impl StagedPayload {
         &mut self,
         operation: impl FnOnce(&mut GraphAssembler) -> Result<T, DecodeError>,
     ) -> Result<T, DecodeError> {
-        let mut assembler = self.assembler()?;
+        let mut assembler = self.take_assembler()?;
         let result = operation(&mut assembler);
         self.assembler = Some(assembler);
         result
     }
 
-    /// Takes the assembly, rebuilding it from the chunks if necessary.
-    fn assembler(&mut self) -> Result<Box<GraphAssembler>, DecodeError> {
+    /// Takes the assembler, rebuilding it from the chunks if necessary.
+    fn take_assembler(&mut self) -> Result<Box<GraphAssembler>, DecodeError> {
         if let Some(assembler) = self.assembler.take() {
             return Ok(assembler);
         }

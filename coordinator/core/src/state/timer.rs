@@ -14,18 +14,29 @@ use super::node::NONE;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
     pub rows: Column<TimerRow, 256>,
-    /// The first free row.
+    /// The head of the linked list of free rows, or [`NONE`].
     pub first_free: u32,
+    /// The number of timers that were ever set.
     pub sequence: u64,
-    /// Derived from the rows: ordered by deadline, then by when the timer was set.
-    order: BTreeSet<(LogTime, u64, u32)>,
+    /// Derived from the rows: the timers in the order in which they fire.
+    order: BTreeSet<TimerKey>,
+}
+
+/// Sorts by deadline, then by when the timer was set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    deadline: LogTime,
+    sequence: u64,
+    index: u32,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct TimerRow {
     pub deadline: LogTime,
-    /// In a free row: the next free row.
+    /// Numbers the timers in the order in which they were set. A free row uses this field for the
+    /// index of the next free row instead.
     pub sequence: u64,
+    /// None in a free row.
     pub event: Option<TimerEvent>,
 }
 
@@ -49,6 +60,16 @@ pub(crate) enum TimerEvent {
         run: RunNo,
         node: u32,
     },
+}
+
+impl TimerRow {
+    fn key(&self, index: u32) -> TimerKey {
+        TimerKey {
+            deadline: self.deadline,
+            sequence: self.sequence,
+            index,
+        }
+    }
 }
 
 impl Freeze for TimerRow {}
@@ -77,13 +98,13 @@ impl Timers {
                 index
             }
         };
-        self.order.insert((deadline, self.sequence, index));
+        self.order.insert(self.rows.get(index).key(index));
         index
     }
 
     pub fn remove(&mut self, index: u32) {
         let row = self.rows.get_mut(index);
-        self.order.remove(&(row.deadline, row.sequence, index));
+        self.order.remove(&row.key(index));
         *row = TimerRow {
             deadline: LogTime::default(),
             sequence: u64::from(self.first_free),
@@ -94,7 +115,9 @@ impl Timers {
 
     /// Takes the earliest timer that is due at `now`.
     pub fn pop(&mut self, now: LogTime) -> Option<TimerEvent> {
-        let &(deadline, _, index) = self.order.first()?;
+        let &TimerKey {
+            deadline, index, ..
+        } = self.order.first()?;
         if deadline > now {
             return None;
         }
@@ -104,16 +127,15 @@ impl Timers {
     }
 
     pub fn earliest(&self) -> Option<LogTime> {
-        self.order.first().map(|(deadline, ..)| *deadline)
+        self.order.first().map(|key| key.deadline)
     }
 
+    /// Returns a copy for a snapshot, without the derived order.
     pub fn freeze(&mut self) -> Self {
-        let free = self.first_free;
-        let sequence = self.sequence;
         Timers {
             rows: self.rows.freeze(),
-            first_free: free,
-            sequence,
+            first_free: self.first_free,
+            sequence: self.sequence,
             order: BTreeSet::new(),
         }
     }
@@ -123,7 +145,7 @@ impl Timers {
         self.order = (0..)
             .zip(self.rows.iter())
             .filter(|(_, row)| row.event.is_some())
-            .map(|(index, row)| (row.deadline, row.sequence, index))
+            .map(|(index, row)| row.key(index))
             .collect();
     }
 

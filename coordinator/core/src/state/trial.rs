@@ -13,21 +13,23 @@ use super::cow_table::Freeze;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TrialRow {
-    /// The previous trial of the same node.
+    /// The row of the previous trial of the same node, or `NONE`.
     pub previous: u32,
     pub worker: WorkerNo,
+    /// The number of the attempt, from 1. A lost trial spends none, so the next has the same number.
     pub number: u8,
     pub status: AttemptStatus,
     pub reason: Option<ExitReason>,
     pub started_at: WallTime,
     pub duration: Span,
+    /// The indexes of the log entries that granted its lease and recorded its end.
     pub granted_at: u64,
     pub recorded_at: u64,
     /// Values written by its ancestors when it was granted; see `RunRow::attempt_view`.
     pub view: ValueView,
     /// Details that few trials have.
     pub details: Option<Arc<TrialDetails>>,
-    /// Not among the details, which equal trials share.
+    /// Kept apart from `details`: it differs for every trial, so no two could share their details.
     pub usage: Option<Box<ResourceUsage>>,
 }
 

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{LIFETIME, amount_of};
+use dagmar_common::graph::{TERMINATION_TIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
-use super::lease::Leases;
+use super::lease::{Leases, NO_FENCE};
 use crate::placement::{ClassNo, SchedulingClass};
 
 #[derive(Clone, Debug, Default)]
@@ -34,19 +34,20 @@ pub(crate) struct WorkerRow {
     pub cpu_millis: u32,
     pub labels: Arc<[(String, String)]>,
     pub lost_after: Span,
-    /// The session of its latest readiness.
+    /// The session in which it last became ready.
     pub session: Session,
     pub readiness: Readiness,
     /// The leader epoch in which it became ready.
     pub leader_epoch: u64,
     /// Milli-CPUs occupied by its charged leases.
     pub used_cpu_millis: u64,
+    /// The number of its live leases, and how many of those are charged.
     pub leases: u32,
     pub charged: u32,
     /// Leases that it was asked to return.
     pub recalled: u32,
     /// The worker's leases as a linked list in order of fences; prefetched ones start at
-    /// `first_prefetched`. 0: none.
+    /// `first_prefetched`. Each is [`NO_FENCE`] if there is no such lease.
     pub first_lease: u64,
     pub last_lease: u64,
     pub first_prefetched: u64,
@@ -123,6 +124,10 @@ impl WorkerRow {
         u64::from(self.cpu_millis).saturating_sub(self.used_cpu_millis)
     }
 
+    pub fn has_prefetched(&self) -> bool {
+        self.first_prefetched != NO_FENCE
+    }
+
     /// The free amount of a resource besides CPUs.
     pub fn free_resource(&self, name: &str) -> u64 {
         let used = self.used_resources.get(name).copied().unwrap_or(0);
@@ -131,11 +136,15 @@ impl WorkerRow {
 
     /// The log time at which an external scheduler terminates the worker, if any.
     pub fn terminates_at(&self) -> Option<LogTime> {
-        let end = self.resources.iter().find(|(name, _)| name == LIFETIME);
+        // The time is stored as the amount of a pseudo-resource.
+        let end = self
+            .resources
+            .iter()
+            .find(|(name, _)| name == TERMINATION_TIME);
         end.map(|(_, end)| LogTime(*end))
     }
 
-    /// Log time since which the worker is suspended; None while it is ready.
+    /// Log time since which the worker is suspended; None if it is ready, lost or removed.
     pub fn suspended_since(&self, leader_epoch: LeaderEpoch) -> Option<LogTime> {
         match self.readiness {
             Readiness::Ready if self.leader_epoch == leader_epoch.number => None,
@@ -172,19 +181,19 @@ impl WorkerRow {
         let previous = self.last_lease;
         if let Some(row) = leases.get_mut(fence) {
             row.previous = previous;
-            row.next = 0;
+            row.next = NO_FENCE;
             row.is_charged = is_charged;
         }
 
         match leases.get_mut(Fence(previous)) {
-            Some(row) if previous != 0 => row.next = fence.0,
+            Some(row) if previous != NO_FENCE => row.next = fence.0,
             _ => self.first_lease = fence.0,
         }
         self.last_lease = fence.0;
         self.leases += 1;
         if is_charged {
             self.charge(class);
-        } else if self.first_prefetched == 0 {
+        } else if self.first_prefetched == NO_FENCE {
             self.first_prefetched = fence.0;
         }
     }
@@ -207,12 +216,12 @@ impl WorkerRow {
         let is_charged = row.is_charged;
         let is_recalled = row.is_recalled;
         match leases.get_mut(Fence(previous)) {
-            Some(row) if previous != 0 => row.next = next,
+            Some(row) if previous != NO_FENCE => row.next = next,
             _ => self.first_lease = next,
         }
 
         match leases.get_mut(Fence(next)) {
-            Some(row) if next != 0 => row.previous = previous,
+            Some(row) if next != NO_FENCE => row.previous = previous,
             _ => self.last_lease = previous,
         }
         self.leases -= 1;
@@ -236,7 +245,7 @@ impl WorkerRow {
 
     /// Gives free CPUs to the oldest prefetched leases.
     pub fn charge_prefetched(&mut self, leases: &mut Leases, classes: &[SchedulingClass]) {
-        while self.first_prefetched != 0 {
+        while self.first_prefetched != NO_FENCE {
             let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else {
                 return;
             };
@@ -255,10 +264,11 @@ impl WorkerRow {
     pub fn recount(&mut self, leases: &Leases, classes: &[SchedulingClass]) {
         self.used_resources.clear();
         let mut fence = Fence(self.first_lease);
-        let mut previous = 0;
+        let mut previous = NO_FENCE;
 
-        // In a corrupt snapshot, the list may contain a cycle.
-        while fence.0 != 0
+        // The charged leases come first in the list. Checking each backward link ends the loop even
+        // if a corrupt snapshot has a cycle.
+        while fence.0 != NO_FENCE
             && let Some(lease) = leases.get(fence)
             && lease.is_charged
             && lease.previous == previous

@@ -85,6 +85,7 @@ pub(super) use encoded;
 pub(super) use fields;
 pub(super) use numbered;
 
+/// Stores unsigned integers as varints.
 macro_rules! unsigned {
     ($($name:ty),*) => { $(
         impl Pack for $name {
@@ -101,6 +102,7 @@ macro_rules! unsigned {
     )* };
 }
 
+/// Stores newtypes as the value that they wrap.
 macro_rules! wrapped {
     ($($name:ident),*) => { $(
         impl Pack for $name {
@@ -164,7 +166,8 @@ impl Pack for u128 {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let low = reader.varint()?;
-        Ok(u128::from(reader.varint()?) << 64 | u128::from(low))
+        let high = reader.varint()?;
+        Ok(u128::from(high) << 64 | u128::from(low))
     }
 }
 

@@ -1,7 +1,8 @@
 //! The stored form of log entries.
 //!
-//! The version of an entry is the level of its log, so a build that does not know those rules
-//! refuses the entry. A new level only appends commands, so one decoder reads all versions.
+//! The envelope of an entry has the *rule level* of the log as its version. The level identifies
+//! the rules by which commands are applied, so a build that does not know those rules refuses the
+//! entry. A new level only adds kinds of commands, so one decoder reads all versions.
 
 use dagmar_common::encoding::{self, EncodingError};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
@@ -40,11 +41,15 @@ pub fn decode_batch(bytes: &[u8]) -> Result<CommandBatch, StoredError> {
     Ok(encoding::decode(body)?)
 }
 
-/// Opens an envelope whose version is a rule level. The caller decides about the retired one.
+/// Opens an envelope whose version is a rule level, and returns that level and the body.
+///
+/// `RETIRED_LEVEL`, the level of Dagmar 0.1.0, is accepted here, because a snapshot of that level
+/// can still be restored if it has no live runs.
 pub(super) fn open_at_level(
     kind: EnvelopeKind,
     bytes: &[u8],
 ) -> Result<(u16, &[u8]), EnvelopeError> {
+    // Accept any version at first: `rule_level` decides which ones are supported.
     let (version, body) = envelope::open(kind, u16::MAX, bytes)?;
     let level = u32::from(version);
     if level != RETIRED_LEVEL && !rule_level::is_supported(level) {

@@ -19,6 +19,9 @@ use crate::state::graph::SharedGraph;
 
 /// Size of one chunk with its envelope.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// The size of the buffer at which a chunk is written. The other half of a chunk leaves room for
+/// the bytes that cross this threshold.
+const FLUSH_BYTES: usize = CHUNK_BYTES_MAX / 2;
 /// Chunk number, and whether it is the last.
 const CHUNK_HEADER_BYTES: usize = 5;
 /// Views are balanced: one of a million names is about fifty levels deep.
@@ -50,15 +53,22 @@ pub(crate) trait Pack: Sized {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError>;
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChunkKind {
+    Inner,
+    Last,
+}
+
 /// Packs primitives into chunks. After the first error of the sink nothing more is written.
 pub(crate) struct Writer<'a> {
     version: u16,
     sink: &'a mut dyn FnMut(&[u8]) -> io::Result<()>,
     buffer: Vec<u8>,
-    chunks: u32,
+    chunk_count: u32,
+    /// The hashes of the written chunks, concatenated.
     digests: Vec<u8>,
     result: io::Result<()>,
-    /// Views and texts already written, by identity: shared parts are stored once.
+    /// The ids of the view nodes and texts that are already written, by their addresses.
     views: BTreeMap<usize, u32>,
     texts: BTreeMap<usize, u32>,
 }
@@ -69,7 +79,7 @@ impl<'a> Writer<'a> {
             version,
             sink,
             buffer: Vec::with_capacity(CHUNK_BYTES_MAX),
-            chunks: 0,
+            chunk_count: 0,
             digests: Vec::new(),
             result: Ok(()),
             views: BTreeMap::new(),
@@ -98,13 +108,13 @@ impl<'a> Writer<'a> {
 
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.varint(bytes.len() as u64);
-        for chunk in bytes.chunks(CHUNK_BYTES_MAX / 2) {
-            self.buffer.extend_from_slice(chunk);
-            self.flush_if_full();
-        }
+        self.append(bytes);
     }
 
     /// Writes the length plus one and the bytes, or 0 and the id of a text written before.
+    ///
+    /// A long text is recognized by its address. So it must be a whole allocation that outlives the
+    /// writer, and never a temporary whose address another text could reuse.
     pub fn text(&mut self, text: &str) {
         if text.len() < SHARED_TEXT_BYTES_MIN {
             self.varint(text.len() as u64 + 1);
@@ -112,34 +122,39 @@ impl<'a> Writer<'a> {
             return;
         }
 
-        let next = self.texts.len() as u32;
-        let id = *self.texts.entry(text.as_ptr() as usize).or_insert(next);
-        if id != next {
+        let new_id = self.texts.len() as u32;
+        let id = *self.texts.entry(text.as_ptr() as usize).or_insert(new_id);
+        if id == new_id {
+            self.varint(text.len() as u64 + 1);
+            self.append(text.as_bytes());
+        } else {
             self.varint(0);
             self.varint(u64::from(id));
-        } else {
-            self.varint(text.len() as u64 + 1);
-            for chunk in text.as_bytes().chunks(CHUNK_BYTES_MAX / 2) {
-                self.buffer.extend_from_slice(chunk);
-                self.flush_if_full();
-            }
+        }
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        for piece in bytes.chunks(FLUSH_BYTES) {
+            self.buffer.extend_from_slice(piece);
+            self.flush_if_full();
         }
     }
 
     fn flush_if_full(&mut self) {
-        if self.buffer.len() >= CHUNK_BYTES_MAX / 2 {
-            self.flush(false);
+        if self.buffer.len() >= FLUSH_BYTES {
+            self.write_chunk(ChunkKind::Inner);
         }
     }
 
-    fn flush(&mut self, is_last: bool) {
+    /// Sends one chunk to the sink. Bytes that do not fit stay in the buffer.
+    fn write_chunk(&mut self, kind: ChunkKind) {
         let capacity = CHUNK_BYTES_MAX - envelope::HEADER_BYTES - CHUNK_HEADER_BYTES;
         let length = self.buffer.len().min(capacity);
         let mut body = Vec::with_capacity(length + CHUNK_HEADER_BYTES);
-        body.extend_from_slice(&self.chunks.to_le_bytes());
-        body.push(u8::from(is_last));
+        body.extend_from_slice(&self.chunk_count.to_le_bytes());
+        body.push(u8::from(kind == ChunkKind::Last));
         body.extend(self.buffer.drain(..length));
-        self.chunks += 1;
+        self.chunk_count += 1;
         if self.result.is_ok() {
             let sealed = envelope::seal(EnvelopeKind::SnapshotChunk, self.version, &body);
             self.digests.extend_from_slice(&Digest::of(&sealed).0);
@@ -149,7 +164,8 @@ impl<'a> Writer<'a> {
 
     /// Writes the last chunk and returns the hash of all chunk hashes.
     pub fn finish(mut self) -> io::Result<Digest> {
-        self.flush(true);
+        // The rest fits into one chunk: it exceeds `FLUSH_BYTES` by one short text at most.
+        self.write_chunk(ChunkKind::Last);
         self.result?;
         Ok(Digest::of(&self.digests))
     }
@@ -162,10 +178,12 @@ pub(crate) struct Reader<'a> {
     source: &'a mut dyn FnMut() -> Option<Vec<u8>>,
     chunk: Vec<u8>,
     position: usize,
-    chunks: u32,
+    chunk_count: u32,
     is_last: bool,
+    /// The view nodes and long texts that were read so far. The id of each is its index.
     views: Vec<ValueView>,
     texts: Vec<Arc<str>>,
+    /// The graphs of the snapshot, which are read before the runs that refer to them.
     pub graphs: BTreeMap<Digest, Arc<SharedGraph>>,
 }
 
@@ -176,7 +194,7 @@ impl<'a> Reader<'a> {
             source,
             chunk: Vec::new(),
             position: 0,
-            chunks: 0,
+            chunk_count: 0,
             is_last: false,
             views: Vec::new(),
             texts: Vec::new(),
@@ -195,22 +213,23 @@ impl<'a> Reader<'a> {
         self.chunk = (self.source)().ok_or(RestoreError::Truncated)?;
         let (version, body) = open_at_level(EnvelopeKind::SnapshotChunk, &self.chunk)
             .map_err(RestoreError::Envelope)?;
-        if std::mem::replace(&mut self.version, version) != version && self.chunks > 0 {
+        if self.chunk_count > 0 && version != self.version {
             return Err(RestoreError::Malformed("chunks of several versions"));
         }
+        self.version = version;
         let Some((&[a, b, c, d, is_last], rest)) = body.split_first_chunk() else {
             return Err(RestoreError::Malformed("a chunk without a header"));
         };
 
         let found = u32::from_le_bytes([a, b, c, d]);
-        if found != self.chunks {
+        if found != self.chunk_count {
             return Err(RestoreError::OutOfOrder {
-                expected: self.chunks,
+                expected: self.chunk_count,
                 found,
             });
         }
 
-        self.chunks += 1;
+        self.chunk_count += 1;
         self.is_last = is_last != 0;
         self.position = self.chunk.len() - rest.len();
         Ok(())
@@ -299,20 +318,25 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A tag comes first: 0 for an empty view, 1 for a new tree node, and `id + 2` for a known one.
+// Each stored view starts with one of these tags.
+const EMPTY_VIEW_TAG: u64 = 0;
+const NEW_VIEW_TAG: u64 = 1;
+/// A tree node that was written before has this tag plus its id.
+const FIRST_KNOWN_VIEW_TAG: u64 = 2;
+
 impl Pack for ValueView {
     fn pack(&self, writer: &mut Writer<'_>) {
         let (Some(identity), Some((name, rank, value, left, right))) =
             (self.identity(), self.parts())
         else {
-            return writer.varint(0);
+            return writer.varint(EMPTY_VIEW_TAG);
         };
 
         if let Some(id) = writer.views.get(&identity) {
             let id = u64::from(*id);
-            return writer.varint(id + 2);
+            return writer.varint(FIRST_KNOWN_VIEW_TAG + id);
         }
-        writer.varint(1);
+        writer.varint(NEW_VIEW_TAG);
         writer.text(name);
         writer.varint(u64::from(rank));
         writer.text(value.raw_json());
@@ -329,24 +353,25 @@ impl Pack for ValueView {
 }
 
 /// Limits the depth: stored data must not decide how much stack is used.
-fn unpack_view(reader: &mut Reader<'_>, depth: u32) -> Result<ValueView, RestoreError> {
+fn unpack_view(reader: &mut Reader<'_>, levels_left: u32) -> Result<ValueView, RestoreError> {
     match reader.varint()? {
-        0 => Ok(ValueView::default()),
-        1 => {
-            let depth = depth
+        EMPTY_VIEW_TAG => Ok(ValueView::default()),
+        NEW_VIEW_TAG => {
+            let levels_left = levels_left
                 .checked_sub(1)
                 .ok_or(RestoreError::Malformed("a view that is nested too deeply"))?;
             let name = reader.text()?;
             let rank = reader.varint_as()?;
             let value = Value::unpack(reader)?;
-            let left = unpack_view(reader, depth)?;
-            let right = unpack_view(reader, depth)?;
+            let left = unpack_view(reader, levels_left)?;
+            let right = unpack_view(reader, levels_left)?;
             let view = ValueView::from_parts(name, rank, value, left, right);
             reader.views.push(view.clone());
             Ok(view)
         }
-        id => {
-            let view = reader.views.get(id as usize - 2).cloned();
+        tag => {
+            let id = tag - FIRST_KNOWN_VIEW_TAG;
+            let view = reader.views.get(id as usize).cloned();
             view.ok_or(RestoreError::Malformed("a reference to an undefined view"))
         }
     }

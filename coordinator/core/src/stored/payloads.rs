@@ -1,5 +1,7 @@
-//! Stored forms of a submission's payloads: its parameters, and its imported steps, which are
-//! dot paths in order, each with its record as archives store it.
+//! Stored forms of a submission's payloads: its parameters and its imported steps.
+//!
+//! Imported steps are a list that is sorted by dot path. Each element is the path of a step and its
+//! record, encoded as in an archive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +17,11 @@ const LENGTH_BYTES_MAX: usize = 9;
 
 /// Encodes the initial values of a submission, sorted by name.
 pub fn encode_parameters(parameters: &[(Arc<str>, Value)]) -> Vec<u8> {
-    let pairs = parameters
+    let pairs_bytes_max: usize = parameters
         .iter()
-        .map(|(name, value)| (&**name, value.raw_json()));
-    let lengths = pairs.map(|(name, value)| name.len() + value.len() + 2 * LENGTH_BYTES_MAX);
-    let mut out = Vec::with_capacity(LENGTH_BYTES_MAX + lengths.sum::<usize>());
+        .map(|(name, value)| name.len() + value.raw_json().len() + 2 * LENGTH_BYTES_MAX)
+        .sum();
+    let mut out = Vec::with_capacity(LENGTH_BYTES_MAX + pairs_bytes_max);
     encoding::encode_into(&parameters, &mut out);
     out
 }
@@ -35,6 +37,7 @@ pub(crate) fn encode_steps(steps: &BTreeMap<Arc<str>, Vec<u8>>) -> Vec<u8> {
 }
 
 pub(crate) fn decode_steps(bytes: &[u8]) -> Result<ImportedSteps, StoredError> {
+    // The map that `encode_steps` writes has the same encoding as a list of pairs.
     let steps: Vec<(&str, &[u8])> = encoding::decode(bytes)?;
     let records = steps
         .into_iter()

@@ -2,6 +2,9 @@
 //!
 //! The order of the fields and the numbers of the variants here are the file format, so do not sort
 //! or renumber them. The macros are explained in `basic_types`.
+//!
+//! An enum with data is stored as the number of its variant, followed by the data. A tuple adds no
+//! bytes of its own, so `(2_u8, limit).pack(..)` is short for `varint(2)` and `limit.pack(..)`.
 
 use std::sync::Arc;
 
@@ -221,7 +224,8 @@ fields!(GroupRow {
     failing_items,
     item_cursors,
 });
-/// Not stored: it is rebuilt from the list.
+
+/// The cursors are not stored, because they are rebuilt from the map's list of items.
 impl Pack for ItemCursors {
     fn pack(&self, _: &mut Writer<'_>) {}
 
@@ -482,11 +486,12 @@ impl Pack for StagedPayload {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let part = Pack::unpack(reader)?;
         let total = Pack::unpack(reader)?;
-        let mut blob = StagedPayload::new(part, total, Pack::unpack(reader)?);
-        blob.received = Pack::unpack(reader)?;
-        blob.chunks = Pack::unpack(reader)?;
-        blob.phase = Pack::unpack(reader)?;
-        Ok(blob)
+        let touched_at = Pack::unpack(reader)?;
+        let mut payload = StagedPayload::new(part, total, touched_at);
+        payload.received = Pack::unpack(reader)?;
+        payload.chunks = Pack::unpack(reader)?;
+        payload.phase = Pack::unpack(reader)?;
+        Ok(payload)
     }
 }
 
@@ -685,7 +690,9 @@ impl Pack for Leases {
         leases.last_fence = Pack::unpack(reader)?;
         leases.recorded = Pack::unpack(reader)?;
         for _ in 0..reader.varint()? {
-            leases.insert(Pack::unpack(reader)?, Pack::unpack(reader)?);
+            let fence = Pack::unpack(reader)?;
+            let row = Pack::unpack(reader)?;
+            leases.insert(fence, row);
         }
         Ok(leases)
     }
@@ -710,10 +717,10 @@ impl Pack for SchedulingClass {
         let namespace = Pack::unpack(reader)?;
         let resources = Pack::unpack(reader)?;
         let guarantees = Pack::unpack(reader)?;
-        let mean = Pack::unpack(reader)?;
-        let mut class =
-            SchedulingClass::new(namespace, resources, guarantees, Pack::unpack(reader)?);
-        class.mean_duration = mean;
+        let mean_duration = Pack::unpack(reader)?;
+        let blocked_since = Pack::unpack(reader)?;
+        let mut class = SchedulingClass::new(namespace, resources, guarantees, blocked_since);
+        class.mean_duration = mean_duration;
         class.needs_full_scan = Pack::unpack(reader)?;
         class.cursor = Pack::unpack(reader)?;
         class.reserved = Pack::unpack(reader)?;
@@ -730,6 +737,7 @@ fields!(TimerRow {
     event
 });
 
+/// Every item is stored as its kind and two numbers. An item with one field is padded with 0.
 impl Pack for AgendaItem {
     fn pack(&self, writer: &mut Writer<'_>) {
         let (kind, first, second) = match *self {

@@ -10,7 +10,8 @@ use crate::ruleset::Ruleset;
 
 const UNKNOWN_RULESET: &str = "an unknown rule set";
 
-/// The level, and the constants that differ from their baseline, by their numbers.
+/// A rule set is stored as its level and its overrides. An override is the number of a constant
+/// that differs from the baseline, and the value of that constant.
 impl Encode for Ruleset {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
         (self.level, self.overrides()).encode(encoder)

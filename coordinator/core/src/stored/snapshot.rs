@@ -25,6 +25,7 @@ pub struct FrozenState(Box<State>);
 impl State {
     /// Freezes the state at the cost of one pointer per page, without blocking the live state.
     pub fn freeze(&mut self) -> FrozenState {
+        // The indexes are left out, because a snapshot does not store them.
         let runs = RunTable {
             slots: self.runs.slots.freeze(),
             free: self.runs.free.clone(),
@@ -58,9 +59,9 @@ impl State {
         }))
     }
 
-    /// Copies runs with all that their records need, to be read on another thread. Unlike
-    /// [`State::freeze`], this costs nothing for other runs. The copy lacks the runs that this state
-    /// lacks, and must never apply an entry.
+    /// Copies some live runs, with the workers and leases that their records mention, to be read on
+    /// another thread. Unlike [`State::freeze`], this costs nothing for other runs. A run that is not
+    /// live is left out. The copy is incomplete, so it must never apply an entry.
     pub fn clone_runs(&mut self, namespace: &Namespace, runs: &[RunId]) -> State {
         let mut copy = State {
             ruleset: self.ruleset.clone(),
@@ -77,17 +78,18 @@ impl State {
             };
             let row = self.runs.get_mut(slot);
             row.freeze();
+            // `row.leases` counts the live leases of the run, so the scan can stop at the last one.
             let leases = self
                 .leases
                 .iter()
                 .filter(|(_, lease)| lease.slot == slot && lease.is_live)
                 .take(row.leases as usize);
-            let slot = copy.runs.add(row.clone());
+            let slot_in_copy = copy.runs.add(row.clone());
             for (fence, lease) in leases {
                 copy.leases.insert(
                     fence,
                     LeaseRow {
-                        slot,
+                        slot: slot_in_copy,
                         ..lease.clone()
                     },
                 );
@@ -148,6 +150,12 @@ impl State {
         for requests in self.requests.values_mut() {
             requests.rebuild_indexes();
         }
+        self.rebuild_waiting_runs();
+    }
+
+    /// Lists each run in the scheduling classes in which it was waiting. A queue has a `key` exactly
+    /// while its class lists the run, and the key is the number of leases in that listing.
+    fn rebuild_waiting_runs(&mut self) {
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
@@ -274,13 +282,15 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
     for _ in 0..count {
         let digest = Digest::unpack(reader)?;
         let generated_bytes = reader.varint()?;
-        let decoded = DecodedGraph::decode(&reader.bytes()?, u32::MAX)
+        // The graph was checked against the rule level when its run was submitted.
+        let any_level = u32::MAX;
+        let decoded = DecodedGraph::decode(&reader.bytes()?, any_level)
             .map_err(|error| RestoreError::Graph(error.to_string()))?;
-        let actual = decoded.digest;
+        let hash_of_encoding = decoded.digest;
         let mut graph = SharedGraph::new(DecodedGraph { digest, ..decoded });
         graph.generated_bytes = generated_bytes;
         // With generated sections, the digest is no longer the hash of the graph's encoding.
-        if !graph.is_extended() && actual != digest {
+        if !graph.is_extended() && hash_of_encoding != digest {
             return Err(RestoreError::Malformed(
                 "a graph that does not match its hash",
             ));

@@ -81,8 +81,12 @@ pub fn download_reference(
     let path = into.join(&layer.path);
     let mut overlay = Overlay::new(&source, std::iter::once(layer), Path::new(""))?;
     let entries = std::iter::from_fn(|| overlay.next(&source).transpose());
-    let report = write(service, entries.collect::<Result<_, _>>()?, into, false)?;
-    report.skip_reason.map_or(Ok(path), Err)
+    let overwrite = false;
+    let report = write(service, entries.collect::<Result<_, _>>()?, into, overwrite)?;
+    match report.skip_reason {
+        Some(reason) => Err(reason),
+        None => Ok(path),
+    }
 }
 
 /// Makes a file a blob of its own in a local store, and returns the path of that blob.
@@ -93,7 +97,11 @@ pub fn store_file(
 ) -> Result<PathBuf, Error> {
     if content.location == FileLocation::Blob {
         service.download_blobs(&[content.hash], store)?;
-    } else if !store.renew(content.hash) {
+        return store.locate(content.hash);
+    }
+
+    let is_stored = store.renew(content.hash);
+    if !is_stored {
         let file = ContentReader::new(&ServiceBlobs::new(service, store.root())).open(content)?;
         let mut writer = store.writer()?;
         writer.add_open_file(file, &store.path(content.hash))?;
@@ -108,13 +116,14 @@ pub fn store_blob(
     blob: Digest,
     store: &BlobStore,
 ) -> Result<PathBuf, Error> {
-    let missing = match service.download_blobs(&[blob], store) {
+    let not_found = match service.download_blobs(&[blob], store) {
         Err(error) if error.code == Code::NotFound => error,
         downloaded => return downloaded.and_then(|()| store.locate(blob)),
     };
-    // Only the listing of a tree knows the pack of a small file.
+    // A small file is stored inside a pack. To learn which one, search the runs for a tree that
+    // lists the file.
     let content = super::lineage::find_stored(service, blob)?;
-    store_file(service, &content.ok_or(missing)?, store)
+    store_file(service, &content.ok_or(not_found)?, store)
 }
 
 /// A link to a file that is not selected becomes a copy of that file, as it does for a step.
@@ -133,13 +142,11 @@ fn replace_dangling_links(
         };
 
         let target = tree::through_link(path, path, target);
-        // The entries are sorted. If the target or a file below it is downloaded too, the link
-        // works.
-        let next = entries.get(entries.partition_point(|entry| *entry.path < *target));
-        if next.is_some_and(|next| next.path.starts_with(&target)) {
+        if has_entry_at_or_below(entries, &target) {
             continue;
         }
 
+        // Asked for a single artifact, the service follows the link.
         let (path, raw_path) = artifacts::path_to_wire(path);
         match service.artifact(v1::ArtifactSelector {
             path,
@@ -156,6 +163,14 @@ fn replace_dangling_links(
     Ok(())
 }
 
+/// `entries` must be sorted by path, as the service lists them.
+fn has_entry_at_or_below(entries: &[Entry], path: &Path) -> bool {
+    let first_candidate = entries.partition_point(|entry| *entry.path < *path);
+    entries
+        .get(first_candidate)
+        .is_some_and(|entry| entry.path.starts_with(path))
+}
+
 fn write(
     service: &dyn RunService,
     mut entries: Vec<Entry>,
@@ -164,9 +179,16 @@ fn write(
 ) -> Result<DownloadReport, Error> {
     check_listing(&mut entries)?;
     let mut report = DownloadReport::default();
-    let mut target = Destination::new(into, overwrite);
-    entries.retain(|entry| plan_entry(entry, &mut target, &mut report));
-    target.check()?;
+    let mut destination = Destination::new(into, overwrite);
+    let mut to_write = Vec::new();
+    for entry in entries {
+        let action = Action::for_entry(&entry, &destination);
+        report.count(&entry, action);
+        if action == Action::Write && destination.admit(&entry) {
+            to_write.push(entry);
+        }
+    }
+    destination.fail_on_conflicts()?;
     // Files without stored content are normally just counted, but if there are no others, the
     // download has failed.
     if report.files + report.unchanged == 0
@@ -175,13 +197,24 @@ fn write(
         return Err(reason);
     }
 
-    // Each pack is downloaded once. Links come last, so that nothing is written through them.
-    entries.sort_unstable_by_key(|entry| (entry.content().is_none(), blob_of(entry)));
     let existing = if overwrite {
         Existing::ReplaceFiles
     } else {
         Existing::Keep
     };
+    unpack_in_batches(service, to_write, into, existing)?;
+    Ok(report)
+}
+
+fn unpack_in_batches(
+    service: &dyn RunService,
+    mut entries: Vec<Entry>,
+    into: &Path,
+    existing: Existing,
+) -> Result<(), Error> {
+    // Files are grouped by blob, so that each pack is downloaded once. Links have no content and
+    // come last, so that nothing is written through them.
+    entries.sort_unstable_by_key(|entry| (entry.content().is_none(), blob_of(entry)));
 
     let mut entries = entries.into_iter();
     while entries.len() > 0 {
@@ -189,37 +222,62 @@ fn write(
         let batch = Tree::new(entries.by_ref().take(length).collect())?;
         Unpacker::new(&ServiceBlobs::new(service, into), existing).unpack(&batch, into)?;
     }
-    Ok(report)
+    Ok(())
 }
 
-/// Counts an entry in the report, records any conflict, and returns whether to write the entry.
-fn plan_entry(entry: &Entry, target: &mut Destination, report: &mut DownloadReport) -> bool {
-    let is_present = target.has(entry);
-    let Some(content) = entry.content() else {
-        return !is_present && target.admit(entry);
-    };
-    if is_present {
-        report.unchanged += 1;
-        return false;
-    }
+/// What a download does with an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Write,
+    /// The destination already has the same entry.
+    Keep,
+    /// The catalog does not hold the content of the file.
+    Skip,
+}
 
-    if !content.is_available() || matches!(content.location, FileLocation::Bucket(_)) {
-        report.skipped += 1;
-        if report.skip_reason.is_none() {
-            report.skip_reason = stored_content(&describe_entry(entry)).err();
+impl Action {
+    fn for_entry(entry: &Entry, destination: &Destination) -> Action {
+        if destination.has(entry) {
+            return Action::Keep;
         }
-        return false;
+        let lacks_content = entry.content().is_some_and(|content| {
+            !content.is_available() || matches!(content.location, FileLocation::Bucket(_))
+        });
+        if lacks_content {
+            Action::Skip
+        } else {
+            Action::Write
+        }
     }
+}
 
-    report.files += 1;
-    report.bytes = report.bytes.saturating_add(content.size);
-    target.admit(entry)
+impl DownloadReport {
+    /// Counts a file. Links and empty directories are not counted.
+    fn count(&mut self, entry: &Entry, action: Action) {
+        let Some(content) = entry.content() else {
+            return;
+        };
+        match action {
+            Action::Write => {
+                self.files += 1;
+                self.bytes = self.bytes.saturating_add(content.size);
+            }
+            Action::Keep => self.unchanged += 1,
+            Action::Skip => {
+                self.skipped += 1;
+                if self.skip_reason.is_none() {
+                    self.skip_reason = stored_content(&describe_entry(entry)).err();
+                }
+            }
+        }
+    }
 }
 
 /// Sorts and validates the whole listing. Validating each batch is not enough: a later batch could
 /// write through a link that an earlier batch has created.
 fn check_listing(entries: &mut [Entry]) -> Result<(), Error> {
     entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+    // Paths sort by component, so whatever is below a path directly follows it.
     let is_valid = |index: usize| {
         let path = &entries[index].path;
         is_plain_path(path) && (index == 0 || !path.starts_with(&entries[index - 1].path))
@@ -320,6 +378,7 @@ impl Destination {
         false
     }
 
+    /// Why the entry cannot be written. None if nothing is in its way.
     fn obstacle(&mut self, Entry { path, kind }: &Entry) -> Option<&'static str> {
         if self.is_in_control_dir(path) {
             return Some(IN_CONTROL_DIR);
@@ -344,6 +403,7 @@ impl Destination {
         Some("the existing file differs")
     }
 
+    /// Why nothing can be written into `dir`, judged by its nearest ancestor that exists.
     fn obstacle_above(&self, dir: &Path) -> Option<&'static str> {
         let mut ancestors = dir.ancestors().map(|ancestor| self.root.join(ancestor));
         let existing = ancestors.find(|path| fs::symlink_metadata(path).is_ok())?;
@@ -366,7 +426,7 @@ impl Destination {
             .any(|dir| dir.iter().count() == 1 || fs::symlink_metadata(self.root.join(dir)).is_ok())
     }
 
-    fn check(self) -> Result<(), Error> {
+    fn fail_on_conflicts(self) -> Result<(), Error> {
         if self.conflicts == 0 {
             return Ok(());
         }

@@ -42,17 +42,20 @@ impl PathFilter {
         }
     }
 
-    /// The row that counts an entry: the entry itself, or a directory that contains it.
+    /// The path of the row that counts an entry: the outermost path below the base that matches and
+    /// is, or contains, the entry. None if the filter excludes the entry.
     fn row_of<'a>(&self, entry: &'a Path) -> Option<&'a Path> {
         if !entry.starts_with(self.base()) {
             return None;
         }
-        let below = entry
+        let innermost_first = entry
             .ancestors()
             .take_while(|ancestor| *ancestor != self.base());
         match self {
-            PathFilter::Literal(_) => Some(below.last().unwrap_or(entry)),
-            PathFilter::Glob(pattern) => below.filter(|path| pattern.matches(path)).last(),
+            PathFilter::Literal(_) => Some(innermost_first.last().unwrap_or(entry)),
+            PathFilter::Glob(pattern) => {
+                innermost_first.filter(|path| pattern.matches(path)).last()
+            }
         }
     }
 }
@@ -61,6 +64,7 @@ pub(super) struct Listing {
     overlay: Overlay,
     filter: PathFilter,
     is_recursive: bool,
+    /// The hashes of the files that are Python objects.
     objects: HashSet<Digest>,
     /// An entry that was read ahead.
     peeked: Option<Entry>,

@@ -27,12 +27,12 @@ use namespace::Namespace;
 
 use crate::{RunBackend, Runs};
 
-/// An unread stream keeps a few chunks in memory.
+/// The data in one message. It is small because a stream that nobody reads holds several messages.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// A range of a larger file is read on its own. Verifying it would read the whole file, and a
-/// preview needs only a few ranges of a huge one.
+/// A range of a file above this size is served without checking the file's hash. The check reads
+/// the whole file, whereas a preview needs only a few ranges of it.
 const VERIFIED_BYTES_MAX: u64 = 8 << 20;
-/// Such a range is read in parts of this size, each of which may be a request to an object store.
+/// An unverified range is read in parts of this size. Each may be a request to an object store.
 const PART_BYTES: u64 = 2 << 20;
 /// The entries among which a misspelt path is searched.
 const SUGGESTION_CANDIDATES_MAX: usize = 20_000;
@@ -52,7 +52,7 @@ pub(crate) fn list<B: RunBackend>(
     let selection = Selection::parse(&request.selector.unwrap_or_default())?;
     let source = &runs.0;
     let glob = PathFilter::glob(&selection.path);
-    let namespace = selection.load(
+    let namespace = selection.load_around(
         runs,
         glob.as_ref().map_or(&selection.path, PathFilter::base),
     )?;
@@ -75,15 +75,17 @@ pub(crate) fn find<B: RunBackend>(
     selector: &v1::ArtifactSelector,
 ) -> Result<v1::Artifact, Error> {
     let selection = Selection::parse(selector)?;
-    let mut namespace = selection.load(runs, &selection.path)?;
+    let mut namespace = selection.load_around(runs, &selection.path)?;
     let mut path = selection.path.clone();
     // The name of a file parameter is short for its file: `data` for `data/input.csv`.
     if let Some(file) = namespace.file_parameters.get(&path) {
         path.clone_from(file);
     }
 
-    for links in 0..tree::LINKS_MAX {
+    for links_followed in 0..tree::LINKS_MAX {
         let mut overlay = Overlay::new(&runs.0, namespace.layers.iter().cloned(), &path)?;
+        // The first entry tells what `path` is: the entry is a link on the way to it, the file
+        // itself, or a part of the directory.
         let Some(entry) = overlay.next(&runs.0)? else {
             break;
         };
@@ -92,29 +94,38 @@ pub(crate) fn find<B: RunBackend>(
                 path = tree::through_link(&path, &entry.path, target);
                 // Only the data around the requested path was loaded, but a link can point
                 // elsewhere.
-                if links == 0 {
-                    namespace = selection.load(runs, Path::new(""))?;
+                if links_followed == 0 {
+                    namespace = selection.load_all(runs)?;
                 }
             }
             EntryKind::File(_) if *entry.path == *path => {
                 // A file that was reached through a link has the name that the user asked for.
-                let path = if links == 0 { path } else { selection.path };
+                let path = if links_followed == 0 {
+                    path
+                } else {
+                    selection.path
+                };
                 return Ok(artifacts::describe_entry(&Entry {
                     path: path.into(),
                     ..entry
                 }));
             }
             _ if entry.path.starts_with(&path) => {
-                let top = namespace.layers.iter().rfind(|layer| layer.overlaps(&path));
-                let whole = top
-                    .filter(|layer| layer.path == path)
-                    .map(artifacts::describe_layer);
-                return Ok(whole.unwrap_or_else(|| artifacts::describe_directory(&path)));
+                return Ok(describe_directory_in(&namespace, &path));
             }
             _ => break,
         }
     }
     Err(selection.not_found(runs))
+}
+
+/// If the topmost layer there is a tree stored at exactly `path`, describes that tree. Of any other
+/// directory only the path is known.
+fn describe_directory_in(namespace: &Namespace, path: &Path) -> v1::Artifact {
+    match namespace.layers.iter().rfind(|layer| layer.overlaps(path)) {
+        Some(top) if top.path == path => artifacts::describe_layer(top),
+        _ => artifacts::describe_directory(path),
+    }
 }
 
 pub(crate) fn read<B: RunBackend>(
@@ -128,8 +139,9 @@ pub(crate) fn read<B: RunBackend>(
     let length = request.length.unwrap_or(u64::MAX).min(content.size - start);
     let is_large =
         matches!(content.location, FileLocation::Blob) && content.size > VERIFIED_BYTES_MAX;
-    if is_large && (1..content.size).contains(&length) {
-        return Ok(read_range(
+    let is_partial = length > 0 && length < content.size;
+    if is_large && is_partial {
+        return Ok(read_unverified_range(
             runs.0.clone(),
             artifact,
             content.hash,
@@ -154,7 +166,7 @@ pub(crate) fn read<B: RunBackend>(
     })))
 }
 
-fn read_range(
+fn read_unverified_range(
     source: impl BlobSource + Send + 'static,
     artifact: v1::Artifact,
     blob: Digest,
@@ -200,7 +212,12 @@ impl Selection {
         })
     }
 
-    fn load<B: RunBackend>(&self, runs: &Runs<B>, path: &Path) -> Result<Namespace, Error> {
+    fn load_all<B: RunBackend>(&self, runs: &Runs<B>) -> Result<Namespace, Error> {
+        self.load_around(runs, Path::new(""))
+    }
+
+    /// Loads at least the data at, above and below `path`.
+    fn load_around<B: RunBackend>(&self, runs: &Runs<B>, path: &Path) -> Result<Namespace, Error> {
         if let Some(step) = &self.step
             && let Some(files) = shown_files::of_step(runs, &self.run, step)?
         {
@@ -221,7 +238,7 @@ impl Selection {
         };
         let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
         let mut error = Error::new(Code::NotFound, message);
-        if let Ok(namespace) = self.load(runs, Path::new(""))
+        if let Ok(namespace) = self.load_all(runs)
             && let Ok(Some(similar)) = similar_path(&runs.0, &namespace, &self.path)
         {
             error = error.with_detail(format!("did you mean `{}`?", display_path(&similar)));

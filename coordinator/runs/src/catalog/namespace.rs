@@ -4,8 +4,9 @@
 //! lies beneath them: a directory or an object at the parameter's name, a file in a directory of
 //! that name, and the elements of a list at their indices.
 //!
-//! A *layer* is one file or tree at its path; later layers hide earlier ones. This namespace of
-//! paths is unrelated to the namespaces that teams own in a cluster.
+//! A *layer* is one file or tree at its path; later layers hide earlier ones. The *place* of a
+//! value is its path in this directory, such as `models/3` for an element of the parameter `models`.
+//! This namespace of paths is unrelated to the namespaces that teams own in a cluster.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use dagmar_api::{RunLog, StepFilter};
 use dagmar_common::artifact::{self, Artifact};
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, NodeKind, is_inside};
+use dagmar_common::graph::{Graph, NodeKind, REDUCER_FRAME, is_inside};
 use dagmar_common::ids::Digest;
 use dagmar_common::json_scan::{self, Token};
 use dagmar_common::large_value;
@@ -36,7 +37,7 @@ const NESTING_MAX: usize = 128;
 pub(super) struct Namespace {
     /// The lowest precedence first.
     pub layers: Vec<Layer>,
-    /// The path of each file parameter, by the directory that was made for it.
+    /// From the place of each file parameter to the path of its file: `data` to `data/input.csv`.
     pub file_parameters: HashMap<PathBuf, PathBuf>,
     /// The contents that are Python objects.
     pub objects: HashSet<Digest>,
@@ -44,26 +45,30 @@ pub(super) struct Namespace {
 
 /// What one step has stored.
 struct StepData {
-    place: StepPlace,
+    position: StepPosition,
     outputs: Vec<(Arc<str>, Value)>,
 }
 
+/// Where a step is in its run, which decides the precedence and the places of its outputs.
 #[derive(Default)]
-struct StepPlace {
-    /// Ranks and frames, from the outermost section inwards. The greater one has precedence.
+struct StepPosition {
+    /// For `each.3.fit`: the rank of `each` in its section, 3, and the rank of `fit`. Of two steps,
+    /// the one with the greater `order` has precedence.
     order: Vec<u32>,
-    /// The indices of the enclosing map items, as directories.
+    /// The indices of the enclosing map items as directories: `3/0` for `each.3.folds.0.fit`.
     items: PathBuf,
-    /// The length of the part of `order` that all items of the outermost of those maps share.
-    shared: usize,
+    /// The length of the prefix of `order` that identifies the outermost of those maps. None if
+    /// `items` is empty.
+    map_prefix_len: Option<usize>,
 }
 
 /// The values that make up a parameter: one, or one for each item of a map.
 #[derive(Default)]
 struct Parameter {
-    /// The [`StepPlace::order`] of the step or map that wrote the parameter.
+    /// The [`StepPosition::order`] of the step or map that wrote the parameter.
     writer: Vec<u32>,
     is_from_items: bool,
+    /// By the [`StepPosition::items`] of the step that returned the value.
     values: BTreeMap<PathBuf, Value>,
 }
 
@@ -79,17 +84,21 @@ impl Namespace {
         if step.is_none() {
             let outputs = run_log.record.initial_parameters.clone();
             steps.push(StepData {
-                place: StepPlace::default(),
+                position: StepPosition::default(),
                 outputs,
             });
         }
         steps.extend(steps_with_data(run_log, step)?);
-        steps.sort_by(|a, b| a.place.order.cmp(&b.place.order));
+        steps.sort_by(|a, b| a.position.order.cmp(&b.position.order));
 
         // Apply the outputs in order of precedence, so that the last writer of a parameter wins.
         let mut artifacts = Vec::new();
         let mut parameters = BTreeMap::<_, Parameter>::new();
-        for StepData { place, mut outputs } in steps {
+        for StepData {
+            position,
+            mut outputs,
+        } in steps
+        {
             outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
             for (name, value) in outputs {
                 if let Some(artifact) = Artifact::from_output(&name, &value) {
@@ -97,7 +106,7 @@ impl Namespace {
                         artifacts.push(Layer::from(&artifact));
                     }
                 } else if may_hold_data(&name, &value) {
-                    parameters.entry(name).or_default().write(&place, value);
+                    parameters.entry(name).or_default().write(&position, value);
                 }
             }
         }
@@ -195,56 +204,58 @@ impl Namespace {
 }
 
 impl Parameter {
-    fn write(&mut self, place: &StepPlace, value: Value) {
-        let is_item = !place.items.as_os_str().is_empty();
-        let shared = if is_item {
-            &place.order[..place.shared]
-        } else {
-            &place.order
+    /// Must be called in ascending [`StepPosition::order`].
+    fn write(&mut self, position: &StepPosition, value: Value) {
+        let is_item = position.map_prefix_len.is_some();
+        let writer = match position.map_prefix_len {
+            Some(length) => &position.order[..length],
+            None => position.order.as_slice(),
         };
 
         // The items of one map each add a value. Any other writer replaces the whole parameter.
-        if self.writer != shared || self.is_from_items != is_item {
+        if self.writer != writer || self.is_from_items != is_item {
             *self = Parameter {
-                writer: shared.to_vec(),
+                writer: writer.to_vec(),
                 is_from_items: is_item,
                 values: BTreeMap::new(),
             };
         }
 
-        // An inner map comes before its items, which replace its list.
-        for above in place.items.ancestors() {
+        // The value replaces those above and below it. For example, the value of item `1/0`
+        // replaces the list that the inner map has returned at `1`.
+        for above in position.items.ancestors() {
             self.values.remove(above);
         }
         let below: Vec<PathBuf> = self
             .values
-            .range(place.items.clone()..)
+            .range(position.items.clone()..)
             .map(|(items, _)| items.clone())
-            .take_while(|items| items.starts_with(&place.items))
+            .take_while(|items| items.starts_with(&position.items))
             .collect();
         for items in below.iter() {
             self.values.remove(items);
         }
-        self.values.insert(place.items.clone(), value);
+        self.values.insert(position.items.clone(), value);
     }
 }
 
-/// Values come from the steps that returned them, so that those of a map's finished items are there
-/// while the map runs, and after it has failed.
+/// The steps at or inside `selected` that have artifacts, or data in their outputs. Steps inside
+/// maps are included, so that finished items show their data while the map runs or after it fails.
 fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepData>, Error> {
     let graph = run_log.decode_graph()?;
     let mut steps = Vec::new();
     let mut filter = StepFilter::new(selected.map(str::to_owned), None);
 
-    // The items on the selected path itself get no directories.
-    let depth = selected.map_or(0, |path| path.split('.').count() / 2);
+    // The number of frames around the selected step. A dot path alternates between steps and
+    // frames.
+    let selected_depth = selected.map_or(0, |path| path.split('.').count() / 2);
     let mut add = |NodeRecord {
                        path, mut outputs, ..
                    }| {
         outputs.retain(|(key, value)| OutputKind::File.matches(key) || may_hold_data(key, value));
         if !outputs.is_empty() && selected.is_none_or(|selected| is_inside(&path, selected)) {
             steps.push(StepData {
-                place: StepPlace::of(&graph, &path, depth),
+                position: StepPosition::of(&graph, &path, selected_depth),
                 outputs,
             });
         }
@@ -270,23 +281,21 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     Ok(steps)
 }
 
-impl StepPlace {
-    fn of(graph: &Graph, path: &str, skipped_depth: usize) -> StepPlace {
-        // A generated step may resolve only as far as its composite.
-        let ends: Vec<usize> = path
-            .match_indices('.')
-            .map(|(end, _)| end)
-            .chain([path.len()])
-            .collect();
-        let components = ends
-            .iter()
-            .rev()
-            .find_map(|end| graph.resolve_path(&path[..*end]))
+impl StepPosition {
+    /// The outermost `selected_depth` frames add nothing to `items`: a user who selects
+    /// `each.3.fit` sees its output at `model`, not at `model/3`.
+    fn of(graph: &Graph, path: &str, selected_depth: usize) -> StepPosition {
+        // The graph may lack a generated step, so use the longest prefix of the path that it has.
+        let parents = path.rmatch_indices('.').map(|(end, _)| &path[..end]);
+        let components = std::iter::once(path)
+            .chain(parents)
+            .find_map(|prefix| graph.resolve_path(prefix))
             .unwrap_or_default();
-        let mut place = StepPlace::default();
+
+        let mut position = StepPosition::default();
         for (depth, component) in components.iter().enumerate() {
             let section = graph.section(component.section);
-            place.order.push(section.rank(component.node));
+            position.order.push(section.rank(component.node));
             let NodeKind::Composite(composite) = section.kind(component.node) else {
                 break;
             };
@@ -294,25 +303,25 @@ impl StepPlace {
                 break;
             }
 
-            let is_item = graph.composite(composite).is_map() && component.frame != u32::MAX;
-            if is_item && depth >= skipped_depth {
-                if place.shared == 0 {
-                    place.shared = place.order.len();
-                }
-                place.items.push(component.frame.to_string());
+            let is_item = graph.composite(composite).is_map() && component.frame != REDUCER_FRAME;
+            if is_item && depth >= selected_depth {
+                position.map_prefix_len.get_or_insert(position.order.len());
+                position.items.push(component.frame.to_string());
             }
-            place.order.push(component.frame);
+            position.order.push(component.frame);
         }
-        place
+        position
     }
 }
 
 /// Whether an output may refer to files or directories. Any large value may, since its text is in a
 /// blob that is not read here.
 pub(crate) fn may_hold_data(key: &str, value: &Value) -> bool {
-    OutputKind::Parameter.matches(key)
-        && (data::references_in(value).next().is_some()
-            || !large_value::references_in(value).is_empty())
+    OutputKind::Parameter.matches(key) && has_references(value)
+}
+
+fn has_references(value: &Value) -> bool {
+    data::references_in(value).next().is_some() || !large_value::references_in(value).is_empty()
 }
 
 /// A name or a key as one component of a path.
@@ -339,7 +348,7 @@ pub(super) fn layer_at(place: &Path, data: &DataRef) -> Layer {
 pub(super) struct DataFinder<'a> {
     source: &'a dyn BlobSource,
     /// Large values that hold no references.
-    plain: HashSet<Digest>,
+    without_references: HashSet<Digest>,
     expanded_bytes: usize,
 }
 
@@ -347,7 +356,7 @@ impl<'a> DataFinder<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
         DataFinder {
             source,
-            plain: HashSet::new(),
+            without_references: HashSet::new(),
             expanded_bytes: 0,
         }
     }
@@ -371,7 +380,7 @@ impl<'a> DataFinder<'a> {
         visit: &mut dyn FnMut(PathBuf, DataRef),
     ) -> Result<(), Error> {
         for_each_reference(&place, value.raw_json(), &mut |own_place, object| {
-            self.count(own_place.as_os_str().len(), &place)?;
+            self.charge(own_place.as_os_str().len(), &place)?;
             let object = Value::from_raw_json(object);
             if let Some(reference) = DataRef::from_value(&object) {
                 visit(own_place, reference);
@@ -379,14 +388,14 @@ impl<'a> DataFinder<'a> {
                 && let Some(blob) = large_value::as_reference(&object)
                 && let Some(stored) = self.read_large_value(blob)?
             {
-                self.count(stored.raw_json().len(), &place)?;
+                self.charge(stored.raw_json().len(), &place)?;
                 self.visit_nested(own_place, &stored, depth + 1, visit)?;
             }
             Ok(())
         })
     }
 
-    fn count(&mut self, bytes: usize, place: &Path) -> Result<(), Error> {
+    fn charge(&mut self, bytes: usize, place: &Path) -> Result<(), Error> {
         self.expanded_bytes += bytes;
         if self.expanded_bytes <= EXPANDED_BYTES_MAX {
             return Ok(());
@@ -402,7 +411,7 @@ impl<'a> DataFinder<'a> {
 
     /// None if the value holds no references, has been deleted, or is forged.
     fn read_large_value(&mut self, blob: Digest) -> Result<Option<Value>, Error> {
-        if self.plain.contains(&blob) {
+        if self.without_references.contains(&blob) {
             return Ok(None);
         }
         let text = match self.source.read_blob(blob) {
@@ -410,16 +419,16 @@ impl<'a> DataFinder<'a> {
             text => text?,
         };
         let value = Value::from_raw_json(String::from_utf8(text).unwrap_or_default());
-        if may_hold_data("", &value) {
+        if has_references(&value) {
             return Ok(Some(value));
         }
-        self.plain.insert(blob);
+        self.without_references.insert(blob);
         Ok(None)
     }
 }
 
 /// Where a scan is in one list or object.
-enum Position<'a> {
+enum JsonPosition<'a> {
     Index(usize),
     /// The JSON of the key; None before it.
     Key(Option<&'a str>),
@@ -451,12 +460,12 @@ fn for_each_reference(
                     visit(place, &rest[..length])?;
                 }
             }
-            (Token::ObjectStart, _) => positions.push(Position::Key(None)),
-            (Token::ListStart, _) => positions.push(Position::Index(0)),
+            (Token::ObjectStart, _) => positions.push(JsonPosition::Key(None)),
+            (Token::ListStart, _) => positions.push(JsonPosition::Index(0)),
             (Token::End, _) => positions.truncate(positions.len().saturating_sub(1)),
-            (Token::Comma, Some(Position::Index(index))) => *index += 1,
-            (Token::Comma, Some(Position::Key(key))) => *key = None,
-            (Token::Text, Some(Position::Key(key @ None))) => *key = Some(&json[range]),
+            (Token::Comma, Some(JsonPosition::Index(index))) => *index += 1,
+            (Token::Comma, Some(JsonPosition::Key(key))) => *key = None,
+            (Token::Text, Some(JsonPosition::Key(key @ None))) => *key = Some(&json[range]),
             (Token::Comma | Token::Text, _) => {}
         }
 
@@ -469,15 +478,15 @@ fn for_each_reference(
 }
 
 /// None if the place is not a valid path.
-fn place_of(root: &Path, positions: &[Position<'_>]) -> Option<PathBuf> {
+fn place_of(root: &Path, positions: &[JsonPosition<'_>]) -> Option<PathBuf> {
     // A JSON escape such as `\u0001` takes six bytes for one byte of the key.
     const KEY_BYTES_MAX: usize = 6 * TREE_PATH_BYTES_MAX;
 
     let mut place = root.to_owned();
     for position in positions {
         match position {
-            Position::Index(index) => place.push(index.to_string()),
-            Position::Key(key) => {
+            JsonPosition::Index(index) => place.push(index.to_string()),
+            JsonPosition::Key(key) => {
                 let key = key.filter(|key| key.len() <= KEY_BYTES_MAX)?;
                 place.push(directory_name(&serde_json::from_str::<String>(key).ok()?));
             }
@@ -527,12 +536,12 @@ mod tests {
     fn items_of_a_map_add_to_a_parameter_and_other_writers_replace_it() {
         let mut parameter = Parameter::default();
         let mut write = |order: &[u32], items: &str| {
-            let place = StepPlace {
+            let position = StepPosition {
                 order: order.to_vec(),
                 items: items.into(),
-                shared: 1,
+                map_prefix_len: (!items.is_empty()).then_some(1),
             };
-            parameter.write(&place, Value::text(""));
+            parameter.write(&position, Value::text(""));
             parameter
                 .values
                 .keys()

@@ -17,13 +17,13 @@ use dagmar_storage::tree::Overlay;
 use super::namespace::Namespace;
 use crate::{RunBackend, Runs};
 
-/// The entries of directories that are searched for all patterns of one step.
+/// How many directory entries are examined for one step. Its patterns get equal shares.
 const SEARCHED_ENTRIES_MAX: usize = 50_000;
 
 /// The first files that one pattern matches.
 struct Matches {
     files: Vec<ShownFile>,
-    /// There are no others.
+    /// The search has reached its end, so no other file matches.
     is_complete: bool,
 }
 
@@ -81,7 +81,7 @@ fn add_files(
         .collect();
     let namespace = Namespace::of_scope(source, &request.scope, &bases)?;
     let budget = SEARCHED_ENTRIES_MAX / patterns.len().max(1);
-    let mut lists = Vec::new();
+    let mut files_by_pattern = Vec::new();
     for (text, pattern) in request.patterns.iter().zip(&patterns) {
         let Matches { files, is_complete } = match pattern {
             Some(pattern) => search(source, &namespace, pattern, budget)?,
@@ -94,27 +94,35 @@ fn add_files(
             prompt.missing.push(text.clone());
         }
         prompt.is_truncated |= !is_complete;
-        lists.push(files);
+        files_by_pattern.push(files);
     }
 
-    // The patterns take turns, so that a large directory cannot displace the entries after it.
+    show_in_turns(files_by_pattern, prompt);
+    Ok(())
+}
+
+/// Puts up to `SHOWN_FILES_MAX` files into the prompt. The patterns take turns to choose one, so
+/// that a large directory cannot displace the files of later patterns.
+fn show_in_turns(files_by_pattern: Vec<Vec<ShownFile>>, prompt: &mut ApprovalPrompt) {
     let mut chosen = HashSet::new();
     for turn in 0..SHOWN_FILES_MAX {
-        for file in lists.iter().filter_map(|files| files.get(turn)) {
+        for file in files_by_pattern.iter().filter_map(|files| files.get(turn)) {
             if chosen.len() < SHOWN_FILES_MAX {
                 chosen.insert(file.path.clone());
+            } else if !chosen.contains(&file.path) {
+                prompt.is_truncated = true;
             }
-            prompt.is_truncated |= !chosen.contains(&file.path);
         }
     }
 
-    // Restore the order of the patterns. `remove` lists a file once, even if several match it.
-    prompt.files = lists
-        .into_iter()
-        .flatten()
-        .filter(|file| chosen.remove(&file.path))
-        .collect();
-    Ok(())
+    // List the files in the order of the patterns, each under the first pattern that matches it.
+    let mut shown = Vec::new();
+    for file in files_by_pattern.into_iter().flatten() {
+        if chosen.remove(&file.path) {
+            shown.push(file);
+        }
+    }
+    prompt.files = shown;
 }
 
 fn search(

@@ -72,11 +72,11 @@ pub(super) fn explain(
         text_diffs: 0,
     };
     match results.steps.first() {
-        Some((first, _)) => search.step(*first)?,
-        None => search.steps_with_same_results()?,
+        Some(first) => search.examine_step(first.index)?,
+        None => search.examine_steps_with_same_results()?,
     }
 
-    search.whole_runs()?;
+    search.compare_whole_runs()?;
     let Search {
         causes: CauseList {
             mut all, omitted, ..
@@ -99,11 +99,13 @@ pub(super) fn explain(
 #[derive(Default)]
 struct CauseList {
     all: Vec<v1::Cause>,
+    /// Indices into `all`, by the subject of the cause, such as `parameter lr`.
     by_subject: HashMap<String, usize>,
     counts: HashMap<Relevance, usize>,
     omitted: usize,
-    /// How often something that can explain a result was added, even if it was known.
-    explanations: usize,
+    /// How many causes other than unrelated ones were offered, including repeated and omitted ones.
+    /// Callers read it before and after a comparison to learn whether that has found anything.
+    relevant_findings: usize,
     /// No results differ, so nothing is a cause.
     is_all_unrelated: bool,
 }
@@ -111,12 +113,13 @@ struct CauseList {
 /// The step to which causes belong, and their relevance.
 #[derive(Clone, Copy)]
 struct Blame<'a> {
+    /// A dot path; empty for the run as a whole.
     step: &'a str,
     relevance: Relevance,
 }
 
 impl Blame<'_> {
-    fn with(self, relevance: Relevance) -> Self {
+    fn with_relevance(self, relevance: Relevance) -> Self {
         Blame { relevance, ..self }
     }
 }
@@ -136,9 +139,10 @@ impl CauseList {
             blame.relevance
         };
 
-        self.explanations += usize::from(relevance != Relevance::Unrelated);
+        self.relevant_findings += usize::from(relevance != Relevance::Unrelated);
         if let Some(index) = self.by_subject.get(&difference.name) {
             let known = &mut self.all[*index];
+            // The most relevant variant, `Input`, is the smallest.
             known.set_relevance(known.relevance().min(relevance));
             return None;
         }
@@ -164,7 +168,7 @@ impl CauseList {
         self.all.last_mut()
     }
 
-    /// Adds `NOUN NAME` if its values differ.
+    /// Adds a cause if the two values differ.
     fn compare(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, values: Texts) {
         if values[0] != values[1] {
             self.add(
@@ -192,6 +196,7 @@ impl CauseList {
         );
     }
 
+    /// Adds a cause that is described by a sentence instead of two values.
     fn note(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, sentence: String) {
         self.add(
             blame,
@@ -226,9 +231,10 @@ pub(super) fn subject(kind: CauseKind, name: &str) -> String {
     format!("{noun} {name}")
 }
 
+/// A text for each side; None where that side has none.
 type Texts = [Option<String>; 2];
 
-/// Where the two versions of a file may be stored.
+/// For each side, the roots of the trees that may hold its version of a file.
 type Locations = [Vec<Digest>; 2];
 
 struct Search<'a> {
@@ -238,10 +244,12 @@ struct Search<'a> {
     results: &'a Results,
     definitions: &'a [DefinitionChange],
     credentials: CredentialPaths,
+    /// Indices into `pairs`.
     examined: HashSet<usize>,
     compared_snapshots: HashSet<[Digest; 2]>,
     causes: CauseList,
     untraced_steps: Vec<String>,
+    /// How many causes have been given a unified diff.
     text_diffs: usize,
 }
 
@@ -289,24 +297,24 @@ struct KnownCauses {
 
 impl<'a> Search<'a> {
     /// Adds the causes for the step at `index` of `pairs`, unless it has been examined already.
-    fn step(&mut self, index: usize) -> Result<(), Error> {
+    fn examine_step(&mut self, index: usize) -> Result<(), Error> {
         if self.examined.len() == EXAMINED_STEPS_MAX || !self.examined.insert(index) {
             return Ok(());
         }
         let Some(steps) = self.executions(index) else {
-            return self.step_that_did_not_run(index);
+            return self.examine_step_that_did_not_run(index);
         };
 
-        match [self.load(0, steps[0])?, self.load(1, steps[1])?] {
-            [Some(left), Some(right)] => self.traced_step(&Traced {
+        match [self.load_trace(0, steps[0])?, self.load_trace(1, steps[1])?] {
+            [Some(left), Some(right)] => self.examine_traced_step(&Traced {
                 index,
                 steps,
                 traces: [&left.trace, &right.trace],
                 reads: [&left.reads, &right.reads],
             }),
             [left, right] => {
-                self.untraced_step(steps, left.or(right).as_ref().map(|side| &side.reads))?;
-                self.untraced_predecessors(index)
+                self.examine_untraced_step(steps, left.or(right).as_ref().map(|side| &side.reads))?;
+                self.examine_untraced_predecessors(index)
             }
         }
     }
@@ -322,7 +330,7 @@ impl<'a> Search<'a> {
         Some([left.filter(has_run)?, right.filter(has_run)?])
     }
 
-    fn load(&self, side: usize, step: &NodeRecord) -> Result<Option<LoadedTrace>, Error> {
+    fn load_trace(&self, side: usize, step: &NodeRecord) -> Result<Option<LoadedTrace>, Error> {
         let Some(mut trace) = self.sides[side].complete_trace(step)? else {
             return Ok(None);
         };
@@ -340,28 +348,28 @@ impl<'a> Search<'a> {
     }
 
     /// Only the pipeline and the parameters decide whether a step runs.
-    fn step_that_did_not_run(&mut self, index: usize) -> Result<(), Error> {
+    fn examine_step_that_did_not_run(&mut self, index: usize) -> Result<(), Error> {
         let (path, _) = self.pairs[index];
         let blame = Blame {
             step: path,
             relevance: Relevance::Input,
         };
-        self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
+        self.add_definition_changes(blame, |change| !change.is_policy() && !change.is_order());
         let composites = self.sides[1].graph.composites_around(path);
         for composite in composites {
             for name in composite.referenced_names() {
-                self.initial_parameter(blame, name)?;
+                self.compare_initial_parameter(blame, name)?;
             }
         }
 
-        self.initial_parameters(blame.with(Relevance::Candidate))?;
-        self.definitions_of(blame.with(Relevance::Candidate), |_| true);
+        self.compare_initial_parameters(blame.with_relevance(Relevance::Candidate))?;
+        self.add_definition_changes(blame.with_relevance(Relevance::Candidate), |_| true);
         Ok(())
     }
 
     /// Adds every difference that can reach a step as a candidate. If one of the two runs has
     /// traced the step, `reads` come from that trace.
-    fn untraced_step(
+    fn examine_untraced_step(
         &mut self,
         steps: [&NodeRecord; 2],
         reads: Option<&Reads>,
@@ -372,29 +380,31 @@ impl<'a> Search<'a> {
             step: path,
             relevance: Relevance::Candidate,
         };
-        self.definitions_of(blame, |change| !change.is_policy());
-        self.given_parameters(blame, steps, &|_| true)?;
-        self.checkpoints(blame, steps);
-        self.collections(blame, &|_| true)?;
-        self.artifacts(blame, steps);
-        self.image(blame, steps);
-        let environments = self.environments(steps)?;
+        self.add_definition_changes(blame, |change| !change.is_policy());
+        self.compare_given_parameters(blame, steps, &|_| true)?;
+        self.note_checkpoints(blame, steps);
+        self.compare_collections(blame, &|_| true)?;
+        self.compare_artifacts(blame, steps);
+        self.compare_images(blame, steps);
+        let environments = self.load_environments(steps)?;
         for (name, values) in package_versions(&environments, None) {
             self.causes
                 .compare(blame, CauseKind::Package, &name, values);
         }
 
-        self.edits(blame, steps.map(Some), |edit| edit.is_code);
-        self.snapshots(blame, steps.map(Some), reads)?;
-        self.platform(blame, blame, &environments);
-        self.definitions_of(blame, |_| true);
-        self.edits(blame, steps.map(Some), |edit| !edit.is_code);
-        self.worker(blame, steps);
+        // Causes are shown in the order in which they are first added. Policies and edits of files
+        // other than code rarely matter, so they are left for a second call below.
+        self.note_edits(blame, steps.map(Some), |edit| edit.is_code);
+        self.compare_snapshots(blame, steps.map(Some), reads)?;
+        self.compare_platforms(blame, blame, &environments);
+        self.add_definition_changes(blame, |_| true);
+        self.note_edits(blame, steps.map(Some), |edit| !edit.is_code);
+        self.compare_workers(blame, steps);
         Ok(())
     }
 
     /// Any earlier step without a trace may have written a file that this one has read.
-    fn untraced_predecessors(&mut self, index: usize) -> Result<(), Error> {
+    fn examine_untraced_predecessors(&mut self, index: usize) -> Result<(), Error> {
         let graph = &self.sides[1].graph;
         let (path, _) = self.pairs[index];
         let mut seen = HashSet::new();
@@ -402,82 +412,94 @@ impl<'a> Search<'a> {
             let Some(steps) = self.executions(earlier) else {
                 continue;
             };
-            if steps
+            let is_traced = steps
                 .iter()
-                .any(|step| Trace::named_in(&step.outputs).is_none())
-                && self.examined.len() < EXAMINED_STEPS_MAX
-                && graph.precedes(&steps[0].path, path)
-                && seen.insert(wildcard_path(&steps[0].path))
-                && self.examined.insert(earlier)
+                .all(|step| Trace::named_in(&step.outputs).is_some());
+            if is_traced
+                || self.examined.len() >= EXAMINED_STEPS_MAX
+                || !graph.precedes(&steps[0].path, path)
             {
-                self.untraced_step(steps, None)?;
+                continue;
+            }
+
+            // One item of a map stands for all of them.
+            let is_first_item = seen.insert(wildcard_path(&steps[0].path));
+            if is_first_item && self.examined.insert(earlier) {
+                self.examine_untraced_step(steps, None)?;
             }
         }
         Ok(())
     }
 
-    /// Adds the most specific causes first: a step is given all variables, but uses few.
-    fn traced_step(&mut self, step: &Traced<'_>) -> Result<(), Error> {
+    /// Adds the causes for a step from its traces, the most specific first. Variables come late,
+    /// because a step is given all of them but uses few.
+    fn examine_traced_step(&mut self, step: &Traced<'_>) -> Result<(), Error> {
         let blame = Blame {
             step: &step.steps[0].path,
             relevance: Relevance::Input,
         };
-        let before = self.causes.explanations;
+        let findings_before = self.causes.relevant_findings;
         let keys = step.traces.map(|trace| &trace.key);
-        let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
+        let differing_parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
         // A step that is given all parameters may ignore most of them, so its parameters are listed
         // after its files instead of before.
         let sees_all = keys
             .iter()
             .all(|key| key.parts.contains_key(&KeyPart::ValueNames));
 
-        self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
-        let has_new_definition = self.causes.explanations > before;
+        self.add_definition_changes(blame, |change| !change.is_policy() && !change.is_order());
+        let has_new_definition = self.causes.relevant_findings > findings_before;
         if !sees_all {
-            self.keyed_parameters(blame, step, &parts)?;
+            self.compare_keyed_parameters(blame, step, &differing_parts)?;
         }
 
-        let environments = self.environments(step.steps)?;
+        let environments = self.load_environments(step.steps)?;
         let changes = step.changed_files();
-        let (own, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
+        let (user_files, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
             matches!(
                 PathOwner::of(change.path.as_path()),
                 PathOwner::Project | PathOwner::External
             )
         });
-        self.traced_files(blame, step, own)?;
-        self.traced_packages(blame, step, &environments);
-        self.image(blame, step.steps);
-        self.traced_software(blame, step, &environments, software)?;
+        self.add_traced_files(blame, step, user_files)?;
+        self.compare_traced_packages(blame, step, &environments);
+        self.compare_images(blame, step.steps);
+        self.compare_traced_software(blame, step, &environments, software)?;
         if sees_all {
-            self.keyed_parameters(blame, step, &parts)?;
+            self.compare_keyed_parameters(blame, step, &differing_parts)?;
         }
 
         let known = KnownCauses {
-            is_explained: self.causes.explanations > before,
+            is_explained: self.causes.relevant_findings > findings_before,
             has_new_definition,
             has_new_packages: !package_versions(&environments, Some(step.reads)).is_empty(),
         };
-        self.other_key_parts(blame, step, &parts, known);
+        self.add_other_key_parts(blame, step, &differing_parts, known);
 
         if !self.causes.is_all_unrelated {
-            self.unobserved_inputs(blame, step, before);
+            self.note_unobserved_inputs(blame, step);
+            if self.causes.relevant_findings == findings_before {
+                let sentence = "no recorded input differs: the step is not deterministic (clock, \
+                                randomness, network)";
+                self.causes
+                    .note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
+            }
         }
-        self.worker(blame.with(Relevance::Unrelated), step.steps);
+        self.compare_workers(blame.with_relevance(Relevance::Unrelated), step.steps);
         Ok(())
     }
 
     /// The differing parts of a key that are not parameters.
-    fn other_key_parts(
+    fn add_other_key_parts(
         &mut self,
         blame: Blame<'_>,
         step: &Traced<'_>,
-        parts: &BTreeSet<&KeyPart>,
+        differing_parts: &BTreeSet<&KeyPart>,
         known: KnownCauses,
     ) {
-        let candidate = blame.with(Relevance::Candidate);
+        let candidate = blame.with_relevance(Relevance::Candidate);
         let keys = step.traces.map(|trace| &trace.key);
-        for part in parts {
+        for part in differing_parts {
             match part {
                 // The packages say how the virtual environment differs.
                 KeyPart::Definition(name) if known.has_new_packages && name == "python" => {}
@@ -502,9 +524,9 @@ impl<'a> Search<'a> {
     }
 
     /// What can change a result although the traces agree.
-    fn unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>, before: usize) {
-        let candidate = blame.with(Relevance::Candidate);
-        self.checkpoints(candidate, step.steps);
+    fn note_unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>) {
+        let candidate = blame.with_relevance(Relevance::Candidate);
+        self.note_checkpoints(candidate, step.steps);
 
         let addresses =
             BTreeSet::from_iter(step.traces.iter().flat_map(|trace| &trace.connections));
@@ -523,7 +545,7 @@ impl<'a> Search<'a> {
         // A policy, such as a timeout, can decide whether a step succeeds, but not what it
         // computes.
         if step.steps[0].status != step.steps[1].status {
-            self.definitions_of(candidate, DefinitionChange::is_policy);
+            self.add_definition_changes(candidate, DefinitionChange::is_policy);
         }
         for doubt in step.traces.iter().flat_map(|trace| &trace.doubts) {
             let path = match doubt {
@@ -553,18 +575,11 @@ impl<'a> Search<'a> {
             self.causes
                 .note(candidate, CauseKind::NotComparable, "", sentence.to_owned());
         }
-
-        if self.causes.explanations == before {
-            let sentence = "no recorded input differs: the step is not deterministic (clock, \
-                            randomness, network)";
-            self.causes
-                .note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
-        }
     }
 
     /// Compares the inputs of steps when no results differ. The traces show inputs that no snapshot
     /// has, such as files outside the project.
-    fn steps_with_same_results(&mut self) -> Result<(), Error> {
+    fn examine_steps_with_same_results(&mut self) -> Result<(), Error> {
         self.causes.is_all_unrelated = true;
         let mut seen = HashSet::new();
         for (index, pair) in self.pairs.iter().enumerate() {
@@ -577,43 +592,44 @@ impl<'a> Search<'a> {
             }
 
             if has_distinct_traces(pair) {
-                self.step(index)?;
+                self.examine_step(index)?;
             } else {
                 let blame = Blame {
                     step: pair.0,
                     relevance: Relevance::Unrelated,
                 };
-                let environments = self.environments(steps)?;
+                let environments = self.load_environments(steps)?;
                 for (name, values) in package_versions(&environments, None) {
                     self.causes
                         .compare(blame, CauseKind::Package, &name, values);
                 }
-                self.platform(blame, blame, &environments);
-                self.image(blame, steps);
+                self.compare_platforms(blame, blame, &environments);
+                self.compare_images(blame, steps);
             }
         }
+        // There is nothing to explain, so a missing trace is not worth reporting.
         self.untraced_steps.clear();
         Ok(())
     }
 
     /// Adds the remaining differences.
-    fn whole_runs(&mut self) -> Result<(), Error> {
+    fn compare_whole_runs(&mut self) -> Result<(), Error> {
         let blame = Blame {
             step: "",
             relevance: Relevance::Unrelated,
         };
-        self.initial_parameters(blame)?;
+        self.compare_initial_parameters(blame)?;
         for change in self.definitions.iter() {
-            self.definition(blame, change);
+            self.add_definition_change(blame, change);
         }
-        self.snapshots(blame, [None, None], None)?;
-        self.edits(blame, [None, None], |edit| edit.is_code);
-        self.commit(blame, [None, None]);
+        self.compare_snapshots(blame, [None, None], None)?;
+        self.note_edits(blame, [None, None], |edit| edit.is_code);
+        self.compare_commits(blame, [None, None]);
         Ok(())
     }
 
     /// The changes of a step, of the composites around it and of the pipeline.
-    fn definitions_of(
+    fn add_definition_changes(
         &mut self,
         blame: Blame<'_>,
         is_selected: impl Fn(&DefinitionChange) -> bool,
@@ -628,11 +644,11 @@ impl<'a> Search<'a> {
         // Innermost first: the step, then the composites around it, then the pipeline.
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
         for change in changes {
-            self.definition(blame, change);
+            self.add_definition_change(blame, change);
         }
     }
 
-    fn definition(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
+    fn add_definition_change(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
         let difference = Difference {
             name: change.subject(),
             values: change.values.clone(),
@@ -659,76 +675,80 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {
+    fn compare_initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {
         let all = self
             .sides
             .into_iter()
             .flat_map(|side| &side.record.initial_parameters);
         let names = BTreeSet::from_iter(all.map(|(name, _)| name));
         for name in names {
-            self.initial_parameter(blame, name)?;
+            self.compare_initial_parameter(blame, name)?;
         }
         Ok(())
     }
 
-    fn initial_parameter(&mut self, blame: Blame<'_>, name: &str) -> Result<(), Error> {
-        self.parameter(
+    fn compare_initial_parameter(&mut self, blame: Blame<'_>, name: &str) -> Result<(), Error> {
+        self.compare_parameter(
             blame,
             name,
             self.sides.map(|side| initial_value(&side.record, name)),
         )
     }
 
-    /// The values that the keys show to differ.
-    fn keyed_parameters(
+    /// Adds the parameters whose hashes differ between the keys of the two traces.
+    fn compare_keyed_parameters(
         &mut self,
         blame: Blame<'_>,
         step: &Traced<'_>,
-        parts: &BTreeSet<&KeyPart>,
+        differing_parts: &BTreeSet<&KeyPart>,
     ) -> Result<(), Error> {
-        let differs = |name: &str| parts.contains(&KeyPart::Value(name.to_owned()));
-        let before = self.causes.explanations;
+        let differs = |name: &str| differing_parts.contains(&KeyPart::Value(name.to_owned()));
+        let findings_before = self.causes.relevant_findings;
         let task = self.sides[1].graph.task_at(blame.step);
-        let sources = |name: &str| {
-            let arguments = task
+        let differs_or_feeds_differing_argument = |name: &str| {
+            let mut arguments = task
                 .into_iter()
                 .flat_map(|task| task.arguments.iter().flatten());
             differs(name)
                 || arguments
-                    .into_iter()
                     .any(|argument| argument.source() == Some(name) && differs(argument.name()))
         };
+        self.compare_collections(blame, &differs_or_feeds_differing_argument)?;
 
-        self.collections(blame, &sources)?;
-        // Placeholders reach the key as part of the definition.
+        // A parameter in a placeholder is hashed with the definition, so `differs` misses it.
         let is_substituted = |name: &str| {
             task.is_some_and(|task| task.substituted_names().any(|other| other == name))
         };
-        self.given_parameters(blame, step.steps, &|name| {
+        self.compare_given_parameters(blame, step.steps, &|name| {
             differs(name) || is_substituted(name)
         })?;
-        if self.causes.explanations > before {
+        if self.causes.relevant_findings > findings_before {
             return Ok(());
         }
 
-        // The record of an attempt leaves out values that are too many.
-        for part in parts {
-            if let KeyPart::Value(name) = part
-                && step
-                    .traces
-                    .iter()
-                    .all(|trace| trace.key.parts.contains_key(part))
-                && task
-                    .and_then(|task| task.argument(name))
-                    .is_none_or(|argument| argument.source().is_some())
-            {
+        // The records show no difference, but an attempt with many values does not record them all.
+        // Name the parameters without their values.
+        for part in differing_parts {
+            let KeyPart::Value(name) = part else {
+                continue;
+            };
+            let is_in_both_keys = step
+                .traces
+                .iter()
+                .all(|trace| trace.key.parts.contains_key(part));
+            // A literal argument is reported as a change of the definition.
+            let is_literal = task
+                .and_then(|task| task.argument(name))
+                .is_some_and(|argument| argument.source().is_none());
+            if is_in_both_keys && !is_literal {
                 self.causes.changed(blame, CauseKind::Parameter, name);
             }
         }
         Ok(())
     }
 
-    fn given_parameters(
+    /// Compares the recorded values that a step was given. Those that only one side has come last.
+    fn compare_given_parameters(
         &mut self,
         blame: Blame<'_>,
         steps: [&NodeRecord; 2],
@@ -763,16 +783,18 @@ impl<'a> Search<'a> {
         for (source, values) in common.into_iter().chain(one_sided) {
             let initial = self.sides.map(|side| initial_value(&side.record, source));
             if values != initial && values[0] != values[1] {
-                // Earlier steps have the same results, so another one may have provided the value.
-                self.definitions_of(blame, DefinitionChange::is_order);
+                // An earlier step has returned the value, yet earlier steps have the same results.
+                // So a new order of steps may have let the output of another step win.
+                self.add_definition_changes(blame, DefinitionChange::is_order);
             }
-            self.parameter(blame, source, values)?;
+            self.compare_parameter(blame, source, values)?;
         }
         Ok(())
     }
 
-    /// The collections of the maps around a step, of which it gets one item.
-    fn collections(
+    /// Compares the parameters over which the maps around a step iterate. `is_selected` is asked
+    /// about the names under which the step gets its item.
+    fn compare_collections(
         &mut self,
         blame: Blame<'_>,
         is_selected: &dyn Fn(&str) -> bool,
@@ -782,14 +804,14 @@ impl<'a> Search<'a> {
                 && items.item_names().any(is_selected)
             {
                 for name in items.source_names() {
-                    self.initial_parameter(blame, name)?;
+                    self.compare_initial_parameter(blame, name)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn parameter(
+    fn compare_parameter(
         &mut self,
         blame: Blame<'_>,
         name: &str,
@@ -800,7 +822,7 @@ impl<'a> Search<'a> {
         }
         // For stored files and directories, name the files that differ instead of the whole value.
         let entries = match values.map(|value| DataRef::from_value(value?)) {
-            [Some(left), Some(right)] => [self.entries(left)?, self.entries(right)?],
+            [Some(left), Some(right)] => [self.load_tree(left)?, self.load_tree(right)?],
             _ => [None, None],
         };
         if let [Some(left), Some(right)] = &entries
@@ -809,7 +831,7 @@ impl<'a> Search<'a> {
         {
             for (path, entries) in changes {
                 let name = format!("{name}/{}", display_path(path));
-                self.stored_file(blame, CauseKind::ParameterFile, &name, path, entries)?;
+                self.add_stored_file(blame, CauseKind::ParameterFile, &name, path, entries)?;
             }
         } else {
             let texts = values.map(|value| value.map(describe_value));
@@ -819,7 +841,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    fn entries(&self, data: DataRef) -> Result<Option<Tree>, Error> {
+    fn load_tree(&self, data: DataRef) -> Result<Option<Tree>, Error> {
         match data {
             DataRef::File { name, content } => {
                 if_available(Tree::new(vec![Entry::file(name, content)]))
@@ -829,8 +851,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Earlier steps have the same results, so these are artifacts that are declared to vary.
-    fn artifacts(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+    /// Compares the artifacts that a step was given. Earlier steps have the same results, so only
+    /// artifacts that are declared to vary can differ.
+    fn compare_artifacts(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
         let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else {
             return;
         };
@@ -852,14 +875,16 @@ impl<'a> Search<'a> {
         [0, 1].map(|side| recorded_inputs::snapshot(&self.sides[side].record, steps[side]))
     }
 
-    fn snapshots(
+    /// Compares the project files of two steps, or of the whole runs if `steps` are None. If a
+    /// snapshot is unavailable, compares the commits instead.
+    fn compare_snapshots(
         &mut self,
         blame: Blame<'_>,
         steps: [Option<&NodeRecord>; 2],
         reads: Option<&Reads>,
     ) -> Result<(), Error> {
         let [Some(left), Some(right)] = self.snapshots_of(steps) else {
-            self.commit(blame, steps);
+            self.compare_commits(blame, steps);
             return Ok(());
         };
         if left == right || !self.compared_snapshots.insert([left, right]) {
@@ -868,7 +893,7 @@ impl<'a> Search<'a> {
 
         let load = |root| if_available(Tree::load_root(self.blobs, root));
         let [Some(left), Some(right)] = [load(left)?, load(right)?] else {
-            self.commit(blame, steps);
+            self.compare_commits(blame, steps);
             return Ok(());
         };
 
@@ -890,7 +915,7 @@ impl<'a> Search<'a> {
             (!is_read, entries.contains(&None))
         });
         for (path, entries) in changes {
-            self.stored_file(
+            self.add_stored_file(
                 blame,
                 CauseKind::ProjectFile,
                 &display_path(path),
@@ -901,8 +926,9 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Adds the files of which a snapshot may not have the version that a step found.
-    fn edits(
+    /// Notes the files that were edited during a run, so that a step may have read another version
+    /// than the snapshot has. If `steps` are None, all edits of the runs count.
+    fn note_edits(
         &mut self,
         blame: Blame<'_>,
         steps: [Option<&NodeRecord>; 2],
@@ -935,6 +961,7 @@ impl<'a> Search<'a> {
             if task.catalog.put.is_empty() {
                 continue;
             }
+            // All items of a map have the same directory, so ask for that of the first.
             let dir = self.sides[0].directory_of(&path.replace(".*.", ".0."));
             for text in &task.catalog.put {
                 // Leave out a pattern such as `*`, which also matches the project's own files.
@@ -948,7 +975,7 @@ impl<'a> Search<'a> {
         outputs
     }
 
-    /// The changes of these files are reported by key.
+    /// Whether a file defines the pipeline. Its changes are reported as changes of definitions.
     fn is_pipeline_file(&self, path: &Path) -> bool {
         self.sides
             .iter()
@@ -959,7 +986,7 @@ impl<'a> Search<'a> {
             })
     }
 
-    fn stored_file(
+    fn add_stored_file(
         &mut self,
         blame: Blame<'_>,
         kind: CauseKind,
@@ -973,7 +1000,7 @@ impl<'a> Search<'a> {
             Some(content) => text::read(blobs, content),
             None => Ok(None),
         };
-        self.file(
+        self.add_file(
             blame,
             kind,
             name,
@@ -985,8 +1012,9 @@ impl<'a> Search<'a> {
         )
     }
 
-    /// `read` returns the text with a hash on one side.
-    fn file(
+    /// Adds a file that differs, with a diff if possible. `read` takes a side and the hash of the
+    /// file on that side, and returns its text.
+    fn add_file(
         &mut self,
         blame: Blame<'_>,
         kind: CauseKind,
@@ -998,9 +1026,9 @@ impl<'a> Search<'a> {
             || states
                 .iter()
                 .any(|state| matches!(state, Some(FileState::Credential(_))));
-        let is_shown = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
+        let wants_diff = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
         let mut texts: Texts = [None, None];
-        if is_shown && !is_credential && self.text_diffs < TEXT_DIFFS_MAX {
+        if wants_diff && !is_credential && self.text_diffs < TEXT_DIFFS_MAX {
             for (side, state) in states.iter().enumerate() {
                 texts[side] = match state {
                     Some(FileState::Absent) => Some(String::new()),
@@ -1020,7 +1048,7 @@ impl<'a> Search<'a> {
             return Ok(());
         }
         let values = states.each_ref().map(|state| match state {
-            Some(state) => describe_state(state, false),
+            Some(state) => describe_state(state),
             None => Some("present".to_owned()),
         });
         let difference = Difference {
@@ -1037,7 +1065,7 @@ impl<'a> Search<'a> {
     }
 
     /// Adds the causes of the steps that wrote these files, and then the files.
-    fn traced_files(
+    fn add_traced_files(
         &mut self,
         blame: Blame<'_>,
         step: &Traced<'_>,
@@ -1062,7 +1090,7 @@ impl<'a> Search<'a> {
             .iter()
             .filter_map(|change| self.results.writers.get(&change.path));
         for writer in BTreeSet::from_iter(writers.copied().filter(|writer| *writer < step.index)) {
-            self.step(writer)?;
+            self.examine_step(writer)?;
         }
 
         let snapshots = self.snapshots_of(step.steps.map(Some));
@@ -1076,9 +1104,15 @@ impl<'a> Search<'a> {
                     .chain(step.traces[side].input_files)
                     .collect()
             });
+            // Finding the origin of a file reads traces and trees, so do it only for the first
+            // files.
             if number < TEXT_DIFFS_MAX {
                 match writer {
-                    Some(writer) => self.add_written_files(*writer, &mut locations)?,
+                    Some(writer) => {
+                        for (side, trees) in locations.iter_mut().enumerate() {
+                            trees.extend(self.tree_written_by(*writer, side)?);
+                        }
+                    }
                     None => has_unknown_origin |= !self.is_in_snapshots(change, snapshots)?,
                 }
             }
@@ -1086,27 +1120,25 @@ impl<'a> Search<'a> {
             let blobs = self.blobs;
             let kind = file_kind(change);
             let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);
-            self.file(blame, kind, &change.path.to_string(), change, &read)?;
+            self.add_file(blame, kind, &change.path.to_string(), change, &read)?;
         }
 
         // A file came from neither a snapshot nor a traced step, so an untraced step may have
         // written it.
         if has_unknown_origin {
-            self.untraced_predecessors(step.index)?;
+            self.examine_untraced_predecessors(step.index)?;
         }
         Ok(())
     }
 
-    fn add_written_files(&self, writer: usize, locations: &mut Locations) -> Result<(), Error> {
-        for (side, trees) in locations.iter_mut().enumerate() {
-            let (_, steps) = self.pairs[writer];
-            if let Some(step) = steps[side]
-                && let Some(trace) = self.sides[side].complete_trace(step)?
-            {
-                trees.extend(trace.written_files);
-            }
-        }
-        Ok(())
+    /// The root of the tree with the files that the step at `index` of `pairs` wrote on one side.
+    fn tree_written_by(&self, index: usize, side: usize) -> Result<Option<Digest>, Error> {
+        let (_, steps) = self.pairs[index];
+        let Some(step) = steps[side] else {
+            return Ok(None);
+        };
+        let trace = self.sides[side].complete_trace(step)?;
+        Ok(trace.and_then(|trace| trace.written_files))
     }
 
     /// Whether the step has read the file as it was when the runs were submitted.
@@ -1134,7 +1166,7 @@ impl<'a> Search<'a> {
     }
 
     /// One line for each package, however many of its files differ.
-    fn traced_packages(
+    fn compare_traced_packages(
         &mut self,
         blame: Blame<'_>,
         step: &Traced<'_>,
@@ -1148,7 +1180,7 @@ impl<'a> Search<'a> {
         // A module need not be named like its package (`sklearn` is in `scikit-learn`). If such a
         // module has changed, suspect the changed packages that appear unused. If there is only
         // one, it is taken to be the cause.
-        let others = match versions.keys().filter(|name| !is_used(name)).count() {
+        let unused_relevance = match versions.keys().filter(|name| !is_used(name)).count() {
             _ if unattributed.is_empty() => Relevance::Unrelated,
             1 => Relevance::Input,
             _ => Relevance::Candidate,
@@ -1158,7 +1190,7 @@ impl<'a> Search<'a> {
             let blame = if is_used(&name) {
                 blame
             } else {
-                blame.with(others)
+                blame.with_relevance(unused_relevance)
             };
             self.causes
                 .compare(blame, CauseKind::Package, &name, values);
@@ -1171,7 +1203,7 @@ impl<'a> Search<'a> {
 
     /// Adds the differences in installed software. A new version of Python or of the operating
     /// system is reported once, instead of each of its files.
-    fn traced_software(
+    fn compare_traced_software(
         &mut self,
         blame: Blame<'_>,
         step: &Traced<'_>,
@@ -1182,31 +1214,31 @@ impl<'a> Search<'a> {
         let python = if uses_python {
             blame
         } else {
-            blame.with(Relevance::Unrelated)
+            blame.with_relevance(Relevance::Unrelated)
         };
 
         let PlatformChanges {
             has_new_python,
             has_new_system,
-        } = self.platform(python, blame, environments);
+        } = self.compare_platforms(python, blame, environments);
         changes.retain(|change| match PathOwner::of(change.path.as_path()) {
             PathOwner::Python => !has_new_python && !has_new_system,
             _ => !has_new_system,
         });
         changes.sort_by_key(|change| file_kind(change) != CauseKind::Program);
-        self.traced_files(blame, step, changes)
+        self.add_traced_files(blame, step, changes)
     }
 
-    fn environments(&self, steps: [&NodeRecord; 2]) -> Result<Environments, Error> {
+    fn load_environments(&self, steps: [&NodeRecord; 2]) -> Result<Environments, Error> {
         let load = |side: usize| {
-            let found = environments::of_step(self.blobs, &self.sides[side].record, steps[side]);
+            let found = environments::of_step(self.blobs, steps[side]);
             if_available(found).map(Option::flatten)
         };
         Ok(load(0)?.zip(load(1)?).map(<[_; 2]>::from))
     }
 
     /// Adds the differences in Python, the operating system and the architecture.
-    fn platform(
+    fn compare_platforms(
         &mut self,
         python: Blame<'_>,
         system: Blame<'_>,
@@ -1235,7 +1267,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn image(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+    fn compare_images(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
         self.causes.compare(
             blame,
             CauseKind::Image,
@@ -1244,8 +1276,9 @@ impl<'a> Search<'a> {
         );
     }
 
-    /// No record says which code and files have made a checkpoint.
-    fn checkpoints(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+    /// Notes a restored checkpoint. It cannot be compared, because no record says which code and
+    /// files have made it.
+    fn note_checkpoints(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
         for (side, step) in self.sides.into_iter().zip(steps) {
             if has_restored_checkpoint(step) && !self.causes.is_all_unrelated {
                 let run = &side.record.run_id;
@@ -1257,7 +1290,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn worker(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+    fn compare_workers(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
         let workers = steps.map(|step| Some(step.attempts.last()?.worker.to_string()));
         if workers.iter().all(Option::is_some) && !self.causes.is_all_unrelated {
             self.causes
@@ -1265,7 +1298,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn commit(&mut self, blame: Blame<'_>, steps: [Option<&NodeRecord>; 2]) {
+    fn compare_commits(&mut self, blame: Blame<'_>, steps: [Option<&NodeRecord>; 2]) {
         let commits = [0, 1].map(|side| {
             let commit = recorded_inputs::commit(&self.sides[side].record, steps[side])?;
             Some(format!("{:.12}", commit.identifier))

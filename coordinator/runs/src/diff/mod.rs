@@ -22,6 +22,7 @@ use dagmar_storage::tree::StoreLister;
 use dagmar_storage::{BlobStore, files};
 pub use project_files::project_files;
 
+use self::results::DifferingStep;
 use crate::blobs::ServiceBlobs;
 use crate::recorded_run::RecordedRun;
 use crate::{RunBackend, Runs, images};
@@ -48,7 +49,7 @@ pub(crate) fn diff(
     let steps = results
         .steps
         .into_iter()
-        .map(|(index, differences)| v1::StepDifference {
+        .map(|DifferingStep { index, differences }| v1::StepDifference {
             path: format_step_path(pairs[index].0),
             differences: differences
                 .into_iter()
@@ -105,8 +106,10 @@ fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPai
             .flatten()
             .any(|node| node.status == NodeStatus::Cancelled);
 
-        // A removed step can share its position with its successor, and then comes first.
-        let graph = if pair[1].is_some() {
+        // A step that only the left run has takes its position from the left graph. If another step
+        // has that position in the right graph, the removed step comes first.
+        let is_in_right_run = pair[1].is_some();
+        let graph = if is_in_right_run {
             &right.graph
         } else {
             &left.graph
@@ -116,7 +119,7 @@ fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPai
         (
             is_cancelled,
             graph.causal_position(path),
-            pair[1].is_some(),
+            is_in_right_run,
             ended,
         )
     });

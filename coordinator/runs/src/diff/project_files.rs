@@ -66,7 +66,7 @@ fn compare(
     let values = if is_credential {
         [None, None]
     } else {
-        entries.map(|entry| describe_state(&state_of(entry?), false))
+        entries.map(|entry| describe_state(&state_of(entry?)))
     };
     let name = display_path(path);
     Ok(v1::Cause {

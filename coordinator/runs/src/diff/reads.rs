@@ -16,9 +16,11 @@ use crate::path_owner::{PathOwner, installed_version};
 pub(super) struct Reads {
     states: BTreeMap<TracedPath, Observation>,
     listings: BTreeMap<TracedPath, Listing>,
-    /// The files of Python packages by package; None where the step looked in vain.
+    /// For each Python package, the hashes of its files by their paths below `site-packages`. A
+    /// hash is None if the step looked for the file and did not find it.
     modules: BTreeMap<String, BTreeMap<PathBuf, Option<Digest>>>,
-    /// The versions in the names of the metadata that the step has listed.
+    /// Package versions, from names such as `six-1.0.dist-info` in directories that the step
+    /// listed.
     pub versions: BTreeMap<String, String>,
     pub uses_python: bool,
 }
@@ -45,17 +47,7 @@ impl Reads {
                 (PathOwner::PackageIndex, _)
                 | (PathOwner::Package { .. }, Observation::Listing(_)) => {}
                 (PathOwner::Package { name, inner }, observed) => {
-                    let state = state_of(&observed);
-                    if state == FileState::Absent || state.hash().is_some() {
-                        reads.uses_python = true;
-                        let known = reads
-                            .modules
-                            .entry(name)
-                            .or_default()
-                            .entry(inner)
-                            .or_default();
-                        *known = known.or(state.hash());
-                    }
+                    reads.add_package_file(name, inner, &state_of(&observed));
                 }
                 (_, Observation::Listing(listing)) => {
                     reads.listings.insert(path, listing);
@@ -67,6 +59,17 @@ impl Reads {
             }
         }
         reads
+    }
+
+    fn add_package_file(&mut self, package: String, path: PathBuf, state: &FileState) {
+        if *state != FileState::Absent && state.hash().is_none() {
+            return;
+        }
+        self.uses_python = true;
+        // Python may search several directories for the file. One that has it outweighs the misses.
+        let files = self.modules.entry(package).or_default();
+        let hash = files.entry(path).or_default();
+        *hash = hash.or(state.hash());
     }
 
     pub fn contains(&self, path: &TracedPath) -> bool {
@@ -106,6 +109,7 @@ fn state_of(observed: &Observation) -> FileState {
         Observation::State(state) => state.clone(),
         Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => FileState::Absent,
         Observation::Listing(_) => FileState::Directory,
+        // Only the hash of a module is known, and `is_same_state` compares nothing else.
         Observation::Module(hash) => FileState::File {
             hash: *hash,
             size: 0,
@@ -123,6 +127,7 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
             continue;
         };
         for (side, listing, other) in [(0, left, right), (1, right, left)] {
+            // A listing says nothing about the names that it ignores.
             let names = listing.names.iter().filter(|name| other.counts(name));
             for name in names.filter(|name| other.names.binary_search(name).is_err()) {
                 let path = path.join(name);
@@ -182,11 +187,10 @@ pub(super) fn changed_packages([left, right]: [&Reads; 2]) -> BTreeSet<&str> {
 }
 
 /// None if the path is absent. The hash of a credential file would help to guess its content.
-pub(super) fn describe_state(state: &FileState, is_credential: bool) -> Option<String> {
+pub(super) fn describe_state(state: &FileState) -> Option<String> {
     Some(match state {
         FileState::Absent => return None,
         FileState::Credential(_) => "hidden".to_owned(),
-        FileState::File { .. } if is_credential => "hidden".to_owned(),
         FileState::File {
             hash,
             is_executable: true,

@@ -3,6 +3,7 @@
 //! trace. The `causes` module then explains the first difference.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
 
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
@@ -22,17 +23,25 @@ const REMEMBERED_PATHS_MAX: usize = 100_000;
 /// How many of the differing files of a step are named. The others are counted.
 const NAMED_FILES_MAX: usize = 20;
 
-/// Steps are indices into the pairs of steps.
+/// Each step is identified by its index in the `pairs` that [`compare`] was given.
 #[derive(Default)]
 pub(super) struct Results {
-    pub steps: Vec<(usize, Vec<Difference>)>,
+    pub steps: Vec<DifferingStep>,
+    /// How many more steps differ than `steps` may hold.
     pub omitted_steps: u64,
+    /// How many steps had their traces skipped because of `TRACED_STEPS_MAX`.
     pub uncompared_steps: u64,
-    /// The writers of files that differ before the first of `steps`. Those files are not results,
-    /// because they are outside the project or declared to vary.
+    /// The step that wrote each file which differs but is not a result, because it is outside the
+    /// project or declared to vary. Covers the steps up to the first of `steps`, whose difference
+    /// such a file may explain.
     pub writers: HashMap<TracedPath, usize>,
     /// The project files that the compared traces have written.
     pub written: HashSet<TracedPath>,
+}
+
+pub(super) struct DifferingStep {
+    pub index: usize,
+    pub differences: Vec<Difference>,
 }
 
 pub(super) fn compare(
@@ -43,7 +52,7 @@ pub(super) fn compare(
 ) -> Result<Results, Error> {
     let lister = StoreLister::new(blobs);
     let mut results = Results::default();
-    let mut loaded = 0;
+    let mut traced_steps = 0;
     let graphs = sides.map(|side| &side.graph);
     let credentials = CredentialPaths::of(graphs);
     for (index, pair) in pairs.iter().enumerate() {
@@ -57,8 +66,8 @@ pub(super) fn compare(
         if let (path, [Some(left), Some(right)]) = *pair
             && has_distinct_traces(pair)
         {
-            loaded += 1;
-            if loaded > TRACED_STEPS_MAX {
+            traced_steps += 1;
+            if traced_steps > TRACED_STEPS_MAX {
                 results.uncompared_steps += 1;
             } else if let Some(left) = sides[0].complete_trace(left)?
                 && let Some(right) = sides[1].complete_trace(right)?
@@ -68,18 +77,18 @@ pub(super) fn compare(
                     path,
                     traces: [&left, &right],
                 };
-                results.add_writes(sides, &step, &credentials, &mut differences);
+                results.compare_writes(sides, &step, &credentials, &mut differences);
             }
         }
 
         if !differences.is_empty() {
-            results.steps.push((index, differences));
+            results.steps.push(DifferingStep { index, differences });
         }
     }
     Ok(results)
 }
 
-/// Whether both runs have traced a step, with different outcomes of any kind.
+/// Whether both runs have a trace of a step, and the two are not identical.
 pub(super) fn has_distinct_traces((_, pair): &StepPair<'_>) -> bool {
     let blobs = pair.map(|step| Trace::named_in(&step?.outputs));
     matches!(blobs, [Some(left), Some(right)] if left != right)
@@ -91,8 +100,24 @@ struct TracedStep<'a> {
     traces: [&'a Trace; 2],
 }
 
+/// A written file that the two runs of a step have left in different states.
+struct ChangedFile<'a> {
+    path: &'a TracedPath,
+    states: [Option<&'a FileState>; 2],
+}
+
+impl ChangedFile<'_> {
+    /// The path as a step with this working directory names it.
+    fn path_from(&self, step_dir: &Path) -> &Path {
+        let path = self.path.as_path();
+        path.strip_prefix(step_dir).unwrap_or(path)
+    }
+}
+
 impl Results {
-    fn add_writes(
+    /// Compares the files that a step has written. Those that are results extend its `differences`,
+    /// and the others go into `writers`.
+    fn compare_writes(
         &mut self,
         sides: [&RecordedRun<'_>; 2],
         step: &TracedStep<'_>,
@@ -101,71 +126,102 @@ impl Results {
     ) {
         let writes = step.traces.iter().flat_map(|trace| &trace.writes);
         let paths: BTreeSet<&TracedPath> = writes.map(|write| &write.path).collect();
-        let remembered = paths.iter().take(REMEMBERED_PATHS_MAX - self.written.len());
-        self.written.extend(
-            remembered
-                .filter(|path| path.is_in_project())
-                .map(|path| (*path).clone()),
-        );
-        // The hashes of credential files are salted, and comparable only under the same salt.
-        let has_same_salt = step.traces[0].key.salt == step.traces[1].key.salt;
-        let mut changed = Vec::new();
-        for path in paths {
-            let states = step.traces.map(|trace| final_file(trace, path));
-            let is_comparable =
-                has_same_salt || !matches!(states, [Some(FileState::Credential(_)), Some(_)]);
-            if is_comparable && states[0] != states[1] {
-                changed.push((path, states));
-            }
-        }
+        self.remember_written(&paths);
+        let changed = changed_files(step.traces, paths);
         if changed.is_empty() {
             return;
         }
 
-        let varies = sides
+        let varying = sides
             .map(|side| varying_outputs(&side.graph, step.path))
             .concat();
-        let dir = sides[1].directory_of(step.path);
-        let mut named = 0;
-        let mut unnamed = [0, 0];
-        for (path, states) in changed {
-            let own = path.as_path().strip_prefix(&dir).unwrap_or(path.as_path());
-            if !path.is_in_project() || varies.iter().any(|pattern| pattern.matches(own)) {
-                if self.steps.is_empty() && self.writers.len() < REMEMBERED_PATHS_MAX {
-                    self.writers.insert(path.clone(), step.index);
-                }
-            } else if named == NAMED_FILES_MAX {
-                for (count, state) in unnamed.iter_mut().zip(states) {
-                    *count += u64::from(state.is_some());
-                }
-            } else {
-                named += 1;
-                // A file that the step also stored as an artifact is listed already.
-                let as_artifact = format!("file {}", display_path(own));
-                if differences.iter().all(|listed| listed.name != as_artifact) {
-                    let is_credential = credentials.contains(path.as_path());
-                    let values = states.map(|state| describe_state(state?, is_credential));
-                    differences.push(Difference {
-                        name: format!("file {path}"),
-                        values,
-                    });
-                }
+        let step_dir = sides[1].directory_of(step.path);
+        let mut result_files = Vec::new();
+        for file in changed {
+            let relative = file.path_from(&step_dir);
+            let is_result = file.path.is_in_project()
+                && !varying.iter().any(|pattern| pattern.matches(relative));
+            if is_result {
+                result_files.push(file);
+            } else if self.steps.is_empty() && self.writers.len() < REMEMBERED_PATHS_MAX {
+                self.writers.insert(file.path.clone(), step.index);
             }
         }
 
-        if unnamed != [0, 0] {
-            let values = unnamed.map(|count| (count > 0).then(|| format_count(count, "file")));
-            differences.push(Difference {
-                name: "other written files that differ".into(),
-                values,
-            });
+        let (named, unnamed) = result_files.split_at(result_files.len().min(NAMED_FILES_MAX));
+        for file in named {
+            // A file that the step also stored as an artifact is listed already.
+            let as_artifact = format!("file {}", display_path(file.path_from(&step_dir)));
+            if differences.iter().all(|listed| listed.name != as_artifact) {
+                differences.push(describe_file(file, credentials));
+            }
+        }
+        if !unnamed.is_empty() {
+            differences.push(summarize_files(unnamed));
+        }
+    }
+
+    fn remember_written(&mut self, paths: &BTreeSet<&TracedPath>) {
+        let room = REMEMBERED_PATHS_MAX - self.written.len();
+        for &path in paths.iter().take(room) {
+            if path.is_in_project() {
+                self.written.insert(path.clone());
+            }
         }
     }
 }
 
-/// The file or link that a step left at a path. A step that finds its output up to date only reads
-/// it, and one that finds a directory does not create it, so neither makes a difference.
+fn changed_files<'a>(
+    traces: [&'a Trace; 2],
+    paths: BTreeSet<&'a TracedPath>,
+) -> Vec<ChangedFile<'a>> {
+    // The hashes of credential files are salted, and comparable only under the same salt.
+    let has_same_salt = traces[0].key.salt == traces[1].key.salt;
+    let mut changed = Vec::new();
+    for path in paths {
+        let states = traces.map(|trace| final_file(trace, path));
+        let is_comparable =
+            has_same_salt || !matches!(states, [Some(FileState::Credential(_)), Some(_)]);
+        if is_comparable && states[0] != states[1] {
+            changed.push(ChangedFile { path, states });
+        }
+    }
+    changed
+}
+
+fn describe_file(file: &ChangedFile<'_>, credentials: &CredentialPaths) -> Difference {
+    let is_credential = credentials.contains(file.path.as_path());
+    let values = file.states.map(|state| match state? {
+        // The hash would help to guess the content.
+        FileState::File { .. } if is_credential => Some("hidden".to_owned()),
+        state => describe_state(state),
+    });
+    Difference {
+        name: format!("file {}", file.path),
+        values,
+    }
+}
+
+/// Says how many of the files each side has.
+fn summarize_files(files: &[ChangedFile<'_>]) -> Difference {
+    let values = [0, 1].map(|side: usize| {
+        let count = files
+            .iter()
+            .filter(|file| file.states[side].is_some())
+            .count();
+        (count > 0).then(|| format_count(count as u64, "file"))
+    });
+    Difference {
+        name: "other written files that differ".into(),
+        values,
+    }
+}
+
+/// The file or link that a step left at a path. If the step did not write the path, the state that
+/// it read counts, because it may have found its output up to date. Directories are ignored,
+/// because a step does not create one that exists.
 fn final_file<'t>(trace: &'t Trace, path: &TracedPath) -> Option<&'t FileState> {
+    // The writes and the inputs of a trace are both sorted by path.
     let written = trace
         .writes
         .binary_search_by(|write| write.path.cmp(path))

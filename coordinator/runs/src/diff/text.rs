@@ -88,7 +88,7 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
         .timeout(DIFF_TIMEOUT)
         .diff_lines(left, right);
 
-    // The hint is noise, unless the last newline is what differs.
+    // The hint "No newline at end of file" is noise, unless that newline is what differs.
     let has_hint =
         !left.is_empty() && !right.is_empty() && left.ends_with('\n') != right.ends_with('\n');
     let hunks = diff
@@ -107,7 +107,8 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
         };
     }
 
-    if let omitted @ 1.. = lines.count() {
+    let omitted = lines.count();
+    if omitted > 0 {
         text += &format!("\\ {omitted} more lines\n");
     }
     text

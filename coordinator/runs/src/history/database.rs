@@ -16,10 +16,13 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 
 /// Stored as `user_version`. An index of any other version is rebuilt.
 const SCHEMA_VERSION: i64 = 2;
+/// The `user_version` of a new or emptied file.
+const NO_SCHEMA: i64 = 0;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_READERS_MAX: usize = 8;
 const CACHED_STATEMENTS: usize = 48;
-/// The page cache of a daemon's writer. Run ids arrive in random order, which makes it count.
+/// The page cache of a daemon's writer. It is large because run ids arrive in random order, so
+/// inserts touch pages all over the B-trees.
 const WRITER_CACHE_KIB: i64 = 48 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +107,7 @@ impl Database {
             readers,
             is_corrupt,
         };
-        let prepared = database.checked(database.prepare(&mut database.writer()));
+        let prepared = database.note_corruption(database.prepare(&mut database.writer()));
         // If `prepare` found corruption, the repair has prepared the file again, and the error is
         // moot.
         if !database.repair()? {
@@ -133,9 +136,10 @@ impl Database {
         // Check again under the write lock: another process may have just created the schema.
         match schema_version(&transaction)? {
             SCHEMA_VERSION => {}
-            0 => {
+            NO_SCHEMA => {
                 transaction.execute_batch(&self.schema)?;
                 transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
+                // The header field `application_id` holds the number that `instance` returns.
                 let instance: i32 =
                     transaction.query_row("SELECT random() >> 32", [], |row| row.get(0))?;
                 transaction.pragma_update(None, "application_id", instance)?;
@@ -151,7 +155,7 @@ impl Database {
             return Ok(false);
         }
         let mut writer = self.writer();
-        self.checked(self.reset(&mut writer))?;
+        self.note_corruption(self.reset(&mut writer))?;
         self.is_corrupt.store(false, Ordering::Relaxed);
         Ok(true)
     }
@@ -178,14 +182,14 @@ impl Database {
     pub fn read<T>(&self, read: impl FnOnce(&Connection) -> DatabaseResult<T>) -> Result<T, Error> {
         let in_snapshot = |connection: &mut Connection| read(&*connection.transaction()?);
         if self.sharing == Sharing::Processes {
-            return self.checked(in_snapshot(&mut self.writer()));
+            return self.note_corruption(in_snapshot(&mut self.writer()));
         }
         let idle = self.readers().pop();
         let mut reader = match idle {
             Some(reader) => reader,
             None => connect(&self.path).map_err(|error| storage_error(&self.path, &error))?,
         };
-        let result = self.checked(in_snapshot(&mut reader));
+        let result = self.note_corruption(in_snapshot(&mut reader));
         let mut readers = self.readers();
         if readers.len() < IDLE_READERS_MAX {
             readers.push(reader);
@@ -204,7 +208,7 @@ impl Database {
             transaction.commit()?;
             Ok(result)
         };
-        self.checked(in_transaction(&mut self.writer()))
+        self.note_corruption(in_transaction(&mut self.writer()))
     }
 
     /// Makes large sorts spill next to the database. A container may have no other directory.
@@ -218,10 +222,11 @@ impl Database {
         let truncated = self
             .writer()
             .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
-        self.checked(truncated.map_err(Into::into))
+        self.note_corruption(truncated.map_err(Into::into))
     }
 
-    fn checked<T>(&self, result: DatabaseResult<T>) -> Result<T, Error> {
+    /// Converts the error of a result, and flags the database if the error indicates corruption.
+    fn note_corruption<T>(&self, result: DatabaseResult<T>) -> Result<T, Error> {
         result.map_err(|error| match error {
             DatabaseError::Other(error) => error,
             DatabaseError::Sqlite(error) if indicates_corruption(&error) => {

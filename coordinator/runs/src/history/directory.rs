@@ -54,7 +54,8 @@ impl ArchiveDirectory {
             .map_err(|error| Error::storage("access", &directory, &error))
     }
 
-    /// Indexes a new archive. A listing would find a run by itself, but not a later generation.
+    /// Indexes a new archive. `reconcile` compares only run ids, so it would discover a new run,
+    /// but not a new generation of an indexed run.
     pub fn add_to_index(&self, manifest: &ArchiveManifest) -> Result<(), Error> {
         self.with_index(|index| index.put(&[IndexedRun::of(manifest)]))
     }
@@ -153,7 +154,7 @@ impl RunHistory for ArchiveDirectory {
 
     fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
         let directory = self.run_directory(run)?;
-        size_of(&directory).map_err(|error| Error::storage("read", &directory, &error))
+        total_file_bytes(&directory).map_err(|error| Error::storage("read", &directory, &error))
     }
 
     /// A directory that is read-only, full or absent is indexed in memory.
@@ -183,7 +184,7 @@ fn names_in(directory: &Path) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-fn size_of(directory: &Path) -> io::Result<u64> {
+fn total_file_bytes(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in walkdir::WalkDir::new(directory) {
         let metadata = entry?.metadata()?;

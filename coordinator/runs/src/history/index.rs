@@ -84,7 +84,7 @@ impl IndexedRun {
     }
 }
 
-/// The place of a run in lists, which start with the greatest.
+/// Orders runs from oldest to newest. Lists are in descending order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey {
     pub submitted_at: WallTime,
@@ -110,7 +110,8 @@ pub struct Scan {
 
 /// An inclusive range of submission times in one SQL index.
 struct IndexRange {
-    /// The name of the index, followed by a `WHERE` clause.
+    /// The SQL after `INDEXED BY`: the name of an index and a `WHERE` clause, which may use the
+    /// parameters `:key` and `:status`.
     source: &'static str,
     from: i64,
     to: i64,
@@ -168,7 +169,7 @@ impl RunIndex {
         self.database.read(|connection| get(connection, run))
     }
 
-    /// Finds up to `limit` matching runs that sort before `before`.
+    /// Finds up to `limit` matching runs that are older than `before`.
     pub fn scan(
         &self,
         filter: &ListRunsQuery,
@@ -176,18 +177,20 @@ impl RunIndex {
         limit: usize,
     ) -> Result<Scan, Error> {
         let mut scan = Scan::default();
-        let mut rows = 0;
+        let mut examined = 0;
         let parameters = ParameterFilter::new(&filter.parameters);
         self.visit(filter, before, |run| {
-            rows += 1;
+            examined += 1;
             let is_match = filter.matches(&run.summary) && parameters.matches(&run.parameters);
-            if rows == SCANNED_ROWS_MAX || (is_match && scan.runs.len() + 1 >= limit) {
+            let fills_page = is_match && scan.runs.len() + 1 >= limit;
+            let is_last = fills_page || examined == SCANNED_ROWS_MAX;
+            if is_last {
                 scan.stopped_at = Some(SortKey::of(&run.summary));
             }
             if is_match {
                 scan.runs.push(run.summary);
             }
-            if scan.stopped_at.is_some() {
+            if is_last {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -203,13 +206,17 @@ impl RunIndex {
     ) -> impl Iterator<Item = Result<RunSummary, Error>> + use<> {
         const PAGE_RUNS: usize = 1_000;
         let index = self.clone();
-        // `Some(None)` asks for the first page, and `None` means that the last one has been read.
-        let mut next = Some(None);
+        let mut before: Option<SortKey> = None;
+        let mut has_more = true;
         let pages = std::iter::from_fn(move || {
-            let before: Option<SortKey> = next.take()?;
-            Some(match index.scan(&filter, before.as_ref(), PAGE_RUNS) {
+            if !has_more {
+                return None;
+            }
+            let page = index.scan(&filter, before.as_ref(), PAGE_RUNS);
+            has_more = page.as_ref().is_ok_and(|scan| scan.stopped_at.is_some());
+            Some(match page {
                 Ok(scan) => {
-                    next = scan.stopped_at.map(Some);
+                    before = scan.stopped_at;
                     scan.runs.into_iter().map(Ok).collect()
                 }
                 Err(error) => vec![Err(error)],
@@ -274,7 +281,9 @@ impl RunIndex {
 
         let since = filter.since.map_or(i64::MIN, |since| since.0);
         let until = filter.until;
-        // A retried run also matches by its first submission, which is earlier than its place.
+        // `submitted` is the time of a run's last retry, but `until` is also compared with its
+        // first submission. So the retried runs from `until` on are candidates too. They are newer
+        // than all runs in `rest`, so visiting them first keeps the order.
         let retried = until.map(|until| IndexRange {
             source: "retried WHERE generation > 0",
             from: until.0,
@@ -294,6 +303,7 @@ impl RunIndex {
                      AND submitted BETWEEN :from AND :to ORDER BY submitted DESC, id DESC"
                 ))?;
                 let to = before.map_or(to, |before| to.min(before.submitted_at.0));
+                // Only `by_status` uses this, and it is chosen only if there is a single status.
                 let status = statuses[0] as u8;
                 let mut rows = statement.query(
                     named_params! {":key": key, ":status": status, ":from": from, ":to": to},
@@ -328,8 +338,9 @@ impl RunIndex {
         })
     }
 
-    /// The newest runs of a pipeline. Retried runs do not count towards `count`, so the result
-    /// includes the `count` newest runs by the time of their first submission.
+    /// The newest runs of a pipeline, including at least the `count` newest by first submission. A
+    /// retry moves an old run to the front of the index, so retried runs are returned but not
+    /// counted.
     pub fn latest_of(&self, pipeline: &str, count: usize) -> Result<Vec<RunSummary>, Error> {
         let sql = "SELECT data FROM runs INDEXED BY by_pipeline WHERE pipeline = ?
             ORDER BY submitted DESC, id DESC";
@@ -354,6 +365,8 @@ impl RunIndex {
         let later_result = "later.pipeline = failed.pipeline AND later.status != :cancelled
             AND later.partition_key = failed.partition_key AND later.submitted >= failed.submitted
             AND (later.submitted, later.id) > (failed.submitted, failed.id)";
+        // The two subqueries differ only in their index. `by_partition` is more selective, but has
+        // only the runs with a partition.
         let sql = format!(
             "SELECT data FROM runs AS failed INDEXED BY by_end
              WHERE status = :failed AND ended >= :since AND NOT iif(partition_key = '',
@@ -440,8 +453,8 @@ pub(super) fn get(connection: &Connection, run: &RunId) -> DatabaseResult<Option
     Ok(statement.query_row([run.as_str()], summary).optional()?)
 }
 
-/// The name without its directory and YAML extension. All names that [`RunSummary::is_of_pipeline`]
-/// accepts for a pipeline have the same stem.
+/// The name without its directory and all its YAML extensions. All names that
+/// [`RunSummary::is_of_pipeline`] accepts for a pipeline have the same stem.
 fn stem(pipeline: &str) -> &str {
     let file = pipeline.rsplit('/').next().unwrap_or_default();
     file.strip_suffix(".yaml")

@@ -28,7 +28,8 @@ pub trait RunHistory: Send + Sync {
 
     fn indexed(&self) -> Result<IndexedHistory, Error>;
 
-    /// Counts data that the current call has collected from an archive against that call.
+    /// Charges bytes that were loaded from an archive to the memory allowance of the current
+    /// request, and fails if they do not fit. Only a cluster has such allowances.
     fn reserve(&self, _bytes: u64) -> Result<(), Error> {
         Ok(())
     }
@@ -43,7 +44,8 @@ pub(crate) fn query_index<T>(
     let index = indexed.index.clone();
     match query(indexed) {
         Err(_) if index.database.is_corrupt() => {
-            // Closing the index of a directory empties it.
+            // A corrupt database empties itself when its last handle is dropped. For a project
+            // directory this is the last one, so the next `indexed` rebuilds the index.
             drop(index);
             query(history.indexed()?)
         }
@@ -53,13 +55,13 @@ pub(crate) fn query_index<T>(
 
 pub struct IndexedHistory {
     pub index: RunIndex,
-    /// What the index lacks.
+    /// The archives that are missing from the index because they cannot be read.
     pub unreadable: Vec<UnreadableArchive>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreadableArchive {
-    /// None if not even the runs are known.
+    /// None if it is unknown which runs are affected, as with an unreadable segment.
     pub run: Option<RunId>,
     pub message: String,
 }

@@ -12,7 +12,7 @@ use dagmar_common::{large_value, parameter};
 const VALUE_CHARS_MAX: usize = 200;
 
 /// Hashes of the texts by which a filter can name the parameters of a run. An index holds these,
-/// because the values themselves can be large or confidential.
+/// because the values themselves can be large or confidential. The hashes are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ParameterHashes(Vec<u64>);
 
@@ -35,8 +35,9 @@ impl ParameterHashes {
     }
 }
 
-/// The `parameters` of a query. The declared types are unknown, so `7` matches both the number and
-/// the string.
+/// The `parameters` of a query, each as two hashes: of its text, and of the JSON value inferred
+/// from the text. Either may match, because the declared type is unknown: `7` finds both the number
+/// and the string.
 pub struct ParameterFilter(Vec<[u64; 2]>);
 
 impl ParameterFilter {

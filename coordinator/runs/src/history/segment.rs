@@ -29,7 +29,8 @@ use super::index::IndexedRun;
 
 const VERSION: u16 = 1;
 const LENGTH_BYTES: u64 = size_of::<u64>() as u64;
-/// The first read of a table. It covers the whole body of a small archive.
+/// How much of the end of an object is read at first to find its table. For a small archive, this
+/// also fetches all its files.
 const TAIL_BYTES: u64 = 64 << 10;
 /// An estimate of the size of an entry in the table of contents.
 const ENTRY_BYTES: u64 = 100;
@@ -69,6 +70,8 @@ pub type PutFile<'a> = dyn FnMut(&str, &[u8]) -> Result<(), Error> + 'a;
 /// Builds a segment in a temporary file.
 pub struct HistorySegmentWriter {
     file: NamedTempFile,
+    /// The end of the last complete entry. Anything after it is from a failed entry, and will be
+    /// overwritten.
     length: u64,
     entries: Vec<HistoryEntry>,
 }
@@ -138,7 +141,7 @@ impl HistorySegmentWriter {
         body.write(bytes)?;
         let checksum = body.checksum;
         let body = body.range;
-        self.push(HistoryEntry {
+        self.commit_entry(HistoryEntry {
             run: run.clone(),
             generation,
             kind,
@@ -169,7 +172,7 @@ impl HistorySegmentWriter {
         };
         let checksum = body.checksum;
         let body = body.range;
-        self.push(HistoryEntry {
+        self.commit_entry(HistoryEntry {
             run,
             generation,
             kind,
@@ -184,7 +187,7 @@ impl HistorySegmentWriter {
         let mut body = self.next_body();
         read_verified(&entry, source, |piece| body.write(piece))?;
         let body = body.range;
-        self.push(HistoryEntry { body, ..entry });
+        self.commit_entry(HistoryEntry { body, ..entry });
         Ok(())
     }
 
@@ -210,13 +213,14 @@ impl HistorySegmentWriter {
         }
     }
 
-    fn push(&mut self, entry: HistoryEntry) {
+    fn commit_entry(&mut self, entry: HistoryEntry) {
         self.length = entry.body.end;
         self.entries.push(entry);
     }
 }
 
-/// Checks the body of an entry against its checksum, and passes it on in pieces.
+/// Passes the body of an entry to `visit` in pieces. The checksum is compared only after the last
+/// piece, so the caller must discard what it has received if this fails.
 pub fn read_verified(
     entry: &HistoryEntry,
     source: &ReadRange<'_>,
@@ -267,15 +271,18 @@ fn read_table<T: for<'a> bincode::BorrowDecode<'a, ()>>(
     let table_end = bytes.checked_sub(LENGTH_BYTES).ok_or_else(truncated)?;
     // Each read may be a request to an object store, so try to get the table and its length in one.
     let mut tail = read(bytes.saturating_sub(TAIL_BYTES)..bytes)?;
-    let length = u64::from_le_bytes(*tail.last_chunk().ok_or_else(truncated)?);
-    let start = table_end.checked_sub(length).ok_or_else(truncated)?;
-    if bytes - start > tail.len() as u64 {
-        tail = read(start..bytes)?;
+    let table_bytes = u64::from_le_bytes(*tail.last_chunk().ok_or_else(truncated)?);
+    let table_start = table_end.checked_sub(table_bytes).ok_or_else(truncated)?;
+    let needed_bytes = bytes - table_start;
+    if needed_bytes > tail.len() as u64 {
+        tail = read(table_start..bytes)?;
     }
 
-    let sealed = &tail[tail.len() - (bytes - start) as usize..][..length as usize];
+    let start_in_tail = tail.len() - needed_bytes as usize;
+    let sealed = &tail[start_in_tail..][..table_bytes as usize];
     let decode = || -> Result<T, ArchiveDecodeError> {
-        Ok(encoding::decode(envelope::open(kind, VERSION, sealed)?.1)?)
+        let (_, encoded) = envelope::open(kind, VERSION, sealed)?;
+        Ok(encoding::decode(encoded)?)
     };
     let table = decode().map_err(|error| decode_error(name, &error))?;
     Ok((table, tail))
@@ -304,6 +311,7 @@ pub struct PackedArchive {
     pub name: String,
     bytes: u64,
     listing: Listing,
+    /// The last bytes of the body, which were read to get the listing.
     tail: Vec<u8>,
     read: Box<ReadRange<'static>>,
     /// Called when a file cannot be decoded.

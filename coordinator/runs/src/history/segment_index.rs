@@ -22,7 +22,10 @@ use super::database::{Database, DatabaseResult, Sharing};
 use super::index::{self, RunIndex, execute, query, run_id};
 use super::segment::{EntryKind, HistoryEntry};
 
-/// `first` and `last` are the fences of output; `first` is also the time of a removal.
+/// `entries.first` and `entries.last` are the range of fences of an output entry. A removal has its
+/// time in `first`. Where they have no meaning, they are 0.
+///
+/// `dropped` is scratch space within one update: the runs that had entries in the dropped segments.
 const SCHEMA: &str = "
     CREATE TABLE segments (
         id INTEGER PRIMARY KEY,
@@ -174,8 +177,13 @@ impl SegmentIndex {
                 })?;
             }
 
-            if !dropped.is_empty() && !drop_orphans(connection)? {
-                self.runs.database.invalidate();
+            if !dropped.is_empty() {
+                drop_orphans(connection)?;
+                let needs_rebuild = has_archive_without_row(connection)?;
+                execute(connection, "DELETE FROM dropped", [])?;
+                if needs_rebuild {
+                    self.runs.database.invalidate();
+                }
             }
             Ok(())
         })
@@ -184,22 +192,24 @@ impl SegmentIndex {
     /// Adds many segments, with the same result as [`update`](Self::update) in a fraction of the
     /// time: it sorts the rows once, instead of inserting each into B-trees that fit no cache.
     ///
-    /// `fetch` returns the contents of the readable ones among up to `chunk` segments. It is called
-    /// a second time for some.
+    /// `fetch` is given up to `batch_size` segments, and returns the contents of the readable ones.
+    /// A segment that needs the second pass is fetched again.
     pub fn load(
         &self,
         segments: &[StoredSegment],
-        chunk: usize,
+        batch_size: usize,
         mut fetch: impl FnMut(&[StoredSegment]) -> Vec<Result<SegmentContents, Error>>,
     ) -> Result<(), Error> {
         self.runs.database.write(|connection| {
             self.runs.database.sort_on_own_disk(connection)?;
+            // The segments that are indexed already may have retries or removals of the new runs,
+            // so they all take part in the second pass.
             let mut revisited: Vec<_> =
                 query(connection, "SELECT name, bytes FROM segments", [], segment)?;
             // First pass, without SQL indexes: insert all entries, as if no run had been retried or
             // removed.
             let indexes = drop_indexes(connection)?;
-            for contents in segments.chunks(chunk).flat_map(&mut fetch) {
+            for contents in segments.chunks(batch_size).flat_map(&mut fetch) {
                 let (segment, entries) = contents?;
                 add_segment(connection, &segment, &entries, |entry| match &entry.kind {
                     EntryKind::Archive { run, .. } if entry.generation == 0 => {
@@ -207,7 +217,7 @@ impl SegmentIndex {
                     }
                     _ => Ok(()),
                 })?;
-                if !entries.iter().all(is_plain) {
+                if entries.iter().any(needs_second_pass) {
                     revisited.push(segment);
                 }
             }
@@ -215,9 +225,9 @@ impl SegmentIndex {
             create_indexes(connection, &indexes)?;
             // Second pass: apply the entries that depend on others of their run, which needs the
             // indexes.
-            for contents in revisited.chunks(chunk).flat_map(&mut fetch) {
+            for contents in revisited.chunks(batch_size).flat_map(&mut fetch) {
                 let (_, entries) = contents?;
-                for entry in entries.iter().filter(|entry| !is_plain(entry)) {
+                for entry in entries.iter().filter(|entry| needs_second_pass(entry)) {
                     apply_entry(connection, entry)?;
                 }
             }
@@ -261,7 +271,8 @@ impl SegmentIndex {
             let mut kept = Vec::new();
             for entry in entries {
                 let is_removal = matches!(entry.kind, EntryKind::Removal(_));
-                if is_removal || !RunEntries::of(connection, &entry.run)?.removes(entry.generation)
+                if is_removal
+                    || !RunEntries::of(connection, &entry.run)?.is_removed(entry.generation)
                 {
                     kept.push(entry);
                 }
@@ -275,7 +286,7 @@ impl SegmentIndex {
         let known = self.read(|connection| RunEntries::of(connection, run))?;
         Ok(known
             .generations(ARCHIVE)
-            .filter(|generation| !known.removes(*generation))
+            .filter(|generation| !known.is_removed(*generation))
             .collect())
     }
 
@@ -288,30 +299,23 @@ impl SegmentIndex {
             .max())
     }
 
-    /// What a submission must say about its id. `is_generated`: the id may get a suffix.
+    /// Looks up whether the id of a new run is taken, for the state machine, which cannot read the
+    /// history. A generated id may be made unique by a suffix, so its highest suffix is found too.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
         self.read(|connection| {
             let found = match index::get(connection, run)? {
                 Some(run) => Some((run.status, run.submitted_at)),
                 // The id of a removed run stays taken, and nothing else is known of it.
                 None => RunEntries::of(connection, run)?
-                    .removes(0)
+                    .is_removed(0)
                     .then_some((RunStatus::Cancelled, WallTime::default())),
             };
 
-            // Find the highest N among the ids `RUN-N`. In ASCII, `:` follows `9`, so the range
-            // covers the suffixes that start with 1 to 9. The limit on the length keeps N within 64
-            // bits.
-            let sql = "SELECT ifnull(max(CAST(substr(run, length(?1) + 1) AS INTEGER)), 0)
-                FROM entries WHERE run >= ?1 || '1' AND run < ?1 || ':'
-                AND length(run) - length(?1) < 18
-                AND substr(run, length(?1) + 1) NOT GLOB '*[^0-9]*'";
-            let mut last_suffix = 0;
-            if is_generated {
-                let mut statement = connection.prepare_cached(sql)?;
-                last_suffix = statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?;
-            }
-
+            let last_suffix = if is_generated {
+                highest_suffix(connection, run)?
+            } else {
+                0
+            };
             let position = position(connection)?.unwrap_or_default();
             Ok(HistoryLookup {
                 position,
@@ -402,6 +406,18 @@ impl SegmentIndex {
     }
 }
 
+/// The highest N among the ids `RUN-N`, or 0 if there are none.
+fn highest_suffix(connection: &Connection, run: &RunId) -> DatabaseResult<u64> {
+    // In ASCII, `:` follows `9`, so the range covers the suffixes that start with 1 to 9. The limit
+    // on the length keeps N within 64 bits.
+    let sql = "SELECT ifnull(max(CAST(substr(run, length(?1) + 1) AS INTEGER)), 0)
+        FROM entries WHERE run >= ?1 || '1' AND run < ?1 || ':'
+        AND length(run) - length(?1) < 18
+        AND substr(run, length(?1) + 1) NOT GLOB '*[^0-9]*'";
+    let mut statement = connection.prepare_cached(sql)?;
+    Ok(statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?)
+}
+
 /// The kinds and generations of the entries of one run.
 struct RunEntries(BTreeSet<(u8, u32)>);
 
@@ -420,23 +436,24 @@ impl RunEntries {
             .map(|(_, generation)| *generation)
     }
 
-    fn removes(&self, generation: u32) -> bool {
+    fn is_removed(&self, generation: u32) -> bool {
         self.generations(REMOVAL)
             .any(|removed| removed >= generation)
     }
 }
 
-/// Whether [`SegmentIndex::load`] can skip [`apply_entry`] for an entry. If a run was retried or
-/// removed, it has another entry that is not plain, and applying that entry corrects its rows.
-fn is_plain(entry: &HistoryEntry) -> bool {
+/// Whether [`SegmentIndex::load`] must call [`apply_entry`] for an entry. Its first pass lists
+/// every archive of generation 0 as a run. If the run was retried or removed, applying that later
+/// entry corrects the row.
+fn needs_second_pass(entry: &HistoryEntry) -> bool {
     match entry.kind {
-        EntryKind::Archive { lacks_output, .. } => entry.generation == 0 && !lacks_output,
-        EntryKind::Output(_) => true,
-        EntryKind::OutputComplete | EntryKind::Removal(_) => false,
+        EntryKind::Archive { lacks_output, .. } => entry.generation > 0 || lacks_output,
+        EntryKind::Output(_) => false,
+        EntryKind::OutputComplete | EntryKind::Removal(_) => true,
     }
 }
 
-/// Returns the statements that create them again.
+/// Drops all SQL indexes, and returns the statements that create them again.
 fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
     let sql = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' AND sql IS NOT NULL";
     let indexes: Vec<(String, String)> =
@@ -449,8 +466,8 @@ fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
     Ok(statements)
 }
 
-/// Creates the indexes, and deletes duplicate runs, which the unique indexes would reject. Of
-/// several rows for a run, the first stays: it is of the same generation, or of a later one.
+/// Creates the indexes, and deletes duplicate runs, which the unique indexes would reject. The
+/// oldest row of a run stays: a load adds only rows of generation 0, so no newer row is better.
 fn create_indexes(connection: &Connection, statements: &[String]) -> DatabaseResult<()> {
     let (unique, others): (Vec<_>, Vec<_>) = statements
         .iter()
@@ -521,10 +538,11 @@ fn add_segment(
     Ok(())
 }
 
-/// Updates the tables that are derived from the entries, which already have this one.
+/// Updates the derived tables for an entry, which must already be in the table `entries`.
 fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<()> {
     let known = RunEntries::of(connection, &entry.run)?;
     let generation = entry.generation;
+    // Every statement below takes the run and the generation as its two parameters.
     let change = |sql| execute(connection, sql, params![entry.run.as_str(), generation]);
     let mark_segments = || {
         change(
@@ -541,7 +559,7 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
             mark_segments()
         }
         // Segments arrive in any order, so a removal can precede the entries that it covers.
-        _ if known.removes(generation) => mark_segments(),
+        _ if known.is_removed(generation) => mark_segments(),
         EntryKind::Archive { run, lacks_output } => {
             if known.generations(ARCHIVE).all(|other| other <= generation) {
                 index::put(connection, run)?;
@@ -558,7 +576,8 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
     }
 }
 
-/// Leaves the derived rows, since the entries have usually just moved to another segment.
+/// Deletes a segment and its entries, and notes their runs in `dropped`. The derived rows are left
+/// to [`drop_orphans`], since the entries have usually just moved to another segment.
 fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
     let statements = [
         "INSERT INTO dropped
@@ -572,9 +591,8 @@ fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
     Ok(())
 }
 
-/// Deletes the derived rows whose entries were dropped and have not come back. False if a run now
-/// lacks its row, which only the segment of an earlier generation has.
-fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
+/// Deletes the derived rows whose entries were dropped and have not come back in another segment.
+fn drop_orphans(connection: &Connection) -> DatabaseResult<()> {
     let tables = [
         ("runs", "id", ARCHIVE),
         ("lacking_output", "run", ARCHIVE),
@@ -588,17 +606,21 @@ fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
         );
         execute(connection, &sql, [kind])?;
     }
+    Ok(())
+}
 
+/// Whether a run in `dropped` has lost its row in `runs`, but still has the archive of an earlier
+/// generation. The index has no summary of that generation, so only a rebuild can restore the row.
+fn has_archive_without_row(connection: &Connection) -> DatabaseResult<bool> {
     let sql = "SELECT DISTINCT run FROM dropped WHERE run NOT IN (SELECT id FROM runs)";
-    let mut is_complete = true;
+    let mut is_found = false;
     for run in query::<_, Vec<_>>(connection, sql, [], |row| run_id(row, 0))? {
         let known = RunEntries::of(connection, &run)?;
-        is_complete &= known
+        is_found |= known
             .generations(ARCHIVE)
-            .all(|generation| known.removes(generation));
+            .any(|generation| !known.is_removed(generation));
     }
-    execute(connection, "DELETE FROM dropped", [])?;
-    Ok(is_complete)
+    Ok(is_found)
 }
 
 fn position(connection: &Connection) -> DatabaseResult<Option<HistoryPosition>> {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use dagmar_common::graph::{Graph, MapItems, StepArgument, Task, is_inside};
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
 use dagmar_common::map_items::with_names;
+use dagmar_common::parameter::is_hidden;
 use dagmar_common::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::display::format_bytes;
@@ -19,7 +20,7 @@ use serde_json::Value as Json;
 
 use crate::recorded_inputs::initial_value;
 
-/// The text that is parsed to display one value.
+/// How much JSON may be parsed to display one value.
 const PARSED_BYTES_MAX: usize = 1 << 20;
 /// The key of a value that is stored as a blob.
 const LARGE_VALUE_KEY: &str = "dagmar_value";
@@ -60,41 +61,44 @@ impl<'a> Arguments<'a> {
         task: &Task,
         attempt: Option<&AttemptRecord>,
     ) -> BTreeMap<String, String> {
-        let mut values = self.items(path);
-        // The run log leaves out what the graph, the items and the run's parameters have.
+        let mut items = self.items(path);
+        // An attempt does not record a value that can be found in the graph, in the items or in the
+        // run's parameters.
         let lookup = |name: &str| {
             let recorded = attempt.and_then(|attempt| attempt.parameter(name)).cloned();
             recorded.or_else(|| match task.argument(name)? {
                 StepArgument::Value { value, .. } => Some(value.clone()),
-                StepArgument::Parameter { from, .. } => values
+                StepArgument::Parameter { from, .. } => items
                     .get(from)
                     .or_else(|| initial_value(self.record, from))
                     .cloned(),
             })
         };
 
-        let with = || task.arguments.iter().flatten();
-        let named: Vec<_> = with()
+        let visible_arguments = || {
+            let all = task.arguments.iter().flatten();
+            all.filter(|argument| !is_hidden(argument.name()))
+        };
+        let named: Vec<_> = visible_arguments()
             .map(StepArgument::name)
-            .filter(|name| !name.starts_with('_'))
             .filter_map(|name| Some((name.to_owned(), display(&lookup(name)?, &lookup))))
             .collect();
 
-        // An item that is an argument appears under the argument's name.
-        values.retain(|name, _| {
-            let is_argument = |argument: &StepArgument| argument.source() == Some(name.as_str());
-            !name.starts_with('_')
-                && !with()
-                    .any(|argument| is_argument(argument) && !argument.name().starts_with('_'))
+        // An item that is passed as an argument appears only under the argument's name.
+        items.retain(|name, _| {
+            let is_passed =
+                visible_arguments().any(|argument| argument.source() == Some(name.as_str()));
+            !is_hidden(name) && !is_passed
         });
-        values
+        items
             .into_iter()
             .map(|(name, item)| (name, for_display(&item)))
             .chain(named)
             .collect()
     }
 
-    /// The items of the maps around a step. The run log has only their labels.
+    /// The items of the maps around a step, by the names that the maps give them. The run log has
+    /// only the label of each frame, so the values are inferred from the labels.
     fn items(&mut self, path: &str) -> BTreeMap<String, Value> {
         let graph = self.graph;
         let maps = self.maps.entry(wildcard_path(path)).or_insert_with(|| {
@@ -109,6 +113,7 @@ impl<'a> Arguments<'a> {
             .frames
             .iter()
             .filter(|frame| is_inside(path, &frame.path));
+        // Both have one element for each composite around the step, outermost first.
         for (frame, map) in frames.zip(maps.iter()) {
             // The frame of a reducer has no number.
             let is_item = frame.path.ends_with(|last: char| last.is_ascii_digit());
@@ -144,7 +149,7 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
 
     // Only values with a `dagmar_` marker need rewriting, so the others are not parsed.
     let json = if text.len() <= PARSED_BYTES_MAX && text.contains("\"dagmar_") {
-        view(with_names(value).to_json(), &lookup).to_string()
+        replace_markers(with_names(value).to_json(), &lookup).to_string()
     } else {
         text.to_owned()
     };
@@ -152,17 +157,24 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
     if json.len() <= REPEATED_VALUE_BYTES_MAX {
         json
     } else {
-        size(json.len() as u64).to_string()
+        size_placeholder(json.len() as u64).to_string()
     }
 }
 
-fn size(bytes: u64) -> Json {
+fn size_placeholder(bytes: u64) -> Json {
     format!("<{}>", format_bytes(bytes)).into()
 }
 
-fn view(json: Json, lookup: Lookup<'_>) -> Json {
+/// Replaces each Python object by its readable form, each large value by its size, and each
+/// expression by its result.
+fn replace_markers(json: Json, lookup: Lookup<'_>) -> Json {
     let mut fields = match json {
-        Json::Array(items) => return items.into_iter().map(|item| view(item, lookup)).collect(),
+        Json::Array(items) => {
+            return items
+                .into_iter()
+                .map(|item| replace_markers(item, lookup))
+                .collect();
+        }
         Json::Object(fields) => fields,
         scalar => return scalar,
     };
@@ -173,16 +185,16 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
     if fields.contains_key(LARGE_VALUE_KEY)
         && let Some(bytes) = fields.get("bytes").and_then(Json::as_u64)
     {
-        return size(bytes);
+        return size_placeholder(bytes);
     }
 
     if let Some(Json::String(operation)) = fields.remove(EXPRESSION_KEY) {
-        let operands = view(fields.remove("of").unwrap_or_default(), lookup);
+        let operands = replace_markers(fields.remove("of").unwrap_or_default(), lookup);
         return evaluate(&operation, operands, lookup).unwrap_or_else(|| "<computed>".into());
     }
     fields
         .into_iter()
-        .map(|(name, value)| (name, view(value, lookup)))
+        .map(|(name, value)| (name, replace_markers(value, lookup)))
         .collect()
 }
 
@@ -190,9 +202,10 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
 fn evaluate(operation: &str, operands: Json, lookup: Lookup<'_>) -> Option<Json> {
     match (operation, operands.as_array()?.as_slice()) {
         // Look up only one level: a parameter that names itself would recurse forever.
-        ("parameter", [Json::String(name)]) => {
-            Some(view(with_names(&lookup(name)?).to_json(), &|_| None))
-        }
+        ("parameter", [Json::String(name)]) => Some(replace_markers(
+            with_names(&lookup(name)?).to_json(),
+            &|_| None,
+        )),
         ("getattr" | "getitem", [value, Json::String(key)]) => value.get(key).cloned(),
         ("getitem", [value, index]) => value.get(usize::try_from(index.as_u64()?).ok()?).cloned(),
         ("tuple", _) => Some(operands),

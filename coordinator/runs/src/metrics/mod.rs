@@ -1,7 +1,7 @@
 //! The metrics of a run: a row for each attempt, with its arguments (decision 0072).
 //!
-//! Last values come from the run log where it has them. Logs are read only for series, and for
-//! attempts without a summary.
+//! The log of an attempt has every value, and the run log may have a *summary* with the last value
+//! of each metric. A log is read only for whole series, or if the summary is missing or partial.
 
 mod arguments;
 mod series;
@@ -16,6 +16,7 @@ use dagmar_api::{MetricPages, RunLog, StepFilter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
 use dagmar_common::limits::REPEATED_VALUE_BYTES_MAX;
+use dagmar_common::parameter;
 use dagmar_common::record::display::describe_references;
 use dagmar_common::record::watch::LogText;
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
@@ -27,7 +28,7 @@ use dagmar_proto::convert::{attempt_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 pub(crate) use self::arguments::Arguments;
-use self::series::Series;
+use self::series::{ALL_POINTS, Series};
 use crate::logs::{LogReader, read_attempt};
 use crate::steps::TaskIndex;
 
@@ -82,7 +83,7 @@ fn send_rows(
         record, entries, ..
     } = run_log;
     for (name, value) in &record.initial_parameters {
-        if name.starts_with('_') {
+        if parameter::is_hidden(name) {
             continue;
         }
         let json = arguments::for_display(&describe_references(value));
@@ -151,7 +152,8 @@ fn selected_sources<'a>(
     }
 }
 
-/// Returns the row of an attempt, after sending the points that do not fit into it.
+/// Returns the row of an attempt. If its points exceed a page, the earlier ones are first sent to
+/// `pages` in rows with `has_more`, and the returned row has the rest.
 fn read_row(
     node: &NodeRecord,
     source: &MetricSource<'_>,
@@ -159,6 +161,7 @@ fn read_row(
     request: &v1::GetMetricsRequest,
     pages: &mut Pages,
 ) -> Result<v1::AttemptMetrics, Error> {
+    // A source without an attempt is a successful result that was taken from another run.
     let status = source
         .attempt
         .map_or(AttemptStatus::Succeeded, |attempt| attempt.status);
@@ -168,39 +171,36 @@ fn read_row(
         status: attempt_status_to_wire(status),
         ..v1::AttemptMetrics::default()
     };
-    let mut all = BTreeMap::<String, Series>::new();
-    if request.include_series
-        || source
-            .summary
-            .as_ref()
-            .is_none_or(|summary| summary.is_partial)
-    {
-        let mut bytes = 0;
+    let mut series_by_name = BTreeMap::<String, Series>::new();
+    let has_full_summary = source
+        .summary
+        .as_ref()
+        .is_some_and(|summary| !summary.is_partial);
+    if request.include_series || !has_full_summary {
+        let mut unsent_bytes = 0;
+        // The visitor cannot return an error, so a failure to send is kept until the log is read.
         let mut sent = Ok(());
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             read_attempt(logs, attempt, visit)
         };
         let read = source.for_each_value(&read_log, &mut |value| {
-            let series = step_metrics::entry(&mut all, value.name);
+            let series = step_metrics::entry(&mut series_by_name, value.name);
             series.set_last(value.json, value.index + 1);
             if !request.include_series || sent.is_err() {
                 return;
             }
 
             series.push(value, request.max_points);
-            bytes += ENTRY_BYTES + value.json.len();
+            unsent_bytes += ENTRY_BYTES + value.json.len();
             // Without downsampling, a series can be any length, so send it in parts.
-            if request.max_points == 0 && bytes >= PAGE_BYTES {
-                let metrics = all
-                    .iter_mut()
-                    .map(|(name, series)| series.take(name, 0))
-                    .collect();
+            if request.max_points == ALL_POINTS && unsent_bytes >= PAGE_BYTES {
+                let metrics = take_metrics(&mut series_by_name, ALL_POINTS);
                 pages.push(v1::AttemptMetrics {
                     metrics,
                     has_more: true,
                     ..row.clone()
                 });
-                bytes = 0;
+                unsent_bytes = 0;
                 sent = pages.send_if_due();
             }
         });
@@ -210,13 +210,18 @@ fn read_row(
 
     // The summary also knows what a full or damaged log lacks.
     for (name, last) in source.summary.iter().flat_map(|summary| &summary.metrics) {
-        step_metrics::entry(&mut all, name).set_last(&last.json, last.count);
+        step_metrics::entry(&mut series_by_name, name).set_last(&last.json, last.count);
     }
-    row.metrics = all
-        .iter_mut()
-        .map(|(name, series)| series.take(name, request.max_points))
-        .collect();
+    row.metrics = take_metrics(&mut series_by_name, request.max_points);
     Ok(row)
+}
+
+fn take_metrics(series_by_name: &mut BTreeMap<String, Series>, max_points: u32) -> Vec<v1::Metric> {
+    let mut metrics = Vec::with_capacity(series_by_name.len());
+    for (name, series) in series_by_name {
+        metrics.push(series.take(name, max_points));
+    }
+    metrics
 }
 
 /// The last value of each metric of a step's last attempt, as JSON, without large values. Only a
@@ -296,6 +301,8 @@ impl SeriesCursor {
         SeriesCursor(rows.peekable())
     }
 
+    /// Visits the values of the step at a dot path, and discards the rows before it. The step must
+    /// have a row, or all remaining rows are discarded.
     pub fn visit(&mut self, path: &str, visit: &mut dyn FnMut(MetricValue<'_>)) {
         let step = format_step_path(path);
         while self.0.next_if(|row| row.step != step).is_some() {}

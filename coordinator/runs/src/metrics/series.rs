@@ -8,7 +8,9 @@ use dagmar_common::step_metrics::{self, MetricValue};
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 
-/// The first and the last point, and those that one interval keeps.
+/// The `max_points` of a request that wants no downsampling.
+pub(super) const ALL_POINTS: u32 = 0;
+/// Downsampling cannot go lower: it keeps both ends of the series, and three points of an interval.
 const POINTS_MIN: usize = 5;
 
 #[derive(Default)]
@@ -16,18 +18,19 @@ pub(super) struct Series {
     last_json: String,
     count: u64,
     points: Vec<v1::MetricPoint>,
-    /// Downsampling divides the series into intervals of two to this power points.
+    /// An interval covers `1 << interval_bits` consecutive indices.
     interval_bits: u32,
 }
 
 impl Series {
     pub fn set_last(&mut self, json: &str, count: u64) {
         json.clone_into(&mut self.last_json);
-        // A summary does not count the values of the attempts that it continues.
+        // After a restored checkpoint, the count from the logs includes earlier attempts, but the
+        // count in the summary does not.
         self.count = self.count.max(count);
     }
 
-    /// Adds a point. Unless `max_points` is 0, no more than twice as many are held.
+    /// Adds a point. Unless `max_points` is `ALL_POINTS`, no more than twice as many are held.
     pub fn push(&mut self, value: MetricValue<'_>, max_points: u32) {
         let MetricValue {
             json,
@@ -64,30 +67,36 @@ impl Series {
 
     fn downsample(&mut self, limit: usize) {
         while self.points.len() > limit {
-            let bits = self.interval_bits;
-            let mut keep = Vec::with_capacity(self.points.len());
-            let intervals = self
-                .points
-                .chunk_by(|a, b| a.index >> bits == b.index >> bits);
-            for interval in intervals {
-                let notable = notable_points(interval);
-                keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
-            }
-
-            let last = keep.len() - 1;
-            keep[0] = true;
-            keep[last] = true;
-            let mut keep = keep.into_iter();
-            self.points.retain(|_| keep.next() == Some(true));
+            self.keep_notable_points();
             if self.points.len() > limit {
                 self.interval_bits += 1;
             }
         }
     }
+
+    /// Keeps the notable points of each interval, and both ends of the non-empty series.
+    fn keep_notable_points(&mut self) {
+        let bits = self.interval_bits;
+        let mut keep = Vec::with_capacity(self.points.len());
+        let intervals = self
+            .points
+            .chunk_by(|a, b| a.index >> bits == b.index >> bits);
+        for interval in intervals {
+            let notable = notable_points(interval);
+            keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
+        }
+
+        let last = keep.len() - 1;
+        keep[0] = true;
+        keep[last] = true;
+        // `retain` visits the points in order, so each meets its own flag.
+        let mut keep = keep.into_iter();
+        self.points.retain(|_| keep.next() == Some(true));
+    }
 }
 
 fn limit(max_points: u32) -> usize {
-    if max_points == 0 {
+    if max_points == ALL_POINTS {
         usize::MAX
     } else {
         POINTS_MIN.max(max_points as usize)
@@ -98,12 +107,12 @@ fn limit(max_points: u32) -> usize {
 fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
     let mut low = None::<(usize, f64)>;
     let mut high = None::<(usize, f64)>;
-    let mut other = None;
+    let mut non_finite = None;
     for (at, point) in points.iter().enumerate() {
         let Some(number) =
             step_metrics::number(&point.value_json).filter(|number| number.is_finite())
         else {
-            other = other.or(Some(at));
+            non_finite = non_finite.or(Some(at));
             continue;
         };
         if low.is_none_or(|(_, low)| number < low) {
@@ -113,7 +122,7 @@ fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
             high = Some((at, number));
         }
     }
-    [low.map(|(at, _)| at), high.map(|(at, _)| at), other]
+    [low.map(|(at, _)| at), high.map(|(at, _)| at), non_finite]
 }
 
 #[cfg(test)]

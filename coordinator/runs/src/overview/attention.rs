@@ -37,6 +37,7 @@ struct Generation {
 #[derive(Default)]
 pub(super) struct RunFacts {
     failures: HashMap<Generation, Failure>,
+    /// None for a run that is known to have no deadline.
     deadlines: HashMap<Generation, Option<WallTime>>,
 }
 
@@ -60,23 +61,44 @@ impl<B: RunBackend> Overview<B> {
         };
 
         // The index still lists a run as failed while its retry is running.
-        let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
+        let running: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
-        failed.retain(|run| !retried.contains(&run.run_id));
+        failed.retain(|run| !running.contains(&run.run_id));
         failed.sort_by_key(|run| Reverse(run.ended_at));
 
         let mut response = v1::ListAttentionItemsResponse::default();
-        add(&mut response, in_state(RunState::AwaitingApproval), |run| {
+        add_items(&mut response, in_state(RunState::AwaitingApproval), |run| {
             self.approval_item(run)
         });
 
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
+        self.add_failures(&mut response, failed, &mut facts);
+        let late = self.late_runs(&live, &mut facts, now)?;
+        add_items(&mut response, late, |(run, deadline)| {
+            late_item(run, deadline, now)
+        });
+        drop(facts);
+
+        add_items(&mut response, in_state(RunState::Interrupted), |run| {
+            let message = "its process exited before the run ended".to_owned();
+            item(AttentionKind::Interrupted, run, message)
+        });
+        add_items(&mut response, self.blocked_items()?, |item| item);
+        Ok(response)
+    }
+
+    fn add_failures(
+        &self,
+        response: &mut v1::ListAttentionItemsResponse,
+        failed: Vec<RunSummary>,
+        facts: &mut RunFacts,
+    ) {
         // Put back only the entries that this call uses, so that the cache cannot grow without
         // bound.
-        let mut known = std::mem::take(&mut facts.failures);
-        add(&mut response, failed, |run| {
+        let mut cached = std::mem::take(&mut facts.failures);
+        add_items(response, failed, |run| {
             let key = generation(&run);
-            let failure = known
+            let failure = cached
                 .remove(&key)
                 .or_else(|| first_failure(&self.backend, &run).ok());
             if let Some(failure) = &failure {
@@ -84,18 +106,6 @@ impl<B: RunBackend> Overview<B> {
             }
             failure_item(&run, failure.unwrap_or_default())
         });
-        let late = self.late_runs(&live, &mut facts, now)?;
-        add(&mut response, late, |(run, deadline)| {
-            late_item(run, deadline, now)
-        });
-        drop(facts);
-
-        add(&mut response, in_state(RunState::Interrupted), |run| {
-            let message = "its process exited before the run ended".to_owned();
-            item(AttentionKind::Interrupted, run, message)
-        });
-        add(&mut response, self.blocked_items()?, |item| item);
-        Ok(response)
     }
 
     /// The deployed pipelines whose runs cannot start.
@@ -151,21 +161,22 @@ impl<B: RunBackend> Overview<B> {
         facts: &mut RunFacts,
         now: WallTime,
     ) -> Result<Vec<(&'a RunSummary, WallTime)>, Error> {
-        // As with the alert, a run that somebody has paused or stopped is not late.
+        // As with the alert, a run that somebody has paused or stopped is not late. A run that is
+        // being stopped is still `Running`, but has a reason.
         let is_watched = |run: &&RunSummary| match run.state() {
             RunState::Running => run.reason.is_empty(),
             state => matches!(state, RunState::Queued | RunState::AwaitingApproval),
         };
         let watched = || live.iter().filter(is_watched);
-        let mut known = std::mem::take(&mut facts.deadlines);
-        let unknown = watched().filter(|run| !known.contains_key(&generation(run)));
-        let mut found = self
+        let mut cached = std::mem::take(&mut facts.deadlines);
+        let uncached = watched().filter(|run| !cached.contains_key(&generation(run)));
+        let mut fetched = self
             .backend
-            .deadlines(unknown.map(|run| run.run_id.clone()).collect())?;
+            .deadlines(uncached.map(|run| run.run_id.clone()).collect())?;
         let mut late = Vec::new();
         for run in watched() {
             let key = generation(run);
-            if let Some(deadline) = known.remove(&key).or_else(|| found.remove(&run.run_id)) {
+            if let Some(deadline) = cached.remove(&key).or_else(|| fetched.remove(&run.run_id)) {
                 facts.deadlines.insert(key, deadline);
                 if let Some(time) = deadline
                     && time <= now
@@ -254,7 +265,7 @@ fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem
 }
 
 /// Describes the first items of one kind, and counts the others.
-fn add<T>(
+fn add_items<T>(
     response: &mut v1::ListAttentionItemsResponse,
     all: Vec<T>,
     describe: impl FnMut(T) -> AttentionItem,

@@ -75,11 +75,11 @@ impl<'a> RecordedRun<'a> {
     /// Reads all steps of a run, which may be live.
     pub(crate) fn load(blobs: &'a dyn BlobSource, run_log: RunLog) -> Result<Self, Error> {
         let run = run_log.record.run_id.clone();
-        Self::load_if_small(blobs, run_log, &mut drop)?.ok_or_else(|| too_large_error(&run))
+        Self::load_if_small(blobs, run_log, &mut |_frame| {})?.ok_or_else(|| too_large_error(&run))
     }
 
-    /// None if the run has too many steps. Its frames are only visited, because their labels can be
-    /// as large as the items of a map.
+    /// Like [`Self::load`], but returns None if the run has too many steps. Frames are passed to
+    /// `visit_frame` and not kept, because their labels can be as large as the items of a map.
     pub(crate) fn load_if_small(
         blobs: &'a dyn BlobSource,
         run_log: RunLog,
@@ -123,11 +123,11 @@ impl<'a> RecordedRun<'a> {
         }
     }
 
-    /// Fails if there are too many.
+    /// All steps of the run. Fails if there are more than [`STEPS_IN_MEMORY_MAX`].
     pub(crate) fn steps(&self) -> Result<&Steps, Error> {
         match &self.source {
             StepSource::Archive { archive, loaded } => get_or_load(loaded, || {
-                let steps = Steps::read(&self.graph, archive.entries(), &mut drop)?;
+                let steps = Steps::read(&self.graph, archive.entries(), &mut |_frame| {})?;
                 steps.ok_or_else(|| too_large_error(&self.record.run_id))
             }),
             StepSource::Loaded(steps) => Ok(steps),

@@ -24,7 +24,7 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// None if there are too many.
+    /// None if the run has more than [`STEPS_IN_MEMORY_MAX`] steps.
     pub(super) fn read(
         graph: &Graph,
         entries: RunLogEntries,
@@ -41,6 +41,7 @@ impl Steps {
                     }
                     RunLogEntry::Node(step) => all.push(step),
                     RunLogEntry::Frame(frame) => visit_frame(frame),
+                    // `unfold` has replaced these by their steps and frames.
                     RunLogEntry::Repeated(_) => {}
                 }
                 Ok(())

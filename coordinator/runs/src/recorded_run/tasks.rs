@@ -37,7 +37,7 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<Vec<RecordedTask>, Error> {
             && let Some(CacheStatus::Hit { .. }) = CacheStatus::find(&node.outputs)
             && let Some(snapshot) = snapshots.get(run.snapshot_of(node))?
         {
-            take_modules_from(&snapshot, trace);
+            update_module_hashes(&snapshot, trace);
         }
 
         let directory = working_directory(task);
@@ -61,9 +61,11 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<Vec<RecordedTask>, Error> {
     Ok(tasks)
 }
 
-/// The trace of a cache hit may have an older version of a module, with the same fingerprint. The
-/// run itself has used the version in its snapshot.
-fn take_modules_from(snapshot: &Tree, trace: &mut Trace) {
+/// Replaces the hashes of the Python modules in the trace of a cache hit by those in `snapshot`.
+///
+/// That trace was recorded by an earlier run. The cache ignores edits to parts of a module that the
+/// step cannot reach, so the trace may name an older version of the file than this run had.
+fn update_module_hashes(snapshot: &Tree, trace: &mut Trace) {
     for Input { path, observed } in &mut trace.inputs {
         if let Observation::Module(hash) = observed
             && let Some(content) = snapshot.get(path.as_path()).and_then(Entry::content)
@@ -88,8 +90,8 @@ impl RecordedTask {
             .chain(artifacts.map(|entry| &*entry.path))
     }
 
-    /// The artifacts that count as writes. A step can store a file that it has not written, which
-    /// only its trace shows.
+    /// The artifacts that the step is assumed to have written. A step can `put` a file that it has
+    /// not written, so nothing is assumed if a complete trace lists the real writes.
     pub fn written_artifacts(&self) -> &[Entry] {
         if self.complete_trace().is_some() {
             &[]

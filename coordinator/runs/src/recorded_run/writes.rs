@@ -21,12 +21,14 @@ use super::{RecordedRun, working_directory};
 use crate::recorded_inputs::if_available;
 use crate::steps::TaskIndex;
 
-/// The period of a result from another run. Only the graph orders such results.
+/// The period of a result that was reused from another run, and so has no attempt. These results
+/// sort first, and among themselves by the positions of their steps in the graph.
 const BEFORE_ALL_ATTEMPTS: RangeInclusive<WallTime> = WallTime(0)..=WallTime(0);
 
 #[derive(Debug, Default)]
 pub struct WriteIndex {
-    /// The writes of each path, oldest first.
+    /// The writes of each path, oldest first. Paths sort so that a directory is directly followed
+    /// by its content, which `states_at` and `last_writes` rely on.
     by_path: BTreeMap<TracedPath, Vec<FileWrite>>,
 }
 
@@ -37,18 +39,17 @@ pub struct FileWrite {
     pub has_succeeded: bool,
     pub state: FileState,
     pub origin: WriteOrigin,
+    /// When the last attempt of the step ran.
     pub(crate) period: RangeInclusive<WallTime>,
 }
 
 #[derive(Debug)]
 pub enum WriteOrigin {
     /// The entry is relative to `directory`, the working directory of the step.
-    Put {
-        directory: Arc<Path>,
-        entry: Entry,
-    },
+    Put { directory: Arc<Path>, entry: Entry },
     Traced {
         mode: u16,
+        /// The copy of the file that was stored with the trace.
         stored: Option<Entry>,
     },
     /// A traced step changed a file that existed before it, as when it appends to a log.
@@ -60,7 +61,8 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
     let mut index = WriteIndex::default();
     run.for_each_step(|step| {
         // The outputs of a composite repeat those of its steps.
-        if step.frame_count == 0 && !step.outputs.is_empty() {
+        let is_composite = step.frame_count > 0;
+        if !is_composite && !step.outputs.is_empty() {
             index.add_traced(run, step)?;
             index.add_artifacts(run, step, tasks.get(&step.path))?;
         }
@@ -162,7 +164,7 @@ impl WriteIndex {
         &self,
         is_selected: impl Fn(&FileWrite) -> bool,
     ) -> Vec<(&TracedPath, &FileWrite)> {
-        let mut last: Vec<(&TracedPath, &FileWrite)> = Vec::new();
+        let mut selected: Vec<(&TracedPath, &FileWrite)> = Vec::new();
         for (path, writes) in &self.by_path {
             let Some(write) = writes.iter().rfind(|write| is_selected(write)) else {
                 continue;
@@ -170,19 +172,19 @@ impl WriteIndex {
 
             // One step may have written the file `out`, and another one `out/a`. Both cannot exist,
             // so the later write wins.
-            if let Some((above, other)) = last.last()
-                && path.as_path().starts_with(above.as_path())
-                && other.state != FileState::Directory
+            if let Some((previous_path, previous)) = selected.last()
+                && path.as_path().starts_with(previous_path.as_path())
+                && previous.state != FileState::Directory
                 && write.state != FileState::Absent
             {
-                if other.period.end() > write.period.end() {
+                if previous.period.end() > write.period.end() {
                     continue;
                 }
-                last.pop();
+                selected.pop();
             }
-            last.push((path, write));
+            selected.push((path, write));
         }
-        last
+        selected
     }
 }
 

@@ -6,7 +6,8 @@
 
 use std::fmt;
 
-/// The texts in the variants are lists of names.
+/// A remark about one step of a reproduction, or about the whole run. Each `String` is a list of
+/// names that is ready for display, such as `a.csv, b.csv`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Caveat {
     /// The original was not traced, so it has no hashes of these files.
@@ -19,7 +20,7 @@ pub(super) enum Caveat {
         may_have_written: bool,
     },
     NoOutputs(Evidence),
-    /// Files that the original wrote, or may have written.
+    /// Files that the step read, and that the original wrote or may have written.
     Contaminated(String),
     UsedWorkingTree(String),
     /// Files of the snapshot that the step looked for in vain.
@@ -40,7 +41,7 @@ pub(super) enum Caveat {
     Network(String),
     Environment(String),
     Variables(String),
-    /// The variables and secrets of the two runs have different salts.
+    /// The variables and secrets of the two runs were hashed with different salts.
     UncomparedVariables,
     /// A step with `idempotent: false` kept its result.
     NotRun {
@@ -51,7 +52,7 @@ pub(super) enum Caveat {
     Outdated(String),
     /// A step without a trace kept its result, although project files differ.
     PossiblyOutdated(String),
-    /// Files of a step that kept its result.
+    /// A step kept its result, but these files that it had written could not be restored.
     UnrestoredWrites(String),
     /// Parameters whose defaults differ from those of the original.
     IgnoredDefaults(String),

@@ -1,5 +1,5 @@
-//! The snapshot of a retry or a resume has what earlier attempts wrote, next to the user's edits.
-//! Only the times of the files tell them apart.
+//! Tells the files that a run wrote from the user's edits, in the snapshot of a retry or a resume.
+//! That snapshot contains both, and only the modification times distinguish them.
 //!
 //! For example, a step writes `model.pkl`, the run fails, and the user fixes `train.py` and
 //! retries. Both files are new in the retry's snapshot, but a reproduction must start without
@@ -7,6 +7,7 @@
 //! run.
 
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -17,12 +18,12 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::AttemptStatus;
 use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
-use dagmar_storage::tree::{Entry, Tree};
+use dagmar_storage::tree::Entry;
 
 use super::project_files::is_same;
 use crate::RunBackend;
 use crate::archive::Archive;
-use crate::recorded_inputs::if_available;
+use crate::recorded_inputs::tree_or_empty;
 use crate::steps::for_each_step;
 
 /// How far the times of files can be behind the clock.
@@ -45,6 +46,7 @@ pub(crate) fn record_writes(
     if before.is_none() || before == after {
         return Ok(());
     }
+    // The last entry stands for `before`, and lists what steps wrote until `after` replaced it.
     let replaced = next.replaced_snapshots.last_mut();
     let Some(replaced) = replaced.filter(|replaced| !replaced.has_all_writes) else {
         return Ok(());
@@ -53,41 +55,61 @@ pub(crate) fn record_writes(
         return Ok(());
     };
 
-    let mut periods = Vec::new();
-    let mut has_all = true;
-    for_each_step(archive.run_log()?.entries, |step| {
-        if step.frame_count > 0 {
-            return Ok(());
-        }
-        for attempt in &step.attempts {
-            // Nobody saw a lost attempt end, so it may have written files after its recorded
-            // period.
-            has_all &= attempt.status != AttemptStatus::Lost;
-            let start = clock::system(attempt.started_at);
-            periods.push(start - FILE_CLOCK_LAG..=start + attempt.duration.as_std() + ROUNDING);
-        }
-        Ok(())
-    })?;
+    let attempts = AttemptPeriods::read(archive)?;
+    let mut has_all_writes = !attempts.has_lost_attempt;
     let mut bytes = 0;
     for entry in changed_entries(backend, before, after)? {
         let times = change_times(&tree.root().join(&entry.path));
-        if !times
-            .iter()
-            .any(|time| periods.iter().any(|period| period.contains(time)))
-        {
+        if !times.into_iter().any(|time| attempts.contains(time)) {
             continue;
         }
         bytes += entry.path.as_os_str().len();
         match entry.path.to_str() {
             Some(path) if bytes <= PATHS_BYTES_MAX => replaced.written_paths.push(path.to_owned()),
-            _ => has_all = false,
+            _ => has_all_writes = false,
         }
     }
-    replaced.has_all_writes = has_all;
+    replaced.has_all_writes = has_all_writes;
     Ok(())
 }
 
-/// The contents in later snapshots of a run that may be the work of its steps or of the user.
+/// When the attempts of a run were running.
+struct AttemptPeriods {
+    periods: Vec<RangeInclusive<SystemTime>>,
+    /// Nobody saw a lost attempt end, so it may have written files after its recorded period.
+    has_lost_attempt: bool,
+}
+
+impl AttemptPeriods {
+    fn read(archive: &Archive) -> Result<Self, Error> {
+        let mut periods = Vec::new();
+        let mut has_lost_attempt = false;
+        for_each_step(archive.run_log()?.entries, |step| {
+            let is_composite = step.frame_count > 0;
+            if is_composite {
+                return Ok(());
+            }
+            for attempt in &step.attempts {
+                has_lost_attempt |= attempt.status == AttemptStatus::Lost;
+                let start = clock::system(attempt.started_at);
+                let end = start + attempt.duration.as_std();
+                periods.push(start - FILE_CLOCK_LAG..=end + ROUNDING);
+            }
+            Ok(())
+        })?;
+        Ok(AttemptPeriods {
+            periods,
+            has_lost_attempt,
+        })
+    }
+
+    fn contains(&self, time: SystemTime) -> bool {
+        self.periods.iter().any(|period| period.contains(&time))
+    }
+}
+
+/// The paths and hashes of the files that either a step or the user may have written: all that
+/// changed between two snapshots for which the list of the run's own writes is incomplete.
 pub(super) fn possible_writes(
     blobs: &dyn BlobSource,
     context: &RunContext,
@@ -115,14 +137,8 @@ fn changed_entries(
     before: Option<Digest>,
     after: Option<Digest>,
 ) -> Result<Vec<Entry>, Error> {
-    let load = |root: Option<Digest>| {
-        root.map_or(Ok(Tree::default()), |root| {
-            if_available(Tree::load_root(blobs, root)).map(Option::unwrap_or_default)
-        })
-    };
-
-    let before = load(before)?;
-    let mut entries = load(after)?.into_entries();
+    let before = tree_or_empty(blobs, before)?;
+    let mut entries = tree_or_empty(blobs, after)?.into_entries();
     entries.retain(|new| {
         !before
             .get(&new.path)

@@ -5,7 +5,8 @@
 //! [`report`](mod@report) compares the two runs afterwards.
 //!
 //! A run *in place* executes in the user's working tree; other runs give each step a *copy* of the
-//! project. A reproduction replaces the working tree with a temporary *fresh directory*.
+//! project. A reproduction replaces the working tree with a temporary *fresh directory*. The
+//! context of a run has a `code_snapshot` exactly if its steps run in copies.
 
 mod caveat;
 mod earlier_writes;
@@ -95,7 +96,8 @@ pub(crate) fn reproduce(
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
     // Steps that must not run again, such as approvals, get their recorded results.
-    replayed_results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
+    let is_cluster = backend.working_tree().is_none();
+    replayed_results::replay_waits(&mut graph, &reproduction, is_cluster);
     let snapshot = recording.snapshots().get(submission.context.snapshot())?;
     let packages = PackageCheck::new(backend, &recording, snapshot.as_deref());
     let recorded =
@@ -211,22 +213,24 @@ fn restore_recorded(
 
     if ran_in_copies {
         code_snapshots::use_recorded(backend, run, context)?;
-        // Copies had nothing but the snapshot. A transferred run began on another machine, where
-        // its steps may have read further files.
+        // A copy of the project contains only the snapshot, so there is nothing more to restore.
+        // The exception is a run that was transferred from another machine: its first steps ran
+        // there in place, and may have read further files.
         if context.transfer.is_none() {
             return Ok(warnings);
         }
     }
 
     let mut files = ProjectFiles::of_run(backend, recording, context)?;
-    if ran_in_copies || backend.working_tree().is_none() {
+    let will_run_in_copies = ran_in_copies || backend.working_tree().is_none();
+    if will_run_in_copies {
         warnings.push(format!(
             "steps of {run} shared a directory, but now run in copies of the project: only \
              artifacts pass between them"
         ));
     }
 
-    files.add_inputs(recording, None)?;
+    files.add_inputs(recording)?;
     let replaced = record.context.replaced_snapshots.iter();
     let written: Vec<&Path> = replaced
         .flat_map(|snapshot| &snapshot.written_paths)
@@ -281,9 +285,10 @@ fn restore_changed(
     let recorded = load_snapshot(backend, recording, recording.last_snapshot())?;
     files.take_from(&recorded, &patterns);
     let original = &recording.record.context;
-    if original.code_snapshot.is_none() || original.transfer.is_some() {
+    let began_in_place = original.code_snapshot.is_none() || original.transfer.is_some();
+    if began_in_place {
         files.undo_writes(recording)?;
-        files.add_inputs(recording, Some(&recorded))?;
+        files.add_inputs_not_in(recording, &recorded)?;
     }
     files.install(backend, recording, &graph, context)
 }
@@ -295,13 +300,13 @@ fn parse_input_pattern(text: &str) -> Result<PathPattern, Error> {
     })
 }
 
-/// Makes a retry use the recorded code. A run that ran in place gets a fresh directory if it asks
-/// for the original, or if it did not run in this working tree.
+/// Makes a retry use the recorded code. A run that ran in place continues in a fresh directory if
+/// the user has passed `--original`, or if the run did not run in this working tree.
 pub(crate) fn use_recorded_code(
     backend: &impl RunBackend,
     run: &RunId,
     context: &mut RunContext,
-    is_original: bool,
+    wants_original: bool,
 ) -> Result<(), Error> {
     let Some(tree) = backend.working_tree() else {
         return code_snapshots::use_recorded(backend, run, context);
@@ -322,8 +327,8 @@ pub(crate) fn use_recorded_code(
             let help = format!("dagmar retry {run} FILE    retries with that pipeline");
             return Err(no_snapshot_error(run).with_help(help));
         }
-        None if is_original => return Err(no_snapshot_error(run)),
-        Some(files) if is_original || is_foreign => {
+        None if wants_original => return Err(no_snapshot_error(run)),
+        Some(files) if wants_original || is_foreign => {
             let files = Some(files);
             context.fresh_directory = Some(FreshDirectory {
                 files,
@@ -354,7 +359,7 @@ pub(crate) fn restore_for_retry(
 ) -> Result<Vec<String>, Error> {
     let graph = submission.decode_graph()?;
     let mut files = ProjectFiles::of_run(backend, recording, &submission.context)?;
-    files.add_inputs(recording, None)?;
+    files.add_inputs(recording)?;
     files.tolerate_missing();
     let mut has_untraced = false;
     for step in recording.tasks()? {
@@ -418,6 +423,7 @@ pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> R
     Ok(())
 }
 
+/// Keeps steps from logging to the MLflow run that the submission has set up.
 fn remove_tracking(graph: &mut Graph, context: &RunContext) {
     if context.tracker.is_some() {
         for task in &mut graph.tasks {
@@ -449,7 +455,7 @@ fn no_snapshot_error(run: &RunId) -> Error {
         ))
 }
 
-/// `a, b, c, d, e and 3 more`
+/// Formats items for a message: `a, b, c, d, e and 3 more`. The text is empty if there are none.
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let mut items = items.into_iter();
     let listed: Vec<String> = items

@@ -32,11 +32,13 @@ pub(super) struct OutsideFiles<'a> {
     recording: &'a RecordedRun<'a>,
     /// Canonical.
     working_tree: PathBuf,
-    /// What steps found before the run wrote it.
+    /// The files that steps read and that no earlier traced step had written. The only paths inside
+    /// the project are those of credentials.
     inputs: BTreeMap<TracedPath, FileState>,
-    /// The inputs that an untraced step may have written first, and would write again.
+    /// The inputs that were first read after an untraced step. That step may have created them and
+    /// would do so again, so they need not exist at the start.
     possible_results: HashSet<TracedPath>,
-    /// The paths that steps looked at before the run wrote them.
+    /// The paths that a step looked at, and that the same or a later step then wrote.
     overwritten_inputs: BTreeSet<TracedPath>,
     /// The files that steps wrote, with their last hashes.
     results: BTreeMap<&'a TracedPath, Digest>,
@@ -47,7 +49,7 @@ pub(super) struct OutsideFiles<'a> {
 
 impl<'a> OutsideFiles<'a> {
     /// Collects the outside files of the steps that may run. None on a cluster: only the report can
-    /// tell what its workers have.
+    /// tell what its workers have. A retry passes no `reproduction`, and all of its steps count.
     pub fn of(
         backend: &impl RunBackend,
         recording: &'a RecordedRun<'a>,
@@ -72,7 +74,10 @@ impl<'a> OutsideFiles<'a> {
         };
         files.add_steps(backend, reproduction)?;
 
-        let data: Vec<Digest> = files.data().map(|(_, content)| content.hash).collect();
+        let data: Vec<Digest> = files
+            .data_inputs()
+            .map(|(_, content)| content.hash)
+            .collect();
         let absent = blobs::missing(backend, &data)?;
         files.stored = data
             .into_iter()
@@ -90,7 +95,7 @@ impl<'a> OutsideFiles<'a> {
         let tasks = recording.tasks()?;
         let all_writes = outside_writes(tasks);
         let mut written: HashSet<&TracedPath> = HashSet::new();
-        let mut visited = HashSet::new();
+        let mut seen_shared_inputs = HashSet::new();
         let mut follows_untraced = false;
         for step in tasks {
             follows_untraced |= step.complete_trace().is_none();
@@ -105,7 +110,7 @@ impl<'a> OutsideFiles<'a> {
             // files.
             if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
                 let mut shared = Vec::new();
-                if visited.insert(trace.shared_inputs) {
+                if seen_shared_inputs.insert(trace.shared_inputs) {
                     shared = if_available(trace.load_shared_inputs(backend))?
                         .unwrap_or_default()
                         .inputs;
@@ -115,7 +120,8 @@ impl<'a> OutsideFiles<'a> {
                         self.add_input(input, follows_untraced);
                     }
                 }
-                self.add_writes(trace, &all_writes, &written);
+                self.add_overwritten_inputs(trace, &all_writes, &written);
+                self.add_results(trace, &all_writes);
             }
             written.extend(trace.writes.iter().map(|write| &write.path));
         }
@@ -141,10 +147,9 @@ impl<'a> OutsideFiles<'a> {
         }
     }
 
-    /// Adds the files that a step has written, and those of its inputs that the run wrote later.
-    fn add_writes(
+    fn add_overwritten_inputs(
         &mut self,
-        trace: &'a Trace,
+        trace: &Trace,
         all_writes: &BTreeMap<&TracedPath, Digest>,
         earlier_writes: &HashSet<&TracedPath>,
     ) {
@@ -157,7 +162,9 @@ impl<'a> OutsideFiles<'a> {
                 self.overwritten_inputs.insert(path.clone());
             }
         }
+    }
 
+    fn add_results(&mut self, trace: &'a Trace, all_writes: &BTreeMap<&TracedPath, Digest>) {
         for write in &trace.writes {
             if let Some(hash) = all_writes.get(&write.path) {
                 self.results.insert(&write.path, *hash);
@@ -165,11 +172,9 @@ impl<'a> OutsideFiles<'a> {
         }
     }
 
-    /// Refuses a run whose steps would find a file as that run has left it, or would lack one.
+    /// Fails if steps would read a file that the original has overwritten, or would lack an input.
     pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
-        let recording = self.recording;
-        let record = &self.recording.record;
-        let run = &record.run_id;
+        let run = &self.recording.record.run_id;
         let places = self
             .overwritten_inputs
             .iter()
@@ -182,28 +187,8 @@ impl<'a> OutsideFiles<'a> {
                 .with_help("move them away, then try again"));
         }
 
-        let mut missing = Vec::new();
-        for (path, content) in self.data() {
-            let is_restored = self.stored.contains(&content.hash) && self.beside(path).is_some();
-            if !is_restored
-                && !self.possible_results.contains(path)
-                && !self.places(path).any(|place| place.exists())
-            {
-                missing.push(self.describe(path, content.hash));
-            }
-        }
-        if record.context.code_snapshot.is_none() {
-            let snapshot = load_snapshot(backend, recording, recording.last_snapshot())?;
-            let credentials = self
-                .inputs
-                .keys()
-                .filter(|path| path.is_in_project() && !self.possible_results.contains(*path));
-            let absent = credentials.map(|path| path.as_path()).filter(|path| {
-                snapshot.get(path).is_none() && !self.working_tree.join(path).exists()
-            });
-            missing.extend(absent.map(display_path));
-        }
-
+        let mut missing = self.missing_data();
+        missing.extend(self.missing_credentials(backend)?);
         if missing.is_empty() {
             return Ok(());
         }
@@ -213,7 +198,41 @@ impl<'a> OutsideFiles<'a> {
             .with_help("put the files at these paths, then try again"))
     }
 
-    /// Refuses a run whose steps would replace the only copies of its results.
+    /// Names the data inputs that do not exist and that `install` cannot restore.
+    fn missing_data(&self) -> Vec<String> {
+        let mut missing = Vec::new();
+        for (path, content) in self.data_inputs() {
+            let is_restorable =
+                self.stored.contains(&content.hash) && self.relocated(path).is_some();
+            if !is_restorable
+                && !self.possible_results.contains(path)
+                && !self.places(path).any(|place| place.exists())
+            {
+                missing.push(self.describe(path, content.hash));
+            }
+        }
+        missing
+    }
+
+    /// Names the credential files that steps read in the working tree, and that are gone.
+    fn missing_credentials(&self, backend: &impl RunBackend) -> Result<Vec<String>, Error> {
+        let recording = self.recording;
+        let ran_in_copies = recording.record.context.code_snapshot.is_some();
+        if ran_in_copies {
+            return Ok(Vec::new());
+        }
+        let snapshot = load_snapshot(backend, recording, recording.last_snapshot())?;
+        let credentials = self
+            .inputs
+            .keys()
+            .filter(|path| path.is_in_project() && !self.possible_results.contains(*path));
+        let absent = credentials
+            .map(|path| path.as_path())
+            .filter(|path| snapshot.get(path).is_none() && !self.working_tree.join(path).exists());
+        Ok(absent.map(display_path).collect())
+    }
+
+    /// Fails if steps would overwrite results of the original, of which there are no other copies.
     pub fn check_results(&self) -> Result<(), Error> {
         let record = &self.recording.record;
         let results = self
@@ -222,7 +241,7 @@ impl<'a> OutsideFiles<'a> {
             .filter(|(path, _)| is_data(&record.context, path));
         let intact = names(results.flat_map(|(path, hash)| {
             self.places(path)
-                .filter(move |place| self.has(place, *hash))
+                .filter(move |place| self.has_content(place, *hash))
         }));
         if intact.is_empty() {
             return Ok(());
@@ -237,8 +256,11 @@ impl<'a> OutsideFiles<'a> {
             .with_help("move them away, or pass --overwrite"))
     }
 
-    /// Makes relative paths that leave the fresh directory of a run, if it has one, lead to the
-    /// recorded files. Returns a warning.
+    /// Makes paths such as `../data.csv` work from the fresh directory, if the run has one.
+    ///
+    /// The fresh directory lies below a private root that mirrors `/`, as `ROOT/home/b/project`.
+    /// Stored inputs that have changed or are gone are restored below that root, and the other
+    /// files are linked into it. Returns a warning about inputs that an absolute path would miss.
     pub fn install(
         &self,
         backend: &impl RunBackend,
@@ -249,10 +271,10 @@ impl<'a> OutsideFiles<'a> {
         };
         let mut restored = BTreeMap::new();
         let mut absent = Vec::new();
-        for (path, content) in self.data() {
+        for (path, content) in self.data_inputs() {
             if self.stored.contains(&content.hash)
-                && let Some(place) = self.beside(path)
-                && !self.has(&place, content.hash)
+                && let Some(place) = self.relocated(path)
+                && !self.has_content(&place, content.hash)
             {
                 if !path.as_path().exists() {
                     absent.push(self.describe(path, content.hash));
@@ -288,17 +310,17 @@ impl<'a> OutsideFiles<'a> {
         }))
     }
 
-    /// The paths that are linked into the surroundings of the fresh directory, relative to `/`.
-    /// Each link is as high up as the project and the restored files allow.
+    /// The paths below the private root that become links to the same paths below `/`. For each
+    /// file, this is its highest ancestor that contains neither the project nor a restored file.
     fn links(&self, restored: &BTreeMap<PathBuf, FileContent>) -> Vec<String> {
-        let restored_paths = restored.keys().chain([&self.working_tree]);
-        let taken: HashSet<&Path> = restored_paths.flat_map(|path| path.ancestors()).collect();
+        let real_paths = restored.keys().chain([&self.working_tree]);
+        let unlinkable: HashSet<&Path> = real_paths.flat_map(|path| path.ancestors()).collect();
         let used = self.inputs.keys().chain(self.results.keys().copied());
         let links = used.filter_map(|path| {
-            let place = self.beside(path)?;
+            let place = self.relocated(path)?;
             let link = place
                 .ancestors()
-                .take_while(|ancestor| !taken.contains(ancestor))
+                .take_while(|ancestor| !unlinkable.contains(ancestor))
                 .last()?;
             let text = link.strip_prefix("/").ok()?.to_str()?;
             link.exists().then(|| text.to_owned())
@@ -307,7 +329,7 @@ impl<'a> OutsideFiles<'a> {
     }
 
     /// The inputs that are data, as the catalog would have them.
-    fn data(&self) -> impl Iterator<Item = (&TracedPath, FileContent)> {
+    fn data_inputs(&self) -> impl Iterator<Item = (&TracedPath, FileContent)> {
         self.inputs.iter().filter_map(|(path, state)| match *state {
             FileState::File {
                 hash,
@@ -335,28 +357,32 @@ impl<'a> OutsideFiles<'a> {
         }
     }
 
+    /// The paths at which a step may open a recorded file.
     fn places(&self, path: &TracedPath) -> impl Iterator<Item = PathBuf> + use<> {
-        self.beside(path)
+        self.relocated(path)
             .into_iter()
             .chain([path.as_path().to_owned()])
     }
 
-    /// Where the relative path from the original's project to a file leads from the working tree.
-    /// None if that path would pass through `/`.
-    fn beside(&self, path: &TracedPath) -> Option<PathBuf> {
+    /// The path that is to the working tree what `path` was to the original's project, as in the
+    /// example at the top of this file. None if the step probably used an absolute path, or if the
+    /// result would be inside the working tree.
+    fn relocated(&self, path: &TracedPath) -> Option<PathBuf> {
         let context = &self.recording.record.context;
         let (levels, rest) = relative_path(context, path.as_path())?;
         let base = self.working_tree.ancestors().nth(levels)?;
         let place = base.join(rest);
-        let is_near = Path::new(&context.project_directory)
+        // A relative path is unlikely if it would have to climb all the way to `/`.
+        let stays_below_root = Path::new(&context.project_directory)
             .ancestors()
             .nth(levels + 1)
             .is_some();
-        (is_near && context.code_snapshot.is_none() && !place.starts_with(&self.working_tree))
+        let ran_in_place = context.code_snapshot.is_none();
+        (stays_below_root && ran_in_place && !place.starts_with(&self.working_tree))
             .then_some(place)
     }
 
-    fn has(&self, place: &Path, hash: Digest) -> bool {
+    fn has_content(&self, place: &Path, hash: Digest) -> bool {
         self.hashes
             .state(place)
             .is_ok_and(|(state, _)| state.hash() == Some(hash))
@@ -382,17 +408,20 @@ pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
     let is_of_tool = |name: &std::ffi::OsStr| {
         name.as_encoded_bytes().starts_with(b".") || SOFTWARE_DIRS.iter().any(|dir| name == *dir)
     };
-    PathOwner::of(path) == PathOwner::External
-        && !relative_path(context, path)
-            .map_or(path, |(_, rest)| rest)
-            .iter()
-            .any(is_of_tool)
-        && !path
-            .extension()
-            .is_some_and(|extension| SOFTWARE_EXTENSIONS.iter().any(|known| extension == *known))
+    if PathOwner::of(path) != PathOwner::External {
+        return false;
+    }
+
+    // Ignore the directories that the file shares with the project, which may itself be in `~/lib`.
+    let unshared = relative_path(context, path).map_or(path, |(_, rest)| rest);
+    let is_code = path
+        .extension()
+        .is_some_and(|extension| SOFTWARE_EXTENSIONS.iter().any(|known| extension == *known));
+    !is_code && !unshared.iter().any(is_of_tool)
 }
 
-/// The way from the project of a run to an absolute path: how many levels up, and then down.
+/// The relative path from the project of a run to an absolute path, as the number of leading `..`
+/// and the rest. From `/home/a/project` to `/home/a/data.csv`, it is `(1, "data.csv")`.
 fn relative_path<'p>(context: &RunContext, path: &'p Path) -> Option<(usize, &'p Path)> {
     Path::new(&context.project_directory)
         .ancestors()

@@ -22,7 +22,7 @@ use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
 use dagmar_storage::tree::{Entry, EntryKind, Tree, stays_inside};
 
 use super::{list, load_snapshot};
-use crate::recorded_inputs::if_available;
+use crate::recorded_inputs::tree_or_empty;
 use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::{RunBackend, blobs};
 
@@ -31,10 +31,12 @@ const MISSING_LISTED_MAX: usize = 20;
 
 pub(super) struct ProjectFiles<'a> {
     blobs: &'a dyn BlobSource,
-    /// Links may leave the project, and files may lack a location.
+    /// Unlike a stored tree, this may have links that leave the project. Where the content of a
+    /// file is may be unknown until `install`.
     entries: BTreeMap<PathBuf, EntryKind>,
-    /// The files that a step is known to read.
+    /// The files that a step is known to read. `install` fails if one of them is unavailable.
     required: BTreeSet<PathBuf>,
+    /// Credential files are never stored, so they are copied from the working tree.
     credentials: BTreeSet<PathBuf>,
 }
 
@@ -110,40 +112,45 @@ impl<'a> ProjectFiles<'a> {
         }
     }
 
-    /// Adds what traced steps found in the project, unless the run had put it there. What they
-    /// found as it is in the snapshot `superseded` is left out.
-    pub fn add_inputs(
+    /// Adds the files that traced steps read in the project, unless an earlier step wrote them.
+    pub fn add_inputs(&mut self, recording: &RecordedRun<'_>) -> Result<(), Error> {
+        self.add_inputs_not_in(recording, &Tree::default())
+    }
+
+    /// Like [`Self::add_inputs`], but skips the inputs that came from the snapshot `superseded`, so
+    /// that the old code does not replace the changed code.
+    pub fn add_inputs_not_in(
         &mut self,
         recording: &RecordedRun<'_>,
-        superseded: Option<&Tree>,
+        superseded: &Tree,
     ) -> Result<(), Error> {
         let mut written = HashSet::new();
         let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
         let mut snapshots = recording.snapshots();
         for step in recording.tasks()? {
             if let Some(trace) = &step.trace {
-                let stored = self.load_tree(trace.input_files)?;
+                let stored = tree_or_empty(self.blobs, trace.input_files)?;
                 let root = recording.snapshot_of(&step.node);
                 let own_snapshot = snapshots.get(root)?.unwrap_or_default();
 
-                for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
+                for (path, found) in trace.inputs.iter().flat_map(found_entries) {
                     if !is_plain_path(&path) || written.contains(&*path) {
                         continue;
                     }
-                    let Some(kind) = kind else {
-                        self.credentials.insert(path);
-                        continue;
+                    let kind = match found {
+                        Found::Entry(kind) => kind,
+                        Found::Credential => {
+                            self.credentials.insert(path);
+                            continue;
+                        }
                     };
-                    if superseded.is_some_and(|snapshot| has(snapshot, &path, &kind)) {
+                    if snapshot_has(superseded, &path, &kind) {
                         continue;
                     }
 
-                    // Steps saw several versions if the run was retried with changed files.
-                    let is_current = self
-                        .entries
-                        .get(&path)
-                        .is_some_and(|current| is_same(current, &kind));
-                    if is_current || !wanted.contains_key(&path) {
+                    // Steps saw several versions if the run was retried with changed files. Prefer
+                    // the version that the listing already has, and otherwise take the first.
+                    if self.has(&path, &kind) || !wanted.contains_key(&path) {
                         let kind = locate(kind, &path, [&stored, &*own_snapshot]);
                         wanted.insert(path, kind);
                     }
@@ -153,11 +160,7 @@ impl<'a> ProjectFiles<'a> {
         }
 
         for (path, kind) in wanted {
-            if !self
-                .entries
-                .get(&path)
-                .is_some_and(|current| is_same(current, &kind))
-            {
+            if !self.has(&path, &kind) {
                 self.insert(&path, kind);
             }
             self.required.insert(path);
@@ -173,7 +176,7 @@ impl<'a> ProjectFiles<'a> {
     /// Adds what a step has left in the project.
     pub fn add_writes(&mut self, step: &RecordedTask) -> Result<(), Error> {
         if let Some(trace) = &step.trace {
-            let stored = self.load_tree(trace.written_files)?;
+            let stored = tree_or_empty(self.blobs, trace.written_files)?;
             for write in &trace.writes {
                 let path = write.path.as_path();
                 if !is_plain_path(path) {
@@ -204,11 +207,15 @@ impl<'a> ProjectFiles<'a> {
         graph: &Graph,
         context: &mut RunContext,
     ) -> Result<Vec<String>, Error> {
+        // None if the steps will run in copies, which cannot take files from the working tree.
         let working_tree = match backend.working_tree() {
             Some(tree) if context.code_snapshot.is_none() => Some(tree.root()),
             _ => None,
         };
-        let unavailable = self.drop_unavailable(backend, working_tree)?;
+        let unavailable = self.locate_contents(backend, working_tree)?;
+        for path in &unavailable {
+            self.entries.remove(path);
+        }
         let (missing, unneeded): (Vec<_>, Vec<_>) = unavailable
             .into_iter()
             .partition(|path| self.required.contains(path));
@@ -224,30 +231,7 @@ impl<'a> ProjectFiles<'a> {
             self.credentials.extend(self.credentials_in(root));
         }
 
-        let mut entries = Vec::new();
-        let mut directory = FreshDirectory::default();
-        for (path, kind) in self.entries {
-            match kind {
-                // Links that leave the project are listed separately from the stored tree.
-                EntryKind::Link(target) if !stays_inside(&path, &target) => {
-                    let texts = path.to_str().zip(target.to_str());
-                    directory
-                        .links
-                        .extend(texts.map(|(path, target)| (path.to_owned(), target.to_owned())));
-                }
-                kind => entries.push(Entry {
-                    path: path.into(),
-                    kind,
-                }),
-            }
-        }
-
-        let tree = Tree::new(entries)?;
-        backend.store_blobs(&mut |sink| {
-            let stored = tree.clone().store_listing(sink)?;
-            directory.files = Some(stored.reference.root);
-            Ok(())
-        })?;
+        let mut directory = store_listing(backend, self.entries)?;
         if working_tree.is_some() {
             let paths = self.credentials.iter().filter_map(|path| path.to_str());
             directory.credential_paths = paths.map(str::to_owned).collect();
@@ -282,8 +266,9 @@ impl<'a> ProjectFiles<'a> {
         warnings
     }
 
-    /// Finds each file in the catalog or the working tree, and returns those that neither has.
-    fn drop_unavailable(
+    /// Updates the location of each file to the catalog or the working tree, whichever has its
+    /// content. Returns the files that neither has.
+    fn locate_contents(
         &mut self,
         backend: &impl RunBackend,
         working_tree: Option<&Path>,
@@ -305,18 +290,18 @@ impl<'a> ProjectFiles<'a> {
         let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&by_hash)?.into_iter().collect();
         let hashes = FileHashes::default();
         let mut unavailable = Vec::new();
-        self.entries.retain(|path, kind| {
+        for (path, kind) in &mut self.entries {
             let EntryKind::File(file) = kind else {
-                return true;
+                continue;
             };
             if is_stored(file) {
-                return true;
+                continue;
             }
 
             if let Some(size) = sizes.get(&file.hash) {
                 file.location = FileLocation::Blob;
                 file.size = *size;
-                return true;
+                continue;
             }
 
             // As a last resort, use the file in the working tree if it is unchanged.
@@ -326,11 +311,10 @@ impl<'a> ProjectFiles<'a> {
             {
                 file.location = FileLocation::Unstored;
                 file.size = size;
-                return true;
+            } else {
+                unavailable.push(path.clone());
             }
-            unavailable.push(path.clone());
-            false
-        });
+        }
         Ok(unavailable)
     }
 
@@ -354,13 +338,12 @@ impl<'a> ProjectFiles<'a> {
             .collect()
     }
 
-    fn load_tree(&self, root: Option<Digest>) -> Result<Tree, Error> {
-        root.map_or(Ok(Tree::default()), |root| {
-            if_available(Tree::load_root(self.blobs, root)).map(Option::unwrap_or_default)
-        })
+    fn has(&self, path: &Path, kind: &EntryKind) -> bool {
+        self.entries.get(path).is_some_and(|own| is_same(own, kind))
     }
 
-    /// Replaces whatever is in the way. A directory keeps its content.
+    /// Adds an entry, and removes the entries above and below its path, which would conflict with
+    /// it. Does nothing for a directory that already has content.
     fn insert(&mut self, path: &Path, kind: EntryKind) {
         if kind == EntryKind::EmptyDir && self.below(path).any(|other| other != path) {
             return;
@@ -378,20 +361,63 @@ impl<'a> ProjectFiles<'a> {
         }
     }
 
-    /// The entries at or below a path.
+    /// The entries at or below a path. They are adjacent, because paths sort by their components.
     fn below<'s>(&'s self, path: &'s Path) -> impl Iterator<Item = &'s PathBuf> {
         let rest = self.entries.range(path.to_owned()..).map(|(path, _)| path);
         rest.take_while(move |other| other.starts_with(path))
     }
 }
 
-/// What an observation shows to have existed. None stands for a credential file.
-fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<EntryKind>)> {
-    let own = |kind| (path.as_path().to_owned(), kind);
+fn store_listing(
+    backend: &impl RunBackend,
+    listing: BTreeMap<PathBuf, EntryKind>,
+) -> Result<FreshDirectory, Error> {
+    let mut entries = Vec::new();
+    let mut directory = FreshDirectory::default();
+    for (path, kind) in listing {
+        match kind {
+            // Links that leave the project are listed separately from the stored tree.
+            EntryKind::Link(target) if !stays_inside(&path, &target) => {
+                let texts = path.to_str().zip(target.to_str());
+                directory
+                    .links
+                    .extend(texts.map(|(path, target)| (path.to_owned(), target.to_owned())));
+            }
+            kind => entries.push(Entry {
+                path: path.into(),
+                kind,
+            }),
+        }
+    }
+
+    let tree = Tree::new(entries)?;
+    backend.store_blobs(&mut |sink| {
+        let stored = tree.clone().store_listing(sink)?;
+        directory.files = Some(stored.reference.root);
+        Ok(())
+    })?;
+    Ok(directory)
+}
+
+/// What a step found at a path.
+enum Found {
+    Entry(EntryKind),
+    /// Its content is never stored.
+    Credential,
+}
+
+/// The paths in the project that an observation shows to have existed.
+fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Found)> {
+    let entry_of = |state: &FileState| match entry_kind(state) {
+        Some(kind) => vec![(path.as_path().to_owned(), Found::Entry(kind))],
+        None => Vec::new(),
+    };
     match observed {
         _ if !path.is_in_project() => Vec::new(),
-        Observation::State(FileState::Credential(_)) => vec![own(None)],
-        Observation::State(state) => Vec::from_iter(entry_kind(state).map(Some).map(own)),
+        Observation::State(FileState::Credential(_)) => {
+            vec![(path.as_path().to_owned(), Found::Credential)]
+        }
+        Observation::State(state) => entry_of(state),
         Observation::Module(hash) => {
             // A trace lacks the size of a module. It is filled in when the content is found.
             let state = FileState::File {
@@ -399,7 +425,7 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
                 size: 0,
                 is_executable: false,
             };
-            vec![own(entry_kind(&state))]
+            entry_of(&state)
         }
         Observation::Listing(listing) => {
             let children = listing
@@ -411,7 +437,7 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
             itself
                 .into_iter()
                 .chain(children)
-                .map(|path| (path, Some(EntryKind::EmptyDir)))
+                .map(|path| (path, Found::Entry(EntryKind::EmptyDir)))
                 .collect()
         }
         Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => Vec::new(),
@@ -441,7 +467,8 @@ fn entry_kind(state: &FileState) -> Option<EntryKind> {
     }
 }
 
-/// The same entry from the first tree that stores it.
+/// Adds the location of the content to an entry from a trace, which has only a hash. Returns the
+/// entry unchanged if none of the trees stores that content at `path`.
 fn locate<const N: usize>(kind: EntryKind, path: &Path, trees: [&Tree; N]) -> EntryKind {
     let mut entries = trees.into_iter().filter_map(|tree| tree.get(path));
     let is_stored = |entry: &Entry| entry.content().is_some_and(FileContent::is_available);
@@ -450,7 +477,7 @@ fn locate<const N: usize>(kind: EntryKind, path: &Path, trees: [&Tree; N]) -> En
         .map_or(kind, |entry| entry.kind.clone())
 }
 
-fn has(snapshot: &Tree, path: &Path, kind: &EntryKind) -> bool {
+fn snapshot_has(snapshot: &Tree, path: &Path, kind: &EntryKind) -> bool {
     match kind {
         EntryKind::EmptyDir => !snapshot.below(path).is_empty(),
         _ => snapshot
@@ -493,6 +520,7 @@ fn missing_inputs_error(recording: &RecordedRun<'_>, missing: &[PathBuf]) -> Err
     let run = &recording.record.run_id;
     let names: Vec<String> = missing.iter().map(|path| display_path(path)).collect();
     let message = format!("inputs of {run} are missing: {}", list(&names));
+    // The message has named the first `LISTED_MAX` files.
     let more = names
         .iter()
         .take(MISSING_LISTED_MAX)

@@ -32,7 +32,8 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
         return;
     }
 
-    // With changes, no step behind an approval can have side effects.
+    // With `--with-changes`, steps that have side effects never run. An approval without a recorded
+    // decision then guards nothing, so it may succeed.
     let mode = if reproduction.with_changes {
         ReplayMode::Optional
     } else {
@@ -43,7 +44,7 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
     let task = TaskNo(graph.tasks.len() as u32);
     graph.tasks.push(Task {
         function: Function::Process(TaskCommand::Argv(vec!["false".to_owned()])),
-        // The context of the run names the results.
+        // `Task::in_reproduction` fills in `results` from the context of the run.
         replay: Some(Replay {
             results: Digest::default(),
             mode,
@@ -88,7 +89,7 @@ pub(super) fn collect(
         ..RecordedResults::default()
     };
     for node in steps.iter() {
-        // The original's steps that were generated are not in a newer graph yet.
+        // A newly compiled graph lacks the steps that the original generated while it ran.
         let mut task = graph.task_at(&node.path);
         if task.is_none() && graph.may_contain(&node.path) {
             task = recorded_graph.task_at(&node.path);
@@ -105,18 +106,18 @@ pub(super) fn collect(
             continue;
         };
 
-        let frames = node
+        // Each frame around the step has a prefix of its path, such as `each.3` for `each.3.fit`.
+        let enclosing_labels = node
             .path
             .match_indices('.')
             .filter_map(|(end, _)| labels.get(&node.path[..end]));
-        step.items = frames.cloned().collect();
+        step.items = enclosing_labels.cloned().collect();
         let composites = enclosing(&recorded_graph, &node.path);
         step.index_names = composites
             .iter()
             .filter_map(|mode| index_name(mode))
             .collect();
-        step.is_redefined =
-            reproduction.with_changes && is_redefined([&recorded_graph, graph], node);
+        step.is_redefined = reproduction.with_changes && is_redefined(&recorded_graph, graph, node);
         if reproduction.with_changes
             && let Some(task) = task
         {
@@ -171,11 +172,13 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
 }
 
 /// Whether the step would compute something else. Its resources and retry policy do not count.
-fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
+fn is_redefined(old: &Graph, new: &Graph, node: &NodeRecord) -> bool {
     let (old_task, new_task) = match [old, new].map(|graph| graph.task_at(&node.path)) {
         [Some(old), Some(new)] => (old, new),
-        // A generated step is defined by a value, which its step may generate differently now.
+        // The original generated this step, and the new run may generate it differently.
         [Some(_), None] => return true,
+        // The step was not a task. That is no change for a wait, which only `replay_waits` has
+        // turned into one.
         [None, _] => return !node.has_result_without_attempt(),
     };
 
@@ -189,7 +192,8 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
         maps.collect::<Vec<_>>()
     };
 
-    // Earlier steps are compared only by their values, which do not show all that a task inherits.
+    // Fields that the task inherits from earlier steps count too. Those steps are compared only by
+    // the values that they return, which would not reveal such a change.
     let has_changed = new_task
         .changed_fields(old_task)
         .iter()

@@ -42,7 +42,10 @@ const ITEMS_MAX: usize = 1_000;
 
 const VALUE_CHARS_MAX: usize = 1_000;
 
-/// The name under which the state of a step is compared.
+/// The path of a caveat that concerns no single step.
+const WHOLE_RUN: &str = "";
+
+/// The name under which the status of a step appears among its compared outputs.
 const STATE: &str = "state";
 
 pub(crate) fn report(
@@ -75,6 +78,7 @@ pub(crate) fn report(
         old: &old,
         new: &new,
         outputs: diff::outputs(runs, [&old, &new])?,
+        pending_stdout: BTreeMap::new(),
         caveats: BTreeMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
@@ -82,10 +86,8 @@ pub(crate) fn report(
             ..Default::default()
         },
     };
-    let has_outputs = comparison.compare_steps(working_tree.as_deref())?;
-    if !has_outputs.is_empty() {
-        comparison.compare_stdout(runs, &has_outputs);
-    }
+    comparison.compare_steps(working_tree.as_deref())?;
+    comparison.compare_stdout(runs);
     Ok(comparison.finish())
 }
 
@@ -94,27 +96,35 @@ struct Comparison<'a> {
     settings: &'a Reproduction,
     old: &'a RecordedRun<'a>,
     new: &'a RecordedRun<'a>,
+    /// The dot path and the compared outputs of each step.
     outputs: Vec<(Arc<str>, Outputs)>,
-    /// The steps that have each caveat, by task.
+    /// The steps whose stdout is still to be compared. The logs are read once for all of them.
+    pending_stdout: BTreeMap<Arc<str>, StdoutRole>,
+    /// The steps that have each caveat, by the path of their task, such as `each.*.fit`. So the
+    /// items of a map share one line of the report.
     caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
     report: v1::GetReproductionReportResponse,
+}
+
+/// What the stdout of a step means for the verdict.
+enum StdoutRole {
+    /// The step has outputs, so a difference in its stdout is only mentioned.
+    Informational,
+    /// The step has no outputs that could be compared.
+    OnlyEvidence,
 }
 
 /// A step that kept its result instead of running.
 struct ReplayedStep<'a> {
     step: &'a RecordedTask,
     task: &'a Task,
-    /// A failure has no status.
+    /// None if the step failed, because a worker reports this only with a success.
     status: Option<ReplayStatus>,
 }
 
 impl<'a> Comparison<'a> {
-    /// Adds the written files and the caveats of all steps. Returns the steps whose stdout is to be
-    /// compared, and whether each has outputs.
-    fn compare_steps(
-        &mut self,
-        working_tree: Option<&Path>,
-    ) -> Result<BTreeMap<Arc<str>, bool>, Error> {
+    /// Adds the written files and the caveats of all steps.
+    fn compare_steps(&mut self, working_tree: Option<&Path>) -> Result<(), Error> {
         let old = self.old;
         let new = self.new;
         let originals: HashMap<_, _> = old
@@ -130,9 +140,8 @@ impl<'a> Comparison<'a> {
             self.settings.with_changes,
         )?;
 
-        let mut printing = BTreeMap::new();
         let mut replayed = Vec::new();
-        let mut tasks = HashSet::new();
+        let mut compared_tasks = HashSet::new();
         for step in new.tasks()? {
             let path = &step.node.path;
             let original = originals.get(&step.node.path).copied();
@@ -150,7 +159,7 @@ impl<'a> Comparison<'a> {
                 let (_, outputs) = &mut self.outputs[position];
                 outputs.retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
                 replayed.push(ReplayedStep { step, task, status });
-                audit.skip(step);
+                audit.record_writes(step);
                 continue;
             }
 
@@ -163,44 +172,62 @@ impl<'a> Comparison<'a> {
             let (_, outputs) = &mut self.outputs[position];
             add_new_outputs(outputs, files);
             let has_outputs = outputs.iter().any(|(name, _)| name != STATE) || has_files(step);
-
-            let connections = connections_of([original, step]);
-            if !connections.is_empty() {
-                self.add(path, Caveat::Network(list(&connections)));
-            }
-
-            // For a step without outputs, stdout is the only evidence. If it used the network, its
-            // real result may be elsewhere, and equal stdout proves nothing.
-            if original.node.status == step.node.status {
-                if has_outputs || connections.is_empty() {
-                    printing.insert(path.clone(), has_outputs);
-                } else {
-                    self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
-                }
-            }
+            self.check_side_effects(original, step, has_outputs);
 
             // Once for each task, not for every item of a map.
-            if tasks.insert(wildcard_path(path)) {
-                self.compare_environments(original, step)?;
+            if compared_tasks.insert(wildcard_path(path)) {
+                self.compare_software(original, step)?;
+                self.compare_variables(original, step);
             }
         }
-        self.flag_replayed(replayed)?;
-        Ok(printing)
+        self.flag_replayed(replayed)
     }
 
-    /// Adds caveats about what steps have printed. `steps` says whether each step has outputs.
-    fn compare_stdout(&mut self, runs: &dyn RunAccess, steps: &BTreeMap<Arc<str>, bool>) {
-        let [before, after] = [self.old, self.new].map(|side| stdout_checksums(runs, side, steps));
+    /// Reports a step's use of the network, and decides whether its stdout is compared.
+    fn check_side_effects(
+        &mut self,
+        original: &RecordedTask,
+        step: &RecordedTask,
+        has_outputs: bool,
+    ) {
+        let path = &step.node.path;
+        let connections = connections_of([original, step]);
+        if !connections.is_empty() {
+            self.add(path, Caveat::Network(list(&connections)));
+        }
+        if original.node.status != step.node.status {
+            return;
+        }
+
+        if has_outputs {
+            self.pending_stdout
+                .insert(path.clone(), StdoutRole::Informational);
+        } else if connections.is_empty() {
+            self.pending_stdout
+                .insert(path.clone(), StdoutRole::OnlyEvidence);
+        } else {
+            // The real result may be on another machine, so equal stdout would prove nothing.
+            self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
+        }
+    }
+
+    fn compare_stdout(&mut self, runs: &dyn RunAccess) {
+        let steps = std::mem::take(&mut self.pending_stdout);
+        if steps.is_empty() {
+            return;
+        }
+        let [before, after] = [self.old, self.new].map(|side| stdout_checksums(runs, side, &steps));
         let checksums = before.ok().zip(after.ok());
-        for (path, has_outputs) in steps {
+        for (path, role) in &steps {
+            // None if the logs of either run cannot be read.
             let is_same = checksums
                 .as_ref()
                 .map(|(old, new)| old.get(path) == new.get(path));
-            let caveat = match (has_outputs, is_same) {
-                (true, Some(false)) => Caveat::OtherStdout,
-                (true, _) => continue,
-                (false, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
-                (false, _) => Caveat::NoOutputs(Evidence::DifferentLog),
+            let caveat = match (role, is_same) {
+                (StdoutRole::Informational, Some(false)) => Caveat::OtherStdout,
+                (StdoutRole::Informational, _) => continue,
+                (StdoutRole::OnlyEvidence, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
+                (StdoutRole::OnlyEvidence, _) => Caveat::NoOutputs(Evidence::DifferentLog),
             };
             self.add(path, caveat);
         }
@@ -255,7 +282,8 @@ impl<'a> Comparison<'a> {
             let result = match (recorded, states) {
                 (_, [Some(old), Some(new)]) if old == new => OutputComparison::Same,
                 _ if varies(file.as_path()) => OutputComparison::Varies,
-                // A file that is written with the content that it has counts as an input.
+                // If the original rewrote the file with the content that it already had, its trace
+                // lists the file as an input and not as a write.
                 (Some(recorded), [None, Some(new)]) if has_read(recorded, file, new) => {
                     OutputComparison::Same
                 }
@@ -263,6 +291,7 @@ impl<'a> Comparison<'a> {
                     unrecorded.push(file);
                     continue;
                 }
+                // Credentials have salted hashes, which cannot be compared across salts.
                 (Some(recorded), [Some(FileState::Credential(_)), Some(_)])
                     if recorded.key.salt != trace.key.salt =>
                 {
@@ -288,19 +317,18 @@ impl<'a> Comparison<'a> {
         outputs
     }
 
-    fn compare_environments(
+    fn compare_software(
         &mut self,
         original: &RecordedTask,
         step: &RecordedTask,
     ) -> Result<(), Error> {
         let path = &step.node.path;
-        let load = |run: &RecordedRun<'_>, node: &NodeRecord| {
-            let host =
-                if_available(environments::of_step(self.blobs, &run.record, node))?.flatten();
+        let load = |node: &NodeRecord| {
+            let host = if_available(environments::of_step(self.blobs, node))?.flatten();
             Ok::<_, Error>(software(host, node))
         };
-        let before = load(self.old, &original.node)?;
-        let after = load(self.new, &step.node)?;
+        let before = load(&original.node)?;
+        let after = load(&step.node)?;
         if !before.is_empty() && !after.is_empty() {
             let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
             let changed = names
@@ -313,25 +341,29 @@ impl<'a> Comparison<'a> {
                 });
             self.add_list(path, Caveat::Environment, changed);
         }
+        Ok(())
+    }
 
+    /// Compares the variables and secrets of a step, which its trace has as salted hashes.
+    fn compare_variables(&mut self, original: &RecordedTask, step: &RecordedTask) {
+        let path = &step.node.path;
         let (Some(before), Some(after)) = (&original.trace, &step.trace) else {
-            return Ok(());
+            return;
         };
         if before.key.salt != after.key.salt {
-            self.add("", Caveat::UncomparedVariables);
+            self.add(WHOLE_RUN, Caveat::UncomparedVariables);
         }
 
         // The original's key lacks the variables that its cache ignored.
         let task = self.old.graph.task_at(&original.node.path);
         let policy = task.and_then(|task| task.cache.as_ref());
-        let has_all = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
+        let has_all_variables = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
         let parts = before
             .key
             .differences(&after.key)
             .filter(|part| part.is_salted())
-            .filter(|part| has_all || before.key.parts.contains_key(part));
+            .filter(|part| has_all_variables || before.key.parts.contains_key(part));
         self.add_list(path, Caveat::Variables, parts.map(KeyPart::to_string));
-        Ok(())
     }
 
     /// Says which of the steps that kept their results might have others if they ran.
@@ -387,6 +419,7 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
 
+        // Without a trace, the step may have read any earlier result and any changed file.
         if step.complete_trace().is_none() {
             let own = wildcard_path(path);
             for changed in changed_tasks {
@@ -424,7 +457,7 @@ impl<'a> Comparison<'a> {
                     .any(|given| *given.0 == *name && old.record.initial_parameters.contains(given))
         });
         let names = ignored.map(|parameter| &parameter.name);
-        self.add_list("", Caveat::IgnoredDefaults, names);
+        self.add_list(WHOLE_RUN, Caveat::IgnoredDefaults, names);
     }
 
     /// The tasks of which a step has an output that differs.
@@ -453,6 +486,7 @@ impl<'a> Comparison<'a> {
             .and_then(|directory| directory.files);
         let before = load_snapshot(self.blobs, old, old.last_snapshot())?;
         let current = load_snapshot(self.blobs, new, new.last_snapshot())?;
+        // The steps got `current` with the recorded inputs put back.
         let used = load_snapshot(self.blobs, new, fresh.or(new.last_snapshot()))?;
         let written = old
             .tasks()?
@@ -476,7 +510,6 @@ impl<'a> Comparison<'a> {
         Ok(changed.map(display_path).collect())
     }
 
-    /// An empty path stands for the whole run.
     fn add(&mut self, path: &str, caveat: Caveat) {
         self.caveats
             .entry((wildcard_path(path), caveat))
@@ -484,7 +517,7 @@ impl<'a> Comparison<'a> {
             .push(path.into());
     }
 
-    /// Adds a caveat about some things, if there are any.
+    /// Adds a caveat that lists `items`, unless there are none.
     fn add_list<T: ToString>(
         &mut self,
         path: &str,
@@ -690,7 +723,7 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<Softwa
 fn stdout_checksums(
     runs: &dyn RunAccess,
     run: &RecordedRun<'_>,
-    steps: &BTreeMap<Arc<str>, bool>,
+    steps: &BTreeMap<Arc<str>, StdoutRole>,
 ) -> Result<HashMap<Arc<str>, (usize, u32)>, Error> {
     let recorded = run.steps()?;
     let mut checksums = HashMap::<_, (usize, u32)>::new();

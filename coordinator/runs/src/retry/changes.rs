@@ -51,10 +51,10 @@ const DOUBTS_MAX: usize = 5;
 pub(crate) enum InvalidationScope {
     /// A change of the graph or of the parameters.
     Definitions,
-    /// Also of the step's source, its image, its packages or the files in its trace.
+    /// In addition, a change of the step's source, image or packages, or of a file in its trace.
     DefinitionsAndInputs,
-    /// For a new run: also all else that the cache checks, and the loss of the result. A stub stands
-    /// for the step that it replaces.
+    /// For `--use-cached`. In addition, anything else that would make the cache miss, and the loss
+    /// of the result's files. Replacing a step by a stub does not count as a change.
     NewRun,
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn find(
         blobs: backend,
         run,
         submission,
-        tree,
+        working_tree: tree,
         images: match tree {
             _ if scope == InvalidationScope::Definitions => ImagesByName::new(),
             Some(tree) => tree.images(graph),
@@ -149,24 +149,37 @@ struct StepReview<'a> {
     blobs: &'a dyn BlobSource,
     run: &'a RecordedRun<'a>,
     submission: &'a Submission,
-    tree: Option<&'a dyn WorkingTree>,
+    /// None on a cluster.
+    working_tree: Option<&'a dyn WorkingTree>,
     images: ImagesByName,
     packages: PackageCheck<'a>,
     traces: TraceCheck<'a>,
     /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
-    changed_sources: HashMap<(&'a Task, Option<Digest>), bool>,
-    source_files: HashMap<(&'a Task, Option<Digest>), Vec<PathBuf>>,
-    /// The code of which steps without a trace may have run any version.
-    edited_code: BTreeSet<&'a str>,
-    /// By the hash of the recorded variables.
+
+    // The items of a map share their task, so these three answers are cached.
+    changed_sources: HashMap<SourceKey<'a>, bool>,
+    source_files: HashMap<SourceKey<'a>, Vec<PathBuf>>,
+    /// By the task and the hash of its recorded variables.
     changed_variables: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
+
+    /// The source files that were edited during the run, and that an untraced step may have used.
+    edited_code: BTreeSet<&'a str>,
+    /// Why each step must run again, by dot path.
     changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
+    /// The values that the steps of each task have read.
     used_values: BTreeMap<String, UsedValues>,
     /// The snapshots with which the submission's files are compared for the user.
     earlier_snapshots: BTreeSet<Digest>,
     findings: Findings,
+}
+
+/// A task, and the root of the snapshot with which one of its steps ran.
+#[derive(PartialEq, Eq, Hash)]
+struct SourceKey<'a> {
+    task: &'a Task,
+    root: Option<Digest>,
 }
 
 impl<'a> StepReview<'a> {
@@ -175,7 +188,7 @@ impl<'a> StepReview<'a> {
         run.for_each_step(|step| {
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
             if has_result && let Some(task) = tasks.get(&step.path) {
-                self.add(step, task)?;
+                self.add_step(step, task)?;
             }
             Ok(())
         })
@@ -207,13 +220,15 @@ impl<'a> StepReview<'a> {
             earlier.extend(self.snapshots.get(Some(*root))?);
         }
 
-        let root = self.tree.map(|tree| tree.root());
-        self.findings.changed_files = changed_files(record, &earlier, snapshot, written, root);
+        let project_dir = self.working_tree.map(|tree| tree.root());
+        self.findings.changed_files =
+            changed_files(record, &earlier, snapshot, written, project_dir);
         self.list_reverted_code(written);
         Ok(())
     }
 
-    /// An edit that was undone shows in no snapshot.
+    /// Puts the files that were edited during the run and then restored at the front of the changed
+    /// files. Comparing snapshots cannot find them.
     fn list_reverted_code(&mut self, written: &WriteIndex) {
         let files = &mut self.findings.changed_files;
         for path in self.edited_code.iter().rev().map(Path::new) {
@@ -257,7 +272,7 @@ impl<'a> StepReview<'a> {
         Ok(changes)
     }
 
-    fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
+    fn add_step(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
         let trace = self.run.complete_trace(step)?;
         let root = self.run.snapshot_of(step);
         self.add_used_values(step, trace.as_ref());
@@ -332,7 +347,7 @@ impl<'a> StepReview<'a> {
         task: &Task,
     ) -> Result<Vec<PlanReason>, Error> {
         // On a cluster, only workers see the files outside the project.
-        if self.tree.is_none()
+        if self.working_tree.is_none()
             && let Some(file) = package_files::named_by(task)
             && file.is_absolute()
         {
@@ -357,7 +372,7 @@ impl<'a> StepReview<'a> {
         let compare = || step_source::has_changed(task, [&old, new], self.blobs);
         let has_changed = *self
             .changed_sources
-            .entry((task, root))
+            .entry(SourceKey { task, root })
             .or_insert_with(compare);
         Ok(has_changed.then(|| PlanReason::SourceChanged(name.to_owned())))
     }
@@ -387,7 +402,7 @@ impl<'a> StepReview<'a> {
 
         let files = self
             .source_files
-            .entry((task, root))
+            .entry(SourceKey { task, root })
             .or_insert_with(|| step_source::files(task, &snapshot));
         let is_edited = files
             .iter()
@@ -419,20 +434,11 @@ impl<'a> StepReview<'a> {
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
         if is_new_run {
             reasons.extend(self.check_host(task, trace));
-            let has_secrets = trace
-                .key
-                .parts
-                .keys()
-                .any(|part| matches!(part, KeyPart::Secret(_)));
-            if has_secrets && self.tree.is_some() && self.secrets == SecretLookups::Forbidden {
-                self.findings
-                    .unchecked_secrets
-                    .insert(wildcard_path(&step.path));
-            }
+            self.note_unchecked_secrets(step, trace);
 
             // What cannot be verified here is left to the worker's cache lookup, which may still
             // hit.
-            let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
+            let is_unknown = comparison.unknown.is_some() || self.working_tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
             if needs_lookup && reasons.is_empty() {
                 reasons.push(PlanReason::LeftToCache);
@@ -446,6 +452,19 @@ impl<'a> StepReview<'a> {
                 .or_insert(path);
         }
         Ok(reasons)
+    }
+
+    fn note_unchecked_secrets(&mut self, step: &NodeRecord, trace: &Trace) {
+        let has_secrets = trace
+            .key
+            .parts
+            .keys()
+            .any(|part| matches!(part, KeyPart::Secret(_)));
+        if has_secrets && self.working_tree.is_some() && self.secrets == SecretLookups::Forbidden {
+            self.findings
+                .unchecked_secrets
+                .insert(wildcard_path(&step.path));
+        }
     }
 
     /// What the cache checks and a retry does not: the network and the caller's environment.
@@ -462,7 +481,7 @@ impl<'a> StepReview<'a> {
         let changed = self
             .changed_variables
             .entry((task, trace.key.digest(KeyPart::is_salted)))
-            .or_insert_with(|| match self.tree {
+            .or_insert_with(|| match self.working_tree {
                 Some(tree) => {
                     tree.changed_variables(self.submission, task, &trace.key, self.secrets)
                 }
@@ -516,9 +535,10 @@ fn changed_outputs(
 ) -> BTreeMap<Arc<str>, PlanReason> {
     let mut steps = BTreeMap::new();
     for (path, write) in written.last_writes(|write| write.has_succeeded) {
-        let is_left_on_disk = !path.is_in_project() || (is_in_place && !write.is_restorable());
+        // Other files are restored from the record, so their current state does not matter.
+        let is_only_on_disk = !path.is_in_project() || (is_in_place && !write.is_restorable());
         let differs = |now: FileState| write.state.matches(&now, None) == Some(false);
-        if is_left_on_disk
+        if is_only_on_disk
             && !matches!(write.origin, WriteOrigin::Update)
             && files.state(path).is_some_and(differs)
         {
@@ -536,7 +556,7 @@ fn changed_files(
     earlier: &[Rc<Tree>],
     current: &Tree,
     written: &WriteIndex,
-    root: Option<&Path>,
+    project_dir: Option<&Path>,
 ) -> Vec<Difference> {
     let context = &record.context;
     let pipelines: BTreeSet<_> = context
@@ -550,15 +570,16 @@ fn changed_files(
             let path = &*entry.path;
             let states =
                 [&**old, current].map(|tree| tree.get(path).map_or(FileState::Absent, state_of));
-            if states[0] == states[1] || states.contains(&FileState::Directory) {
+            let [before, now] = &states;
+            if before == now || states.contains(&FileState::Directory) {
                 continue;
             }
             let is_written = written
                 .states_at(&TracedPath::new(path))
-                .any(|(_, state)| *state == states[1]);
+                .any(|(_, state)| state == now);
             if !is_written
                 && !pipelines.contains(path)
-                && !appeared_during_run(record, earlier, root, path)
+                && !appeared_during_run(record, earlier, project_dir, path)
             {
                 changed.entry(path).or_insert(states);
             }
@@ -587,16 +608,17 @@ fn changed_files(
 fn appeared_during_run(
     record: &RunRecord,
     earlier: &[Rc<Tree>],
-    root: Option<&Path>,
+    project_dir: Option<&Path>,
     path: &Path,
 ) -> bool {
     let modified =
-        root.and_then(|root| fs::symlink_metadata(root.join(path)).ok()?.modified().ok());
+        project_dir.and_then(|dir| fs::symlink_metadata(dir.join(path)).ok()?.modified().ok());
     let ended = record
         .ended_at
         .and_then(|at| u64::try_from(at.0).ok())
         .map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
-    record.context.code_snapshot.is_none()
+    let ran_in_place = record.context.code_snapshot.is_none();
+    ran_in_place
         && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
         && modified
             .zip(ended)
@@ -615,7 +637,8 @@ fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<A
 }
 
 /// Compares the items that a map has with the parameters of two runs. If they cannot be computed,
-/// no item keeps its result. Fails only with a transient error, which must not cost those results.
+/// returns None, and no item keeps its result. A transient error is returned instead, so that a
+/// brief outage does not make every item run again.
 fn item_edit(
     items: &MapItems,
     [old, new]: &[BTreeMap<Arc<str>, Value>; 2],

@@ -39,10 +39,10 @@ impl OutdatedCheckpoints {
             }
         }
 
-        // The previous retry may have failed to delete its own.
-        let earlier = &archive.manifest.record.context.outdated_checkpoints;
+        // Include the checkpoints that the previous retry discarded but failed to delete.
+        let discarded = &archive.manifest.record.context.outdated_checkpoints;
         search.found.retain(|path, marker| {
-            plan.starts_from_scratch(path) || earlier.get(&**path) == Some(&marker.root)
+            plan.starts_from_scratch(path) || discarded.get(&**path) == Some(&marker.root)
         });
         Ok(Self(search.found))
     }
@@ -87,6 +87,7 @@ impl<'a> StepSearch<'a> {
         let names = backend.checkpoint_store()?.list_markers(MARKERS_DIR)?;
         let hash = run_hash(run);
         let mut remaining = BTreeMap::new();
+        // The markers of a slot come oldest first, so the newest one stays in the map.
         for marker in CheckpointMarker::parse_all(&names) {
             if marker.slot.run == hash {
                 remaining.insert(marker.slot, marker);

@@ -1,8 +1,8 @@
 //! Retry: the next generation of a run, which imports the results that are still valid.
 //!
 //! [`changes`] compares the recorded pipeline and inputs with the requested ones, the core's
-//! [`RetryPlanner`] derives what runs again, and [`RunBackend::start`] writes the rest to the log as
-//! `Command::Import`.
+//! [`RetryPlanner`] derives what runs again, and [`RunBackend::start`] writes the kept results to
+//! the log as `Command::Import`.
 
 pub(crate) mod changes;
 mod checkpoints;
@@ -46,7 +46,7 @@ pub fn retry(
     let has_callers_pipeline = matches!(request.source, RetrySource::Current(_));
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
-    // This goes by the times of files, so it must come before any file is restored.
+    // This reads the modification times of files, so it must come before any file is restored.
     reproduce::record_writes(backend, &archive, &mut next.submission.context)?;
     let mut warnings = Vec::new();
     if next.submission.context.fresh_directory.is_some() {
@@ -70,31 +70,35 @@ pub fn retry(
         submission: next.submission,
         import: Some(import),
     };
-    match backend.start(launch, mode) {
-        Ok(started) => {
-            if let Err(error) = next.outdated_checkpoints.free(backend) {
-                warnings.push(format!("cannot delete the discarded checkpoints: {error}"));
-            }
-            if has_callers_pipeline
-                && let Some(tree) = backend.working_tree()
-                && let Err(error) = tree.make_own(&run)
-            {
-                warnings.push(error.to_string());
-            }
-            warnings.extend(started.warnings);
-            Ok(StartedRun {
-                plan: Some(summary),
-                warnings,
-                ..started
-            })
-        }
-        Err(error) if error.code == Code::RunIdTaken => Err(Error::new(
-            Code::StillRunning,
-            format!("{run} is already being retried"),
-        )
-        .with_help(format!("dagmar wait {run}"))),
-        Err(error) => Err(error),
+    let started = match backend.start(launch, mode) {
+        Err(error) if error.code == Code::RunIdTaken => return Err(already_retried_error(&run)),
+        result => result?,
+    };
+
+    // The retry has started, so later failures are only warnings.
+    if let Err(error) = next.outdated_checkpoints.free(backend) {
+        warnings.push(format!("cannot delete the discarded checkpoints: {error}"));
     }
+    if has_callers_pipeline
+        && let Some(tree) = backend.working_tree()
+        && let Err(error) = tree.make_own(&run)
+    {
+        warnings.push(error.to_string());
+    }
+    warnings.extend(started.warnings);
+    Ok(StartedRun {
+        plan: Some(summary),
+        warnings,
+        ..started
+    })
+}
+
+fn already_retried_error(run: &RunId) -> Error {
+    Error::new(
+        Code::StillRunning,
+        format!("{run} is already being retried"),
+    )
+    .with_help(format!("dagmar wait {run}"))
 }
 
 /// Returns what [`retry`] would do, and changes nothing.
@@ -134,7 +138,8 @@ impl<'a> NextGeneration<'a> {
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
 
-        let scope = invalidation_scope(&source, keep_successful || selection.named().is_some());
+        let ignores_inputs = keep_successful || selection.named().is_some();
+        let scope = invalidation_scope(&source, ignores_inputs);
         let mut submission = next_submission(backend, archive, source, run, request)?;
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
@@ -143,7 +148,7 @@ impl<'a> NextGeneration<'a> {
 
         // Find what has changed, and from that, which steps run again.
         let recorded = RecordedRun::open(backend, archive)?;
-        let graph = keep_written_sections(&mut submission, &recorded.graph)?;
+        let graph = keep_generated_sections(&mut submission, &recorded.graph)?;
 
         let (changes, findings) = changes::find(
             backend,
@@ -201,9 +206,9 @@ impl<'a> NextGeneration<'a> {
     }
 }
 
-fn invalidation_scope(source: &RetrySource, keeps_results: bool) -> InvalidationScope {
+fn invalidation_scope(source: &RetrySource, ignores_inputs: bool) -> InvalidationScope {
     match source {
-        RetrySource::Current(_) | RetrySource::Latest(_) if !keeps_results => {
+        RetrySource::Current(_) | RetrySource::Latest(_) if !ignores_inputs => {
             InvalidationScope::DefinitionsAndInputs
         }
         _ => InvalidationScope::Definitions,
@@ -219,7 +224,7 @@ fn next_submission(
     request: RequestId,
 ) -> Result<Submission, Error> {
     let record = &archive.manifest.record;
-    let is_original = matches!(source, RetrySource::Original);
+    let wants_original = matches!(source, RetrySource::Original);
     let mut deployment = next_deployment(record, &source)?;
     let mut submission = match source {
         RetrySource::Latest(_) => {
@@ -233,7 +238,7 @@ fn next_submission(
         RetrySource::Current(current) => *current,
         RetrySource::Recorded | RetrySource::Original => {
             let mut recorded = Submission::from_record(record.clone(), archive.graph()?, request);
-            reproduce::use_recorded_code(backend, &run, &mut recorded.context, is_original)?;
+            reproduce::use_recorded_code(backend, &run, &mut recorded.context, wants_original)?;
             recorded
         }
     };
@@ -246,9 +251,10 @@ fn next_submission(
     Ok(submission)
 }
 
-/// Keeps the sections that steps have written, and with them their results. Returns the graph that
-/// the submission then has.
-fn keep_written_sections(submission: &mut Submission, recorded: &Graph) -> Result<Graph, Error> {
+/// Steps can generate sections, which are appended to the run's graph. If that is all that the
+/// submitted graph lacks, this adds them to it, so that the generated steps keep their results.
+/// Returns the graph that the submission then has.
+fn keep_generated_sections(submission: &mut Submission, recorded: &Graph) -> Result<Graph, Error> {
     let graph = submission.decode_graph()?;
     if recorded.sections.len() <= graph.sections.len() {
         return Ok(graph);
@@ -262,7 +268,8 @@ fn keep_written_sections(submission: &mut Submission, recorded: &Graph) -> Resul
     Ok(extended)
 }
 
-/// The deployment of the next generation, which belongs to a backfill only if that has started it.
+/// The deployment of the next generation. The ticket and the backfill of the last generation are
+/// not inherited: they are set only if a backfill has requested this retry.
 fn next_deployment(
     record: &RunRecord,
     source: &RetrySource,

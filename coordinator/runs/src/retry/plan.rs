@@ -36,7 +36,8 @@ use crate::{RunBackend, blobs, diff};
 /// How many missing results an error names.
 const LISTED_RESULTS_MAX: usize = 5;
 const LISTED_FILES_MAX: usize = 10;
-/// How many blobs a retry looks for while its client waits. Steps notice the loss of any other.
+/// How many blobs a retry checks while its client waits. If a further blob is missing, the step
+/// that needs it reports that.
 const CHECKED_BLOBS_MAX: usize = 1_000;
 
 /// Which results of an ended run a retry or a new run keeps.
@@ -62,7 +63,7 @@ impl Listing {
     }
 }
 
-/// Reads the archive twice: to find what runs again, and then to collect the rest.
+/// Reads the archive twice: to find what runs again, and then to collect the kept results.
 pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPlan, Error> {
     archive.verify_segments()?;
     for entry in archive.entries() {
@@ -75,7 +76,8 @@ pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPl
         plan.push(entry?).map_err(internal_error)?;
     }
 
-    // Items that come back keep their attempts from every earlier generation.
+    // A composite that runs again may reach items that only an earlier generation has run. Those
+    // items keep their attempts too.
     if plan.reopens_composites() {
         for earlier in archive.earlier_generations()? {
             for entry in earlier.entries() {
@@ -145,11 +147,9 @@ fn internal_error(error: ArchiveDecodeError) -> Error {
     Error::new(Code::Internal, error.to_string())
 }
 
-pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
-    let ReusePlan {
-        steps: plan,
-        findings,
-    } = plan;
+pub(crate) fn describe(reuse: &ReusePlan, listing: Listing) -> v1::RunPlan {
+    let plan = &reuse.steps;
+    let findings = &reuse.findings;
     let kept: Vec<_> = plan
         .tasks()
         .filter(|task| task.reused > 0)
@@ -247,7 +247,11 @@ pub fn check_results_exist(
     if results.is_empty() {
         return Ok(());
     }
+    Err(missing_results_error(run, &results))
+}
 
+/// `results` has the dot path of the step and the name of each missing result.
+fn missing_results_error(run: &RunId, results: &BTreeSet<(&str, String)>) -> Error {
     let describe = |(step, name): &(&str, String)| format!("{name} of {}", format_step_path(step));
     let mut listed: Vec<String> = results
         .iter()
@@ -258,22 +262,22 @@ pub fn check_results_exist(
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
 
-    let steps = results
+    let top_level_steps = results
         .iter()
         .map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: BTreeSet<_> = steps
+    let flags: BTreeSet<_> = top_level_steps
         .map(|step| format!(" --step {}", shell_quote(&format_step_path(step))))
         .collect();
     let flags: String = flags.into_iter().collect();
     let message = format!("results of {run} are missing: {}", listed.join(", "));
-    Err(Error::new(Code::FilesMissing, message)
+    Error::new(Code::FilesMissing, message)
         .with_detail("the run was imported without its files, or a corrupt file was removed")
         .with_help(format!(
             "dagmar export {run}    on the original machine, then import the file here"
         ))
         .with_help(format!(
             "dagmar retry {run}{flags}    recreates the results"
-        )))
+        ))
 }
 
 /// Follows the references of results.
@@ -295,9 +299,7 @@ fn find_lost<'r>(
     find_missing: FindMissing<'_>,
 ) -> Result<Vec<&'r StoredResult>, Error> {
     let mut uses = BlobUses::collect(source, |references| follow_results(references, results))?;
-    // Keep only `blobs_max` of them.
-    let mut budget = 0..blobs_max;
-    uses.retain(|_| budget.next().is_some());
+    uses.truncate(blobs_max);
     let missing = uses.unsatisfied(find_missing)?;
     let mut lost = Vec::new();
     if missing.is_empty() {
@@ -426,7 +428,7 @@ pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Erro
 
 pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
     let run = &record.run_id;
-    let select =
+    let step_help =
         format!("dagmar retry {run} --step NAME    reruns a step and its downstream steps");
     match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
@@ -455,7 +457,7 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
                 ));
             }
             error
-                .with_help(select)
+                .with_help(step_help)
                 .with_help(format!("dagmar run --from {run}    starts a new run"))
         }
         RetryError::NothingToRun => Error::new(
@@ -466,6 +468,6 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
             "either the run reached `fail` without a failed step, or a non-idempotent \
                      step may have run",
         )
-        .with_help(select),
+        .with_help(step_help),
     }
 }

@@ -10,7 +10,6 @@ use dagmar_common::data::FileContent;
 use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
 use dagmar_fingerprint::{SOURCE_BYTES_MAX, definition};
 use dagmar_storage::BlobSource;
-
 use dagmar_storage::tree::{ContentReader, Tree};
 
 use crate::recorded_run::{without_dots, working_directory};
@@ -26,11 +25,12 @@ pub(super) fn name(task: &Task) -> Option<&str> {
     }
 }
 
-/// Whether the source of a task differs between two snapshots of its project.
+/// Whether the source of a task differs between the old and the new snapshot of its project.
 pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSource) -> bool {
     let Some(name) = name(task) else { return false };
     let directory = working_directory(task);
     let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        // The task is a notebook, which is compared as a whole.
         let path = without_dots(&directory.join(name));
         let [old, new] =
             snapshots.map(|snapshot| snapshot.resolve_file(&path).map(|file| file.hash));
@@ -38,19 +38,22 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
     };
 
     let (module, top_level) = function.module_and_name().unwrap_or_default();
-    let read = |file: &FileContent| {
+    let definition_in = |file: &FileContent| {
         if file.size > SOURCE_BYTES_MAX {
             return None;
         }
         let bytes = ContentReader::new(blobs).read(file).ok()?;
         definition(&bytes, top_level)
     };
-    for path in module_files(snapshots[0], &directory, module) {
+    let [old_snapshot, _] = snapshots;
+    for path in module_files(old_snapshot, &directory, module) {
         let [Some(old), Some(new)] = snapshots.map(|snapshot| snapshot.resolve_file(&path)) else {
             return true;
         };
         // If the definition cannot be extracted, any change to the file counts.
-        if old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new)) {
+        if old.hash != new.hash
+            && definition_in(old).is_none_or(|before| Some(before) != definition_in(new))
+        {
             return true;
         }
     }

@@ -28,6 +28,7 @@ pub(super) struct CurrentFiles<'a> {
     snapshot: Option<&'a Tree>,
     /// None on a cluster, where only workers see the files outside the project.
     live: Option<LiveFiles<'a>>,
+    /// Caches the answers of `live`.
     states: RefCell<HashMap<TracedPath, Option<FileState>>>,
 }
 
@@ -45,6 +46,7 @@ impl<'a> CurrentFiles<'a> {
         }
     }
 
+    /// The snapshot from which a step would get this path. None if it would read the file on disk.
     fn snapshot_for(&self, path: &TracedPath) -> Option<&'a Tree> {
         if path.is_in_project() {
             self.snapshot
@@ -83,21 +85,21 @@ impl FileView for CurrentFiles<'_> {
 }
 
 fn state_in(snapshot: &Tree, path: &Path) -> FileState {
+    // A snapshot has no entry for the project itself, nor for a directory that has content.
     match snapshot.below(path).first() {
         Some(entry) if *entry.path == *path => state_of(entry),
-        None if path != Path::new("") => FileState::Absent,
-        _ => FileState::Directory,
+        Some(_) => FileState::Directory,
+        None if path == Path::new("") => FileState::Directory,
+        None => FileState::Absent,
     }
 }
 
 fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
     let names = snapshot.below(directory).iter().filter_map(|entry| {
-        let mut names = entry.path.strip_prefix(directory).ok()?.iter();
-        let name = names.next()?;
-        Some(EntryName::new(
-            name,
-            names.next().is_some() || entry.kind == EntryKind::EmptyDir,
-        ))
+        let mut components = entry.path.strip_prefix(directory).ok()?.iter();
+        let name = components.next()?;
+        let is_directory = components.next().is_some() || entry.kind == EntryKind::EmptyDir;
+        Some(EntryName::new(name, is_directory))
     });
     let mut names = Vec::from_iter(names);
     names.sort_unstable();
@@ -105,10 +107,10 @@ fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
     names
 }
 
-/// A view in which every path has one state.
-struct Everywhere<'a>(&'a FileState);
+/// A view that reports the same state for every path, to compare one input with that state.
+struct FixedState<'a>(&'a FileState);
 
-impl FileView for Everywhere<'_> {
+impl FileView for FixedState<'_> {
     fn state(&self, _: &TracedPath) -> Option<FileState> {
         Some(self.0.clone())
     }
@@ -132,6 +134,7 @@ pub(super) struct TraceCheck<'a> {
     files: &'a CurrentFiles<'a>,
     written: &'a WriteIndex,
     salt: Option<Salt>,
+    /// The result for each blob of shared inputs, which many traces have in common.
     shared: HashMap<Digest, Comparison>,
 }
 
@@ -196,6 +199,7 @@ struct InputCheck<'a> {
     code: &'a TracedCode,
     files: &'a CurrentFiles<'a>,
     written: &'a WriteIndex,
+    /// The salt for hashing credential files. None unless the trace was made with the same one.
     salt: Option<&'a Salt>,
     attempt: TracedAttempt<'a>,
 }
@@ -205,14 +209,14 @@ impl InputCheck<'_> {
         let mut all = Comparison::default();
         for input in inputs {
             let comparison = Comparison::with_code([input], self.code, self.files, self.salt);
-            if comparison.is_unchanged() || self.is_beside_snapshots(&input.path) {
+            if comparison.is_unchanged() || self.is_in_neither_snapshot(&input.path) {
                 continue;
             }
             match &input.observed {
                 Observation::Listing(listing) => {
                     all.merge(self.compare_listing(&input.path, listing))
                 }
-                _ if self.is_provided(input) || self.was_written_later(&input.path) => {}
+                _ if self.was_written_earlier(input) || self.was_written_later(&input.path) => {}
                 _ => all.merge(comparison),
             }
         }
@@ -222,7 +226,7 @@ impl InputCheck<'_> {
     /// Compares only the entries that no step has written.
     fn compare_listing(&self, path: &TracedPath, listing: &Listing) -> Comparison {
         let is_from_run = |path: &TracedPath| {
-            self.written.states_at(path).next().is_some() || self.is_beside_snapshots(path)
+            self.written.states_at(path).next().is_some() || self.is_in_neither_snapshot(path)
         };
         let mut listing = listing.clone();
         let names = self
@@ -248,13 +252,13 @@ impl InputCheck<'_> {
 
     /// Whether a path is in no version of the project, so that the step got it in another way, for
     /// example as an artifact.
-    fn is_beside_snapshots(&self, path: &TracedPath) -> bool {
+    fn is_in_neither_snapshot(&self, path: &TracedPath) -> bool {
         let lacks = |snapshot: &Tree| state_in(snapshot, path.as_path()) == FileState::Absent;
         self.files.snapshot_for(path).is_some_and(lacks) && self.attempt.snapshot.is_some_and(lacks)
     }
 
     /// Whether an earlier step wrote what this one saw in the project.
-    fn is_provided(&self, input: &Input) -> bool {
+    fn was_written_earlier(&self, input: &Input) -> bool {
         let TracedAttempt {
             step, started_at, ..
         } = self.attempt;
@@ -263,7 +267,7 @@ impl InputCheck<'_> {
             && states.any(|(write, state)| {
                 *write.step != *step
                     && *write.period.start() <= started_at
-                    && Comparison::of([input], &Everywhere(state), self.salt).is_unchanged()
+                    && Comparison::of([input], &FixedState(state), self.salt).is_unchanged()
             })
     }
 

@@ -8,12 +8,12 @@ mod sources;
 use dagmar_api::{RunLog, RunService, no_such_step};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Error, shell_quote};
-use dagmar_common::graph::{Function, Graph, NodeKind, StepKind, Task, TaskCommand};
+use dagmar_common::graph::{Function, Graph, NodeKind, PathComponent, StepKind, Task, TaskCommand};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::display::shorten;
 use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
 use dagmar_common::record::{
-    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, child_run, step_settings,
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, child_run, step_settings,
 };
 use dagmar_common::step_path::parse_step_path;
 use dagmar_proto::convert::step_kind_to_wire;
@@ -42,7 +42,8 @@ pub(crate) fn get(
 ) -> Result<v1::GetStepResponse, Error> {
     let run = check_run_id(&request.run_id)?;
     let path = parse_step_path(&request.path)?;
-    // The row comes first, so that the graph has its step even if that has just been generated.
+    // Read the row before the graph. In the other order, a step that is generated in between would
+    // have a row but be missing from the graph.
     let row = row_at(service, &run, &path)?;
     let run_log = service.run_log(&run)?;
     let graph = run_log.decode_graph()?;
@@ -58,7 +59,7 @@ pub(crate) fn get(
         row: Some((&row).into()),
         ..Default::default()
     };
-    let Some(last) = graph.resolve_path(&path).and_then(|mut all| all.pop()) else {
+    let Some(place) = locate(&graph, &path) else {
         if is_frame(&path) {
             response.set_kind(v1::StepKind::Frame);
         }
@@ -66,28 +67,20 @@ pub(crate) fn get(
     };
 
     let step = record_of(row);
-    let kind = graph.step_kind(last.section, last.node);
+    let kind = graph.step_kind(place.section, place.node);
     response.kind = step_kind_to_wire(kind);
     response.description = graph
-        .step_description(last.section, last.node)
+        .step_description(place.section, place.node)
         .unwrap_or_default()
         .to_owned();
-    let settings = step_settings(&graph, last.section, last.node)
-        .into_iter()
-        .take(SETTINGS_MAX);
-    response.settings = settings
-        .map(|(name, value)| v1::StepSetting {
-            name,
-            value: shorten(value, SETTING_CHARS_MAX),
-        })
-        .collect();
+    response.settings = settings_of(&graph, &place);
     let context = &run_log.record.context;
     let code = match step.attempts.last() {
         Some(attempt) => step.code_identity(context, &context.code_identities, attempt),
         None => context.identity_of(step.code_snapshot(context, None)),
     };
     response.code = code.cloned();
-    if let NodeKind::Task(task) = graph.section(last.section).kind(last.node) {
+    if let NodeKind::Task(task) = graph.section(place.section).kind(place.node) {
         let task = TaskStep {
             service,
             blobs,
@@ -109,6 +102,22 @@ pub(crate) fn get(
     Ok(response)
 }
 
+/// The section and the node of the step at a dot path.
+fn locate(graph: &Graph, path: &str) -> Option<PathComponent> {
+    graph.resolve_path(path)?.pop()
+}
+
+fn settings_of(graph: &Graph, place: &PathComponent) -> Vec<v1::StepSetting> {
+    step_settings(graph, place.section, place.node)
+        .into_iter()
+        .take(SETTINGS_MAX)
+        .map(|(name, value)| v1::StepSetting {
+            name,
+            value: shorten(value, SETTING_CHARS_MAX),
+        })
+        .collect()
+}
+
 fn row_at(service: &dyn RunService, run: &RunId, path: &str) -> Result<Option<TimelineRow>, Error> {
     let query = TimelineQuery {
         path: path.to_owned(),
@@ -119,7 +128,8 @@ fn row_at(service: &dyn RunService, run: &RunId, path: &str) -> Result<Option<Ti
     Ok(service.timeline(run, &query)?.rows.pop())
 }
 
-/// A dot path alternates between steps and frames.
+/// A dot path alternates between steps and frames: `each` is a step, `each.3` is one of its frames,
+/// and `each.3.fit` is a step again.
 fn is_frame(path: &str) -> bool {
     path.matches('.').count() % 2 == 1
 }
@@ -141,8 +151,8 @@ fn unreached_row(
     path: &str,
 ) -> Result<Option<TimelineRow>, Error> {
     let kind_at = |path: &str| {
-        let last = graph.resolve_path(path)?.pop()?;
-        Some(graph.section(last.section).kind(last.node))
+        let place = locate(graph, path)?;
+        Some(graph.section(place.section).kind(place.node))
     };
     let is_step = kind_at(path).is_some_and(|kind| !kind.is_terminal());
     if !(is_step || (is_frame(path) && graph.may_contain(path))) {
@@ -165,9 +175,9 @@ fn unreached_row(
         let has_ended = row.status.has_ended();
         // `each[7]` does not exist in a map of five items. A loop's count is final only when it has
         // ended.
-        let is_counted =
+        let has_final_count =
             row.frame_count > 0 && (composite.is_map() || (composite.is_loop() && has_ended));
-        if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
+        if has_final_count && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
             return Ok(None);
         }
 
@@ -179,8 +189,8 @@ fn unreached_row(
             (NodeStatus::Waiting, "")
         };
 
-        let kind = match graph.resolve_path(path).and_then(|mut all| all.pop()) {
-            Some(last) => graph.step_kind(last.section, last.node),
+        let kind = match locate(graph, path) {
+            Some(place) => graph.step_kind(place.section, place.node),
             None => StepKind::Frame,
         };
         return Ok(Some(TimelineRow {
@@ -237,7 +247,7 @@ impl TaskStep<'_> {
         response.traced = complete_trace.is_some();
         response.command = shorten(self.command(), COMMAND_CHARS_MAX);
         response.sources = sources::of_task(self, &run_log.record, complete_trace)?;
-        response.environment = self.environment(&run_log.record)?;
+        response.environment = self.environment()?;
         response.cache = self.cache();
         if step.status == NodeStatus::Failed
             && let Some(attempt) = step.attempts.last()
@@ -269,9 +279,9 @@ impl TaskStep<'_> {
         }
     }
 
-    fn environment(&self, record: &RunRecord) -> Result<Option<v1::StepEnvironment>, Error> {
+    fn environment(&self) -> Result<Option<v1::StepEnvironment>, Error> {
         let mut environment = v1::StepEnvironment::default();
-        if let Some(host) = environments::of_step(self.blobs, record, &self.step)? {
+        if let Some(host) = environments::of_step(self.blobs, &self.step)? {
             let python = host.python.unwrap_or_default();
             environment.system = format!("{}, {}", host.os, host.architecture);
             environment.python = python.version;
@@ -319,7 +329,8 @@ impl TaskStep<'_> {
         })
     }
 
-    /// Reduces the log of a large run to this step, and the frames whose labels select its files.
+    /// Reduces the log of a large run to what is needed to list this step's inputs: the step, and
+    /// its frames in maps over files, whose labels tell which file the step got.
     fn with_relevant_entries(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
         let record = &run_log.record;
         let step = &self.step;

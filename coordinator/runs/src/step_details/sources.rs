@@ -20,14 +20,15 @@ use dagmar_storage::trace::{Observation, Trace, TracedPath};
 use dagmar_storage::tree::{ContentReader, Tree};
 
 use super::TaskStep;
-use crate::recorded_inputs::{self, CredentialPaths, if_available};
+use crate::recorded_inputs::{self, CredentialPaths, if_available, tree_or_empty};
 use crate::recorded_run::{without_dots, working_directory};
 use crate::retry::step_source::module_files;
 
 const SOURCES_MAX: usize = 5;
 const SOURCE_BYTES_MAX: u64 = 256 << 10;
-/// How many words of a command are looked up, and how many files are opened to find texts.
+/// How many words of a command, or directories of a search path, are looked up in the snapshot.
 const WORDS_MAX: usize = 2_000;
+/// How many files are opened. Binary files and credentials count, although they are not shown.
 const OPENED_FILES_MAX: usize = 20;
 
 /// `trace` must be complete.
@@ -45,12 +46,8 @@ pub(super) fn of_task(
     let Function::Process(command) = &task.function else {
         return Ok(Vec::new());
     };
-    let load = |root: Option<Digest>| {
-        let tree = root.map(|root| Tree::load_root(*blobs, root)).transpose();
-        if_available(tree).map(|tree| tree.flatten().unwrap_or_default())
-    };
-    let snapshot = load(recorded_inputs::snapshot(record, Some(step)))?;
-    let (paths, definition) = match command {
+    let snapshot = tree_or_empty(*blobs, recorded_inputs::snapshot(record, Some(step)))?;
+    let (paths, function_name) = match command {
         TaskCommand::Argv(argv) => (named_paths(task, argv.iter().map(String::as_str)), None),
         TaskCommand::Script { text, .. } => (named_paths(task, [text.as_str()]), None),
         TaskCommand::Python(function) => {
@@ -66,7 +63,7 @@ pub(super) fn of_task(
     };
 
     // A file that was edited after the snapshot is stored with the trace.
-    let edited = load(trace.and_then(|trace| trace.input_files))?;
+    let edited = tree_or_empty(*blobs, trace.and_then(|trace| trace.input_files))?;
     let credentials = CredentialPaths::of([*graph]);
     let edits = record.context.edits_of(step);
     let files = paths.iter().filter_map(|path| {
@@ -74,6 +71,8 @@ pub(super) fn of_task(
         let mut versions = [&snapshot, &edited]
             .into_iter()
             .filter_map(|tree| tree.get(path)?.content());
+        // Take the version that the step read. Without a trace, trust the snapshot unless the file
+        // was edited during the run.
         let content = versions.find(|content| match trace {
             Some(trace) => read_hash(trace, path) == Some(content.hash),
             None => !edits.iter().any(|edit| edit.is_code && edit.covers(path)),
@@ -89,7 +88,7 @@ pub(super) fn of_task(
             continue;
         }
 
-        let line = definition
+        let line = function_name
             .and_then(|name| definition_line(text.as_bytes(), name))
             .unwrap_or(0) as u32;
         let is_truncated = content.size > SOURCE_BYTES_MAX;
@@ -109,7 +108,8 @@ pub(super) fn of_task(
 /// The distinct words of a command, as paths in the project.
 fn named_paths<'a>(task: &Task, texts: impl IntoIterator<Item = &'a str>) -> Vec<PathBuf> {
     let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
-    // An argument of a program may be a path with spaces, or a script.
+    // Try each text as a whole, in case it is a path with spaces, and then word by word, in case it
+    // is a script.
     let words = texts
         .into_iter()
         .flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
@@ -157,7 +157,7 @@ fn module_path(
         })
 }
 
-/// The hash of the content that a step has read at a path.
+/// The hash of the content that a step has read at a path. A trace's inputs are sorted by path.
 fn read_hash(trace: &Trace, path: &Path) -> Option<Digest> {
     let path = TracedPath::new(path);
     let inputs = &trace.inputs[trace.inputs.partition_point(|input| input.path < path)..];

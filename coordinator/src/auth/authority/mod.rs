@@ -63,31 +63,36 @@ pub struct ServerIdentity {
 impl CertificateAuthority {
     /// Opens the CA in a data directory, creating it if necessary.
     pub fn open(data_dir: &Path) -> Result<CertificateAuthority, Error> {
-        let certificate = data_dir.join(CERTIFICATE_FILE);
-        let key = data_dir.join(KEY_FILE);
-        if !certificate.exists() {
+        let certificate_path = data_dir.join(CERTIFICATE_FILE);
+        let key_path = data_dir.join(KEY_FILE);
+        if !certificate_path.exists() {
             let to_error = |error: io::Error| Error::storage("lock", data_dir, &error);
             // Two coordinators that start concurrently must not mix their keys.
             let directory = File::open(data_dir).map_err(to_error)?;
             directory.lock().map_err(to_error)?;
-            if !certificate.exists() {
-                create_ca(&certificate, &key)?;
+            if !certificate_path.exists() {
+                create_ca(&certificate_path, &key_path)?;
             }
         }
 
-        // Freshly copied files could be empty after a power loss.
-        sync_all(&[certificate.clone(), key.clone(), data_dir.to_owned()])?;
+        // The files may just have been copied from another coordinator. Flush them, or a power loss
+        // could leave them empty.
+        sync_all(&[
+            certificate_path.clone(),
+            key_path.clone(),
+            data_dir.to_owned(),
+        ])?;
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))
         };
-        let pem = read(&certificate)?;
-        let key_pem = read(&key)?;
+        let pem = read(&certificate_path)?;
+        let key_pem = read(&key_path)?;
         let damaged = || {
             Error::new(
                 Code::Damaged,
                 "cannot read the cluster's certificate authority",
             )
-            .at(certificate.display().to_string())
+            .at(certificate_path.display().to_string())
             .with_help("restore authority.pem and authority.key from a backup")
         };
 
@@ -137,10 +142,10 @@ impl CertificateAuthority {
         holder: &MemberName,
         now: WallTime,
     ) -> Result<String, Error> {
-        let request = verify_signing_request(request)?;
+        let public_key = verify_signing_request(request)?;
         let certificate =
             certificate_params(holder, backdated(now), now.plus(CERTIFICATE_LIFETIME))?
-                .signed_by(&request, &self.issuer)
+                .signed_by(&public_key, &self.issuer)
                 .map_err(signing_error)?;
         Ok(certificate.pem())
     }
@@ -155,9 +160,9 @@ impl CertificateAuthority {
             name,
             id: None,
         };
-        let certificate =
+        let parameters =
             certificate_params(&member, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
-        let signed = certificate
+        let signed = parameters
             .signed_by(&key, &self.issuer)
             .map_err(signing_error)?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
@@ -184,7 +189,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Verifies a certificate signing request, and identifies its key.
+/// Verifies a certificate signing request, and returns the first 128 bits of its key's hash.
 pub(super) fn key_id(request: &[u8]) -> Result<KeyId, Error> {
     let Digest(hash) = Digest::of(verify_signing_request(request)?.der_bytes());
     Ok(KeyId(u128::from_be_bytes(std::array::from_fn(|index| {
@@ -192,7 +197,8 @@ pub(super) fn key_id(request: &[u8]) -> Result<KeyId, Error> {
     }))))
 }
 
-/// Creates the CA of a new cluster. The key is written before the certificate that needs it.
+/// Creates the CA of a new cluster. The certificate is written last, because `open` takes its
+/// existence to mean that the CA is complete.
 fn create_ca(certificate: &Path, key: &Path) -> Result<(), Error> {
     let key_pair = KeyPair::generate().map_err(signing_error)?;
     let name = names::AUTHORITY.to_owned();

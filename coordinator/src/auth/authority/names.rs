@@ -7,7 +7,7 @@ use dagmar_common::member::is_name;
 pub(super) const COORDINATOR: &str = "coordinator";
 /// The name in the CA certificate.
 pub(super) const AUTHORITY: &str = "authority";
-/// The lengths of the ids of members and tokens, and of workers.
+/// The ids of members and tokens have 16 hexadecimal digits, and those of workers have 32.
 const ID_DIGITS: [usize; 2] = [16, 32];
 
 /// Rejects an invalid or reserved name for a member.

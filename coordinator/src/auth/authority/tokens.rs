@@ -15,7 +15,7 @@ use crate::auth::credential::Credential;
 use crate::auth::hex;
 use crate::auth::signed_url::UrlSigner;
 
-/// The hash of the CA follows it.
+/// The full prefix of a join token is `dagmar1.HASH`, with the hash of the CA's certificate.
 const JOIN_TOKEN_PREFIX: &str = "dagmar1";
 
 pub struct TokenIssuer {
@@ -78,8 +78,14 @@ impl TokenIssuer {
             return None;
         }
 
-        let (claims, tag) = text.rsplit_once('.')?;
-        hmac::verify(&self.secret, claims.as_bytes(), &Digest::from_hex(tag)?.0).ok()?;
+        let (claims, signature) = text.rsplit_once('.')?;
+        hmac::verify(
+            &self.secret,
+            claims.as_bytes(),
+            &Digest::from_hex(signature)?.0,
+        )
+        .ok()?;
+        // Parse from the end, because the prefix of a join token contains a dot.
         let mut parts = claims.rsplit('.');
         let expires_at = WallTime(parts.next()?.parse().ok()?);
         Some(NewToken {

@@ -12,7 +12,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use url::{Host, Url};
 
-/// Leaves most of a member's name to the claim.
+/// The member name of a CI job is `CLAIM@PROVIDER`. A short provider name leaves room for the
+/// claim.
 const PROVIDER_NAME_BYTES_MAX: usize = 20;
 const USER_SESSION: Span = Span::from_secs(12 * 3_600);
 const JOB_SESSION: Span = Span::from_secs(3_600);
@@ -65,7 +66,8 @@ pub struct Binding {
 #[serde(try_from = "String")]
 pub struct Pattern(String);
 
-/// A URL whose traffic the network can neither read nor change.
+/// An `https://` URL, or an `http://` URL on loopback: the network can neither read nor change its
+/// traffic.
 #[derive(Clone, Deserialize)]
 #[serde(try_from = "String")]
 pub struct SecureUrl(Url);
@@ -134,7 +136,8 @@ impl ProviderTable {
             )));
         }
 
-        // Anybody can get a token for any audience from a public provider.
+        // A binding without conditions would admit everybody: a public provider, such as GitHub
+        // Actions, gives anybody a token for any audience.
         if self
             .bindings
             .iter()
@@ -146,7 +149,7 @@ impl ProviderTable {
         let base = self.issuer.trim_end_matches('/');
         let discovery_url = SecureUrl::try_from(format!("{base}/.well-known/openid-configuration"))
             .map_err(|reason| error(&format!("invalid `issuer`: {reason}")))?;
-        let (kind, name_claim, lifetime) = match (self.client_id, self.audience) {
+        let (kind, default_name_claim, default_lifetime) = match (self.client_id, self.audience) {
             (Some(id), None) => {
                 let scopes = self
                     .scopes
@@ -175,10 +178,13 @@ impl ProviderTable {
             issuer: self.issuer,
             discovery_url,
             kind,
-            name_claim: self.name_claim.unwrap_or_else(|| name_claim.to_owned()),
+            name_claim: self
+                .name_claim
+                .unwrap_or_else(|| default_name_claim.to_owned()),
             groups_claim: self.groups_claim.unwrap_or_else(|| "groups".to_owned()),
+            // A relative path starts in the directory of the `--sso` file.
             ca_file: self.ca_file.map(|file| path.with_file_name("").join(file)),
-            session_lifetime: self.session_lifetime.unwrap_or(lifetime),
+            session_lifetime: self.session_lifetime.unwrap_or(default_lifetime),
             bindings: self.bindings,
         })
     }

@@ -54,7 +54,9 @@ impl UserFlows<'_> {
 
     pub async fn start_device(&self) -> Result<v1::StartDeviceLoginResponse, Error> {
         let url = self
-            .endpoint("device", |metadata| &metadata.device_authorization_endpoint)
+            .endpoint("device", |discovery| {
+                &discovery.device_authorization_endpoint
+            })
             .await?;
         let device: DeviceAuthorization = self
             .post(url, &[("scope", &self.client.scope)])
@@ -74,13 +76,14 @@ impl UserFlows<'_> {
     }
 
     pub async fn poll_device(&self, device_code: &str) -> Result<LoginOutcome, Error> {
-        let pending = |slow_down| Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down }));
         let grant = [("grant_type", DEVICE_GRANT), ("device_code", device_code)];
         match self.redeem(&grant).await? {
             ProviderReply::Rejected(rejection) if rejection.error == "authorization_pending" => {
-                pending(false)
+                Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down: false }))
             }
-            ProviderReply::Rejected(rejection) if rejection.error == "slow_down" => pending(true),
+            ProviderReply::Rejected(rejection) if rejection.error == "slow_down" => {
+                Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down: true }))
+            }
             reply => self
                 .verify(&reply.into_result()?, None)
                 .await
@@ -88,10 +91,13 @@ impl UserFlows<'_> {
         }
     }
 
-    /// The provider checks the redirect URI against those that are registered for the client.
+    /// Returns the URL of the provider's sign-in page. The caller's redirect URI needs no check
+    /// here: the provider accepts only those that are registered for the client.
     pub async fn start_browser(&self, login: &v1::StartBrowserLoginRequest) -> Result<Url, Error> {
         let mut url = self
-            .endpoint("authorization", |metadata| &metadata.authorization_endpoint)
+            .endpoint("authorization", |discovery| {
+                &discovery.authorization_endpoint
+            })
             .await?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
@@ -119,11 +125,12 @@ impl UserFlows<'_> {
 
     async fn redeem(&self, grant: &[(&str, &str)]) -> Result<ProviderReply<Tokens>, Error> {
         let url = self
-            .endpoint("token", |metadata| &metadata.token_endpoint)
+            .endpoint("token", |discovery| &discovery.token_endpoint)
             .await?;
         self.post(url, grant).await
     }
 
+    /// Only the browser flow has a `nonce`.
     async fn verify(&self, tokens: &Tokens, nonce: Option<&str>) -> Result<SsoIdentity, Error> {
         let token = UnverifiedToken::parse(&tokens.id_token)?;
         self.provider.verify(&token, nonce, Instant::now()).await

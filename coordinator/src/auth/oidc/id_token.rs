@@ -94,11 +94,12 @@ impl<'a> UnverifiedToken<'a> {
         validation.leeway = CLOCK_SKEW_SECONDS;
         let verified = DecodingKey::from_jwk(key)
             .and_then(|key| jsonwebtoken::decode::<Claims>(self.text, &key, &validation));
-        let mut claims = verified.map_err(|error| explain(&error))?.claims;
+        let mut claims = verified.map_err(|error| verification_error(&error))?.claims;
         if nonce.is_some() && claims.text("nonce") != nonce {
             return Err(refused("it belongs to another sign-in"));
         }
 
+        // `azp`, the "authorized party", is the client that asked for the token.
         if let ProviderKind::Users(client) = &provider.kind
             && claims.text("azp").is_some_and(|party| party != client.id)
         {
@@ -138,7 +139,8 @@ impl Claims {
         let claimed = required(&provider.name_claim)?;
         let (name, subject) = match provider.kind {
             ProviderKind::Users(_) => (member_name(claimed, ""), required("sub")?),
-            // The jobs of one repository have a `sub` for each branch.
+            // The `sub` of a job differs for each branch. Jobs with the same name claim, such as
+            // the repository, must be one member, so that claim is their subject too.
             ProviderKind::Jobs { .. } => (
                 member_name(claimed, &format!("@{}", provider.name)),
                 claimed,
@@ -147,13 +149,13 @@ impl Claims {
 
         let grants = self.grants(provider);
         if grants == Grants::default() {
-            let telling_claim = match provider.kind {
+            let claim_to_report = match provider.kind {
                 ProviderKind::Users(_) => &provider.groups_claim,
                 ProviderKind::Jobs { .. } => "sub",
             };
             let message = format!("the account {name} has no role in this cluster");
             return Err(Error::new(Code::Forbidden, message)
-                .with_detail(self.describe(telling_claim))
+                .with_detail(self.describe(claim_to_report))
                 .with_help(format!(
                     "ask an admin to add a binding to providers.{}",
                     provider.name
@@ -223,16 +225,18 @@ fn scalar_text(value: &Json) -> Option<String> {
 /// A valid name that resembles the claim. Should two claims get the same one, it stays with the
 /// subject that signed in first.
 fn member_name(claim: &str, suffix: &str) -> String {
-    let name = claim.replace(|c: char| !is_name(c.encode_utf8(&mut [0; 4])), "-");
+    let is_forbidden = |c: char| !is_name(c.encode_utf8(&mut [0; 4]));
+    // The result is ASCII, so it can be truncated at any byte.
+    let name = claim.replace(is_forbidden, "-");
     if name.len() + suffix.len() <= NAME_BYTES_MAX {
         return name + suffix;
     }
     // Add a hash, so that long claims with a common prefix stay distinct when truncated.
-    let end = format!("-{:.8}{suffix}", Digest::of(claim.as_bytes()));
-    format!("{}{end}", &name[..NAME_BYTES_MAX - end.len()])
+    let ending = format!("-{:.8}{suffix}", Digest::of(claim.as_bytes()));
+    format!("{}{ending}", &name[..NAME_BYTES_MAX - ending.len()])
 }
 
-fn explain(error: &JwtError) -> Error {
+fn verification_error(error: &JwtError) -> Error {
     match error.kind() {
         ErrorKind::ExpiredSignature => refused("it has expired"),
         ErrorKind::ImmatureSignature => refused("it is not valid yet"),

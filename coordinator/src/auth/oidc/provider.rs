@@ -19,16 +19,19 @@ use super::id_token::{SsoIdentity, UnverifiedToken};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// How long a key stays trusted after the provider has withdrawn it.
+/// How long endpoints and keys are cached, and so how long a withdrawn key may stay trusted.
 pub const METADATA_LIFETIME: Duration = Duration::from_secs(600);
-/// Anybody can present tokens with unknown keys, and must not flood the provider through us.
+/// A token with an unknown key causes a refresh, and anybody can present one. This interval keeps
+/// such tokens from flooding the provider.
 pub const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 pub struct Provider {
     pub config: ProviderConfig,
     pub http: Client,
+    /// The result of the last successful refresh. It stays readable while another one runs.
     cached: Mutex<Option<Arc<Metadata>>>,
-    /// Locked during a refresh, so that concurrent callers share it.
+    /// The last refresh, even if it failed. Locked during a refresh, so that concurrent callers
+    /// wait and share its result.
     last_refresh: tokio::sync::Mutex<Option<Refresh>>,
 }
 

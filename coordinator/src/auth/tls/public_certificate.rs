@@ -9,40 +9,57 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-/// The contents of the certificate file and of the key file.
-type Contents = Result<[Vec<u8>; 2], Error>;
+struct Paths {
+    chain: PathBuf,
+    key: PathBuf,
+}
+
+/// The contents of the two files.
+#[derive(PartialEq)]
+struct Contents {
+    chain: Vec<u8>,
+    key: Vec<u8>,
+}
 
 pub struct PublicCertificate {
-    paths: [PathBuf; 2],
+    paths: Paths,
     loaded: Mutex<Loaded>,
 }
 
 struct Loaded {
     /// What was read last, valid or not, so that each change is parsed and logged once.
-    contents: Contents,
-    key: Arc<CertifiedKey>,
+    contents: Result<Contents, Error>,
+    last_valid: Arc<CertifiedKey>,
 }
 
 impl PublicCertificate {
     pub fn open(certificate: &Path, key: &Path) -> Result<PublicCertificate, Error> {
-        let paths = [certificate.to_owned(), key.to_owned()];
+        let paths = Paths {
+            chain: certificate.to_owned(),
+            key: key.to_owned(),
+        };
         let contents = read(&paths);
-        let key = parse(&paths, &contents)?;
+        let last_valid = parse(&paths, &contents)?;
         Ok(PublicCertificate {
             paths,
-            loaded: Mutex::new(Loaded { contents, key }),
+            loaded: Mutex::new(Loaded {
+                contents,
+                last_valid,
+            }),
         })
     }
 
-    /// The latest valid certificate. A renewal replaces two files, which do not match in between.
+    /// Reads the files again, and returns the latest valid certificate. A renewal replaces one file
+    /// after the other, so the previous certificate stays in use while they do not match.
     pub(super) fn current(&self) -> Arc<CertifiedKey> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let contents = read(&self.paths);
         if contents != loaded.contents {
             match parse(&self.paths, &contents) {
-                Ok(key) => {
-                    tracing::info!(file = %self.paths[0].display(), "reloaded the TLS certificate");
-                    loaded.key = key;
+                Ok(renewed) => {
+                    let file = self.paths.chain.display();
+                    tracing::info!(%file, "reloaded the TLS certificate");
+                    loaded.last_valid = renewed;
                 }
                 Err(error) => {
                     tracing::warn!("{}\nkeeping the previous certificate", error.report());
@@ -50,18 +67,22 @@ impl PublicCertificate {
             }
             loaded.contents = contents;
         }
-        loaded.key.clone()
+        loaded.last_valid.clone()
     }
 }
 
-fn read([certificate, key]: &[PathBuf; 2]) -> Contents {
+fn read(paths: &Paths) -> Result<Contents, Error> {
     let read = |path: &Path| std::fs::read(path).map_err(|e| Error::storage("read", path, &e));
-    Ok([read(certificate)?, read(key)?])
+    Ok(Contents {
+        chain: read(&paths.chain)?,
+        key: read(&paths.key)?,
+    })
 }
 
-fn parse(paths: &[PathBuf; 2], contents: &Contents) -> Result<Arc<CertifiedKey>, Error> {
-    let [chain, key] = contents.as_ref().map_err(Error::clone)?;
-    let [chain_path, key_path] = paths.each_ref().map(|path| path.display());
+fn parse(paths: &Paths, contents: &Result<Contents, Error>) -> Result<Arc<CertifiedKey>, Error> {
+    let Contents { chain, key } = contents.as_ref().map_err(Error::clone)?;
+    let chain_path = paths.chain.display();
+    let key_path = paths.key.display();
     let invalid = |message: String| {
         Error::new(Code::Usage, message)
             .with_help("--tls-cert takes a certificate chain, and --tls-key its unencrypted key")

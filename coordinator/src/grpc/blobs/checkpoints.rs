@@ -37,13 +37,15 @@ impl BlobGrpc {
             );
             return Err(to_status(&error));
         }
+        // An empty digest clears the step's checkpoint.
         let root = if request.digest.is_empty() {
             None
         } else {
             Some(parse_digest(&request.digest)?)
         };
 
-        // The state comes first: without its flag, the next attempt would not look for the marker.
+        // The next attempt looks for a marker only if the replicated state says that the step has a
+        // checkpoint. So record that first, in case this coordinator dies between the two writes.
         if root.is_some()
             && !step.has_checkpoint
             && let Some(driver) = &self.driver

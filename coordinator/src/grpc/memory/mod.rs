@@ -26,18 +26,21 @@ pub(crate) const REQUEST_MEMORY_DEFAULT: u64 = 800_000_000;
 /// With less, the largest message of an honest worker might be refused.
 pub(crate) const REQUEST_MEMORY_MIN: u64 = 400_000_000;
 
+// Reservations up to these sizes always succeed, so that ordinary calls never wait.
 const UNCOUNTED_BUFFER_BYTES: usize = 4 << 10;
 const UNCOUNTED_WORK_BYTES: usize = 64 << 10;
 
 /// The memory for the calls of one coordinator.
 pub struct RequestMemory {
     shared: Budgets,
-    /// Nobody else can take from these, so that no load stops replication.
+    /// Reserved for calls from other coordinators, so that clients cannot starve replication.
     peers: Budgets,
 }
 
 struct Budgets {
+    /// For the received bytes of incomplete messages.
     buffers: Arc<MemoryBudget>,
+    /// For decoded messages, the data that their handlers load, and the responses.
     work: Arc<MemoryBudget>,
 }
 
@@ -79,16 +82,19 @@ impl RequestMemory {
             buffers: Reservation::new(&budgets.buffers, account.clone()),
             work: Reservation::new(&budgets.work, account),
             message_bytes_max,
+            // The only methods that may idle are the two streams that a worker always keeps open.
             is_permanent: rule.is_some_and(|rule| rule.may_idle),
         })
     }
 }
 
+/// The holder and the group against whose limits the memory of a call counts.
 fn account(caller: &Caller, rule: Option<&MethodRule>, request: &Extensions) -> Account {
     let requested = request.get::<Namespace>().cloned().unwrap_or_default();
     let is_namespaced = rule.is_some_and(|rule| rule.scope == Scope::Namespace);
     let machine_account = |name, fleet| {
-        // The files of a step count against its namespace, so that they cannot displace the leases.
+        // A worker transfers the files of steps with namespaced methods. Those calls count against
+        // the namespace, so that they cannot take the memory that its fleet needs for leases.
         let group = if is_namespaced {
             Group::Namespace(requested.clone())
         } else {
@@ -110,12 +116,14 @@ fn account(caller: &Caller, rule: Option<&MethodRule>, request: &Extensions) -> 
                 group: Group::Anonymous,
             }
         }
+        // The local token has neither a name nor a fleet.
         Caller::Local => machine_account(None, None),
         Caller::Member(member) if member.role == Role::Worker => {
             machine_account(Some(member.name.clone()), member.id)
         }
         Caller::Member(member) => {
-            // Some methods ignore the header, which must not make another namespace pay.
+            // Cluster-wide methods do not check the namespace header, so it may name a namespace
+            // that the caller cannot access. Charge one of the caller's own namespaces instead.
             let own = member.grants.namespaces.keys().next();
             let namespace = match own {
                 Some(own) if !caller.reaches(&requested) => own.clone(),
@@ -130,7 +138,8 @@ fn account(caller: &Caller, rule: Option<&MethodRule>, request: &Extensions) -> 
     }
 }
 
-/// The web UI of a local user has no auth middleware. Each of its calls has a budget of its own.
+/// The allowance that the auth middleware has attached to a request. The web UI of a local user has
+/// no such middleware, so each of its calls gets a budget of its own.
 pub(crate) fn allowance_of(request: &Extensions) -> Allowance {
     request
         .get()

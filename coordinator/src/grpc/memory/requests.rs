@@ -24,6 +24,8 @@ use crate::allowance::{Allowance, busy_error};
 
 /// The flag for compression and the length, which precede a gRPC message.
 const HEADER_BYTES: usize = 5;
+/// The value of that flag for a message without compression.
+const UNCOMPRESSED: u8 = 0;
 /// What HTTP/2 accepts for a stream that nobody reads.
 const STREAM_WINDOW_BYTES: usize = 1 << 20;
 /// Larger messages are scanned on a blocking thread, where they delay no heartbeats.
@@ -102,7 +104,8 @@ struct BodyReader {
     /// The rest of the last frame.
     unread: Bytes,
     allowance: Allowance,
-    /// The decoder of a stream keeps a buffer of the size of its largest message.
+    /// The bytes that stay reserved between the messages of a stream, because tonic's decoder keeps
+    /// a buffer of the size of the largest message so far.
     retained_bytes: usize,
 }
 
@@ -136,7 +139,7 @@ impl BodyReader {
             if needed > buffer.capacity() {
                 // Grow by hand, so that the memory is counted before it is allocated.
                 let capacity = (2 * buffer.capacity()).clamp(needed, length);
-                self.count(capacity)?;
+                self.reserve_buffer(capacity)?;
                 buffer.reserve_exact(capacity - buffer.len());
             }
             buffer.extend_from_slice(&part);
@@ -144,7 +147,8 @@ impl BodyReader {
         Ok(())
     }
 
-    fn count(&self, bytes: usize) -> Result<(), Error> {
+    /// Grows the reservation for buffers to cover `bytes` in addition to the retained bytes.
+    fn reserve_buffer(&self, bytes: usize) -> Result<(), Error> {
         let has_room = self
             .allowance
             .buffers()
@@ -173,6 +177,7 @@ struct Messages {
     reader: BodyReader,
     request_type: RequestType,
     is_first: bool,
+    /// Tells [`admit_messages`] why a message was refused.
     refusal: Arc<OnceLock<Error>>,
 }
 
@@ -187,12 +192,13 @@ impl Messages {
         }
     }
 
-    /// The next message with its header.
+    /// The next message with its header, once the memory to decode it is reserved.
     async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {
         let allowance = self.reader.allowance.clone();
         let request_type = self.request_type;
         if request_type.is_streamed {
-            // A handler asks for a message when it is done with the previous one.
+            // Release the memory of the previous message. The handler is done with that message,
+            // since it asks for the next one.
             allowance.release();
         }
         let Some(framed) = self.receive().await? else {
@@ -210,11 +216,13 @@ impl Messages {
         if !allowance.try_grow_to(footprint) {
             // While this call waits, the client can keep sending until the stream's window is full.
             if request_type.is_streamed {
-                self.reader.count(framed.len() + STREAM_WINDOW_BYTES)?;
+                self.reader
+                    .reserve_buffer(framed.len() + STREAM_WINDOW_BYTES)?;
             }
             allowance.hold(footprint).await?;
         }
 
+        // A permanent stream would never release retained bytes, so they are not counted for it.
         if request_type.is_streamed && !allowance.is_permanent() {
             self.reader.retained_bytes = self.reader.retained_bytes.max(framed.len());
         }
@@ -222,6 +230,7 @@ impl Messages {
         Ok(Some(framed))
     }
 
+    /// Reads the bytes of the next message with its header. None at the end of the body.
     async fn receive(&mut self) -> Result<Option<Bytes>, ReadError> {
         let invalid = |message: &str| ReadError::Refused(Error::new(Code::Usage, message));
         let mut framed = Vec::new();
@@ -231,8 +240,8 @@ impl Messages {
             _ if !self.is_first && !self.request_type.is_streamed => {
                 return Err(invalid("the method takes only one message"));
             }
-            [0, a, b, c, d] => u32::from_be_bytes([a, b, c, d]) as usize,
-            [0, ..] => return Err(invalid("the request is incomplete")),
+            [UNCOMPRESSED, a, b, c, d] => u32::from_be_bytes([a, b, c, d]) as usize,
+            [UNCOMPRESSED, ..] => return Err(invalid("the request is incomplete")),
             _ => return Err(invalid("the request is not an uncompressed gRPC message")),
         };
 
@@ -251,12 +260,12 @@ impl Messages {
 
 async fn scan<T: Send + 'static>(
     bytes: Bytes,
-    scan: impl FnOnce(&[u8]) -> T + Send + 'static,
+    measure: impl FnOnce(&[u8]) -> T + Send + 'static,
 ) -> Result<T, Error> {
     if bytes.len() <= INLINE_SCAN_BYTES_MAX {
-        return Ok(scan(&bytes));
+        return Ok(measure(&bytes));
     }
-    let scanned = tokio::task::spawn_blocking(move || scan(&bytes)).await;
+    let scanned = tokio::task::spawn_blocking(move || measure(&bytes)).await;
     scanned.map_err(|_| Error::new(Code::Internal, "the scan of the request panicked"))
 }
 

@@ -15,7 +15,8 @@ use crate::allowance::Allowance;
 use crate::grpc::handlers::is_grpc;
 use crate::grpc::watchdog::last_frame;
 
-/// Each HTTP frame counts twice: its source message or the next one is in memory too.
+/// Each HTTP frame counts twice, because a message of a similar size is in memory beside it: either
+/// the message from which it was encoded, or the next message of the stream.
 const FRAME_COPIES: usize = 2;
 
 /// The middleware that keeps a call's allowance while its handler runs, and then with its response.

@@ -28,7 +28,8 @@ pub struct Instruments {
     /// The last leader that this member knew, with its term.
     last_leader: Option<(ReplicaId, Term)>,
     has_leader: bool,
-    /// The last entry of each write of this leader that is not applied yet, and when it started.
+    /// This leader's writes whose entries are not applied yet, oldest first: the index of the
+    /// write's last entry, and the time at which the write started.
     proposed: VecDeque<(LogIndex, Instant)>,
     term: Gauge,
     applied_index: Gauge,
@@ -72,13 +73,14 @@ impl Default for Instruments {
 }
 
 impl Instruments {
+    /// Starts timing the commit of the entries that are new in a leader's write, if there are any.
     pub fn on_write_started(&mut self, member: &DriverMember) {
         let last = member.status().last;
-        let known = self
+        let last_timed = self
             .proposed
             .back()
             .map_or(member.applied_index(), |(index, _)| *index);
-        if member.is_leader() && last > known {
+        if member.is_leader() && last > last_timed {
             self.proposed.push_back((last, Instant::now()));
         }
     }
@@ -91,10 +93,10 @@ impl Instruments {
         }
 
         // Each wait counts once: not on followers, and not when the log is replayed.
-        let is_own = member.is_leader() && entry.term == member.role_state().term;
+        let is_own_entry = member.is_leader() && entry.term == member.role_state().term;
         self.queue_clock
             .on_applied(member.state(), member.effects(), clock::wall(), |wait| {
-                if is_own {
+                if is_own_entry {
                     self.queue_wait_seconds.record(wait.as_std());
                 }
             });

@@ -16,7 +16,6 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
-use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::command::LogPosition;
 use dagmar_coordinator_core::effect::{Effect, Reply};
 use dagmar_daemon::clock;
@@ -62,7 +61,7 @@ pub enum DriverError {
 }
 
 /// The parts that a driver owns.
-pub struct DriverParts<L> {
+pub struct DriverParts<T> {
     pub member: DriverMember,
     pub access: PublishedAccess,
     pub disk: DiskThread,
@@ -72,13 +71,13 @@ pub struct DriverParts<L> {
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,
-    pub transport: L,
+    pub transport: T,
     /// The other coordinators; None if this one is alone.
     pub peers: Option<Peers>,
 }
 
-pub struct Driver<L> {
-    parts: DriverParts<L>,
+pub struct Driver<T> {
+    parts: DriverParts<T>,
     watchers: Watchers,
     counters: EndCounters,
     instruments: Instruments,
@@ -87,8 +86,8 @@ pub struct Driver<L> {
     is_stopping: bool,
 }
 
-impl<L: WorkerTransport> Driver<L> {
-    pub fn new(parts: DriverParts<L>, inputs: Receiver<DriverInput>) -> Self {
+impl<T: WorkerTransport> Driver<T> {
+    pub fn new(parts: DriverParts<T>, inputs: Receiver<DriverInput>) -> Self {
         Driver {
             parts,
             watchers: Watchers::default(),
@@ -100,8 +99,7 @@ impl<L: WorkerTransport> Driver<L> {
         }
     }
 
-    /// Runs until the driver is stopped or something breaks. Campaigns at once: a single replica
-    /// has nobody to wait for, and others refuse while they have a leader.
+    /// Runs until the driver is stopped or something breaks.
     pub fn run(mut self) -> Result<(), DriverError> {
         self.parts.access.update(self.parts.member.state());
         let result = self.serve();
@@ -122,8 +120,8 @@ impl<L: WorkerTransport> Driver<L> {
     }
 
     fn serve(&mut self) -> Result<(), DriverError> {
-        // Reads and watchers do not create a log: if the process died between its first two writes,
-        // a log without a run would be left.
+        // The election writes to the log. For a local run, delay it until the submission has
+        // arrived, so that one write holds both and a crash cannot leave a log without a run.
         while self.parts.waits_for_first_command
             && !self.parts.member.has_proposals()
             && !self.is_stopping
@@ -136,7 +134,8 @@ impl<L: WorkerTransport> Driver<L> {
 
         self.drain_inputs()?;
         let member = &mut self.parts.member;
-        // A new member without a vote would elect itself.
+        // Campaign at once: a single replica has nobody to wait for, and peers refuse while they
+        // have a leader. A new member that is not a voter yet must not, or it would elect itself.
         if member.membership().voters.contains(&member.id()) {
             member.campaign();
         }
@@ -182,7 +181,12 @@ impl<L: WorkerTransport> Driver<L> {
 
     /// Blocks for one input, then takes all that have arrived, so that they share the next entry.
     fn wait(&mut self) -> Result<(), DriverError> {
-        let timeout = self.next_timeout();
+        let mut timeout = self.time_until_wakeup();
+        let is_a_watcher_behind = self.watchers.send_resets();
+        if is_a_watcher_behind {
+            timeout = timeout.min(RESET_RETRY_INTERVAL);
+        }
+
         match self.inputs.recv_timeout(timeout) {
             Ok(input) => self.handle_input(input)?,
             Err(RecvTimeoutError::Timeout) => {}
@@ -198,17 +202,12 @@ impl<L: WorkerTransport> Driver<L> {
         Ok(())
     }
 
-    fn next_timeout(&mut self) -> Duration {
+    fn time_until_wakeup(&mut self) -> Duration {
         let now = clock::boot();
-        let transport = self.parts.transport.next_wakeup();
-        let member = self.parts.member.next_wakeup(now);
-        let deadline = transport.into_iter().fold(member, BootTime::min);
-        let timeout = Duration::from_micros(deadline.0.saturating_sub(now.0));
-        if self.watchers.send_resets() {
-            timeout.min(RESET_RETRY_INTERVAL)
-        } else {
-            timeout
-        }
+        let transport_wakeup = self.parts.transport.next_wakeup();
+        let member_wakeup = self.parts.member.next_wakeup(now);
+        let deadline = transport_wakeup.map_or(member_wakeup, |wakeup| wakeup.min(member_wakeup));
+        Duration::from_micros(deadline.0.saturating_sub(now.0))
     }
 
     fn handle_input(&mut self, input: DriverInput) -> Result<(), DriverError> {
@@ -349,7 +348,8 @@ impl<L: WorkerTransport> Driver<L> {
 
         self.instruments.on_applied(member, position);
         let role_state = member.role_state();
-        // While a new leader applies older entries, it may see alerts that were delivered since.
+        // Alerts wait for an entry of the current term. While a new leader applies older
+        // entries, its outbox may still hold alerts that a later entry marks as delivered.
         if role_state.role == RaftRole::Leader && role_state.term == position.term {
             alerts.on_applied(role_state.term, member.state().alerts());
         }
@@ -404,7 +404,7 @@ fn handle_peer_input(member: &mut DriverMember, input: PeerInput) {
             member.on_peer_snapshot(from, &raft_message, meta, state);
         }
         PeerInput::Unreachable(peer) => member.report_unreachable(peer),
-        PeerInput::SnapshotSent(peer, is_durable) => member.report_snapshot(peer, is_durable),
+        PeerInput::SnapshotSent { peer, is_durable } => member.report_snapshot(peer, is_durable),
         PeerInput::Change(change, reply_sender) => {
             // The client may have gone away.
             let _ = reply_sender.send(member.change_membership(change));

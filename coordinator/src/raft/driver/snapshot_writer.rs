@@ -52,6 +52,7 @@ impl SnapshotWriter {
         }
     }
 
+    /// Takes the store back for the next snapshot. Returns the saved one and its size in bytes.
     pub fn finish(&mut self, saved: SavedSnapshot) -> (SnapshotMeta, u64) {
         let SavedSnapshot { meta, bytes, store } = saved;
         self.store = Some(store);
@@ -81,9 +82,9 @@ fn write_chunks(
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let send = |chunk| sender.send(chunk).map_err(io::Error::other);
-            let packed = pack(&mut |chunk| send(Some(chunk.to_vec())));
+            let result = pack(&mut |chunk| send(Some(chunk.to_vec())));
             // Packing fails only when writing has failed, and that error is returned below.
-            let _ = packed.and_then(|_| send(None));
+            let _ = result.and_then(|_| send(None));
         });
 
         // The receiver must be dropped before the scope waits for the packing thread, which would

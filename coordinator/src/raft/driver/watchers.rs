@@ -29,16 +29,15 @@ struct Watcher {
     events: Sender<WatchItem>,
     /// Dropped events that the watcher does not know of yet.
     dropped: u64,
+    /// Has no strong references once the client has dropped its `Subscription`.
     alive: Weak<()>,
+    /// False once an attempt to send has found the client gone.
+    is_connected: bool,
 }
 
 impl Watchers {
     pub fn add(&mut self, filter: WatchFilter, events: Sender<WatchItem>, alive: Weak<()>) {
-        // Otherwise a client that watches an idle run again and again would fill the memory.
-        self.by_run.retain(|_, watchers| {
-            watchers.retain(|watcher| watcher.alive.strong_count() > 0);
-            !watchers.is_empty()
-        });
+        self.remove_abandoned();
         let watchers = match filter {
             WatchFilter::Run(run) => self.by_run.entry(run).or_default(),
             WatchFilter::Lifecycle => &mut self.lifecycle,
@@ -49,7 +48,17 @@ impl Watchers {
             events,
             dropped: 0,
             alive,
+            is_connected: true,
         });
+    }
+
+    /// Removes the watchers of single runs whose clients are gone. Sending an event would detect
+    /// them too, but an idle run has no events, so its watchers would pile up.
+    fn remove_abandoned(&mut self) {
+        for watchers in self.by_run.values_mut() {
+            watchers.retain(|watcher| watcher.alive.strong_count() > 0);
+        }
+        self.by_run.retain(|_, watchers| !watchers.is_empty());
     }
 
     pub fn publish(&mut self, event: &RunEvent) {
@@ -88,7 +97,12 @@ impl Watchers {
         if std::mem::take(&mut self.is_lagging) {
             let others = [&mut self.lifecycle, &mut self.all_events];
             for watchers in self.by_run.values_mut().chain(others) {
-                watchers.retain_mut(|watcher| watcher.dropped == 0 || watcher.send_reset());
+                for watcher in watchers.iter_mut() {
+                    if watcher.dropped > 0 {
+                        watcher.send_reset();
+                    }
+                }
+                watchers.retain(|watcher| watcher.is_connected);
                 self.is_lagging |= watchers.iter().any(|watcher| watcher.dropped > 0);
             }
         }
@@ -99,37 +113,37 @@ impl Watchers {
 /// Sends an event to all watchers, drops disconnected ones, and returns whether any is behind.
 fn broadcast(watchers: &mut Vec<Watcher>, event: &RunEvent) -> bool {
     let mut is_lagging = false;
-    watchers.retain_mut(|watcher| {
-        let is_connected = watcher.send(event);
+    for watcher in watchers.iter_mut() {
+        watcher.send(event);
         is_lagging |= watcher.dropped > 0;
-        is_connected
-    });
+    }
+    watchers.retain(|watcher| watcher.is_connected);
     is_lagging
 }
 
 impl Watcher {
-    /// False once the watcher has gone away.
-    fn send(&mut self, event: &RunEvent) -> bool {
+    fn send(&mut self, event: &RunEvent) {
         // Keep dropping until the reset is sent, so that no event overtakes the notice of the gap.
-        if self.dropped > 0 {
+        if self.dropped > 0 || !self.try_send(WatchItem::Event(event.clone())) {
             self.dropped += 1;
-            return true;
         }
-        self.try_send(WatchItem::Event(event.clone()), 1)
     }
 
-    fn send_reset(&mut self) -> bool {
-        let missed = std::mem::take(&mut self.dropped);
-        self.try_send(WatchItem::Reset { missed }, missed)
+    fn send_reset(&mut self) {
+        let missed = self.dropped;
+        if self.try_send(WatchItem::Reset { missed }) {
+            self.dropped = 0;
+        }
     }
 
-    /// Sends without blocking. If the channel is full, counts `missed` events as dropped.
-    fn try_send(&mut self, item: WatchItem, missed: u64) -> bool {
-        if self.events.len() < WATCHER_BACKLOG_MAX {
-            return self.events.send(item).is_ok();
+    /// Sends without blocking, and updates `is_connected`. Returns false if the queue is full.
+    fn try_send(&mut self, item: WatchItem) -> bool {
+        if self.events.len() >= WATCHER_BACKLOG_MAX {
+            self.is_connected = self.alive.strong_count() > 0;
+            return false;
         }
-        self.dropped = missed;
-        self.alive.strong_count() > 0
+        self.is_connected = self.events.send(item).is_ok();
+        true
     }
 }
 

@@ -86,12 +86,10 @@ impl JoiningMember {
     pub fn wait_for_cluster(self) -> Result<Option<OpenLog>, OpenError> {
         let local_id = self.roster.local_id();
 
-        let mut logged = String::new();
-        let mut last = String::new();
-        let mut since = Instant::now();
+        let mut wait_logger = WaitLogger::new();
         while !self.is_stopping.load(Ordering::Relaxed) {
             let step = next_step(
-                &self.roster.handshake(),
+                &self.roster.local_handshake(),
                 &self.addresses,
                 &self.roster.handshakes(),
             );
@@ -116,13 +114,7 @@ impl JoiningMember {
                 BootstrapStep::Wait(reason) => reason,
             };
 
-            if reason != last {
-                last = reason;
-                since = Instant::now();
-            } else if last != logged && since.elapsed() > LOG_DELAY {
-                tracing::info!("{last}");
-                logged.clone_from(&last);
-            }
+            wait_logger.observe(reason);
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(None)
@@ -156,60 +148,96 @@ impl JoiningMember {
     }
 }
 
-/// Decides from the responses of all addresses. Only the first in the list bootstraps, so that
-/// there are never two clusters.
+/// Logs a reason for waiting once, after it has stayed the same for [`LOG_DELAY`].
+struct WaitLogger {
+    reason: String,
+    since: Instant,
+    last_logged: String,
+}
+
+impl WaitLogger {
+    fn new() -> WaitLogger {
+        WaitLogger {
+            reason: String::new(),
+            since: Instant::now(),
+            last_logged: String::new(),
+        }
+    }
+
+    fn observe(&mut self, reason: String) {
+        if reason != self.reason {
+            self.reason = reason;
+            self.since = Instant::now();
+        } else if reason != self.last_logged && self.since.elapsed() > LOG_DELAY {
+            tracing::info!("{reason}");
+            self.last_logged = reason;
+        }
+    }
+}
+
 fn next_step(
     local: &PeerHandshake,
     addresses: &[Address],
     handshakes: &[(Address, Result<PeerHandshake, HandshakeError>)],
 ) -> BootstrapStep {
-    let responses = handshakes
+    let responses: Vec<(&Address, &PeerHandshake)> = handshakes
         .iter()
-        .filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
-    let clustered = responses
-        .clone()
-        .filter_map(|(address, reply)| Some((address, reply, reply.cluster?)));
-    for (_, handshake, cluster) in clustered.clone() {
-        if handshake
-            .members
-            .iter()
-            .any(|(replica, _)| *replica == local.replica)
+        .filter_map(|(address, response)| Some((address, response.as_ref().ok()?)))
+        .collect();
+    step_to_join(local, &responses)
+        .unwrap_or_else(|| step_to_bootstrap(local, addresses, handshakes))
+}
+
+/// The next step into an existing cluster. None if no coordinator that responded has one.
+fn step_to_join(
+    local: &PeerHandshake,
+    responses: &[(&Address, &PeerHandshake)],
+) -> Option<BootstrapStep> {
+    for (_, peer) in responses {
+        if let Some(cluster) = peer.cluster
+            && peer.lists_member(local.replica)
         {
-            return BootstrapStep::Join(cluster);
+            return Some(BootstrapStep::Join(cluster));
         }
     }
 
-    // A process finds its own address by getting its own random id back in a handshake.
+    // A process finds its own address by getting its own random id back in a handshake. If no
+    // listed address leads here, the others could not reach this member.
     let is_listed = responses
-        .clone()
-        .any(|(_, handshake)| handshake.instance_id == local.instance_id);
-    if let Some((address, ..)) = clustered
-        .clone()
-        .find(|(_, handshake, _)| !handshake.members.is_empty())
-    {
-        // If no listed address leads here, the others could not reach this member.
-        return if is_listed {
-            BootstrapStep::RequestAdmission(address.clone())
-        } else {
-            BootstrapStep::Wait(NOT_LISTED.to_owned())
-        };
+        .iter()
+        .any(|(_, peer)| peer.instance_id == local.instance_id);
+    for &(address, peer) in responses {
+        if peer.cluster.is_some() && !peer.members.is_empty() {
+            return Some(if is_listed {
+                BootstrapStep::RequestAdmission(address.clone())
+            } else {
+                BootstrapStep::Wait(NOT_LISTED.to_owned())
+            });
+        }
     }
 
-    // A member that has just joined knows nobody yet.
-    if let Some((address, ..)) = clustered.clone().next() {
-        return BootstrapStep::Wait(format!(
-            "waiting for {address} to finish joining its cluster"
-        ));
-    }
+    // A peer that has a cluster but knows no members has only just joined it.
+    let (address, _) = responses.iter().find(|(_, peer)| peer.cluster.is_some())?;
+    Some(BootstrapStep::Wait(format!(
+        "waiting for {address} to finish joining its cluster"
+    )))
+}
 
-    let mut replicas = Vec::new();
+/// The next step to a new cluster. All addresses must have responded, and only the first of them
+/// bootstraps, so that there are never two clusters.
+fn step_to_bootstrap(
+    local: &PeerHandshake,
+    addresses: &[Address],
+    handshakes: &[(Address, Result<PeerHandshake, HandshakeError>)],
+) -> BootstrapStep {
+    let mut founders = Vec::new();
     for address in addresses {
         let response = handshakes
             .iter()
             .find(|(source, _)| source == address)
             .map(|(_, reply)| reply);
         match response {
-            Some(Ok(handshake)) => replicas.push((handshake.instance_id, handshake.replica)),
+            Some(Ok(handshake)) => founders.push(handshake),
             Some(Err(reason)) => {
                 return BootstrapStep::Wait(format!("waiting for {address}: {reason}"));
             }
@@ -217,11 +245,11 @@ fn next_step(
         }
     }
 
-    let local_position = replicas
+    let local_position = founders
         .iter()
-        .position(|(process, _)| *process == local.instance_id);
+        .position(|founder| founder.instance_id == local.instance_id);
     let first = &addresses[0];
-    let voters = replicas.iter().map(|(_, replica)| *replica);
+    let voters = founders.iter().map(|founder| founder.replica);
     match local_position {
         Some(0) => BootstrapStep::Bootstrap(voters.collect()),
         Some(_) => BootstrapStep::Wait(format!("waiting for {first} to bootstrap the cluster")),

@@ -26,7 +26,8 @@ const MEMBERS_FILE: &str = "members";
 
 /// Maintains the membership for as long as the driver lives.
 pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_dir: PathBuf) {
-    let mut is_current = false;
+    // Whether the state has reached this binary's rule level. Once it has, it is not read again.
+    let mut is_state_upgraded = false;
     let path = log_dir.with_file_name(MEMBERS_FILE);
     let mut saved = load_addresses(&path);
     roster.restore_addresses(saved.clone());
@@ -56,31 +57,24 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         if let Some((next, reason)) = better_leader(&members) {
             let to = next.address.as_ref().map(tracing::field::display);
             tracing::warn!(to, "transferring leadership: {reason}");
-            // A stopped driver has no leadership to transfer.
-            let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
+            transfer_leadership(&driver, next);
             continue;
         }
 
         // The rule level is the version of the state machine's rules. A new leader raises it, so
         // force a change of leader once all members support the new level.
         let levels = roster.levels();
-        if !is_current {
-            is_current = is_at_level(levels.own, &driver).await;
+        if !is_state_upgraded {
+            is_state_upgraded = is_at_level(levels.own, &driver).await;
         }
-        if !is_current && levels.common == levels.own {
-            let next = members
-                .iter()
-                .find(|member| !member.is_leader && member.is_voter && member.is_reachable);
-            if let Some(next) = next {
-                tracing::info!(
-                    "all coordinators are upgraded; the next leader will use the new rules"
-                );
-                let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
-                continue;
-            }
+        let can_upgrade = !is_state_upgraded && levels.common == levels.own;
+        if can_upgrade && let Some(next) = reachable_follower(&members) {
+            tracing::info!("all coordinators are upgraded; the next leader will use the new rules");
+            transfer_leadership(&driver, next);
+            continue;
         }
 
-        // Whatever remains is retried in the next iteration.
+        // Raft accepts one change at a time. A refused one is tried again in the next iteration.
         for change in pending_changes(&members) {
             match Peers::change_membership(&driver, change).await {
                 Some(Ok(())) => tracing::info!(?change, "changing membership"),
@@ -91,6 +85,17 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
             }
         }
     }
+}
+
+fn transfer_leadership(driver: &DriverHandle, to: &MemberStatus) {
+    // A stopped driver has no leadership to transfer.
+    let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(to.replica)));
+}
+
+fn reachable_follower(members: &[MemberStatus]) -> Option<&MemberStatus> {
+    members
+        .iter()
+        .find(|member| !member.is_leader && member.is_voter && member.is_reachable)
 }
 
 /// Loads the members' addresses. An unreadable file counts as empty, since members also exchange
@@ -113,7 +118,7 @@ fn parse_address_line(line: &str) -> Option<(ReplicaId, Address)> {
 }
 
 /// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
-/// a member whose disk is gone.
+/// a member whose disk is gone. Returns whether the file was written.
 fn save_addresses(path: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
     let lines = addresses
         .iter()
@@ -145,6 +150,7 @@ fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
     Some((members.iter().find(can_lead)?, reason))
 }
 
+/// Why this member could not accept runs as the leader.
 fn impairment(member: &MemberStatus) -> Option<&str> {
     if member.report.is_disk_low {
         return Some("the disk is nearly full");

@@ -51,8 +51,11 @@ pub enum PeerInput {
     Message(ReplicaId, Bytes),
     Snapshot(Box<ReceivedSnapshot>),
     Unreachable(ReplicaId),
-    /// Whether the snapshot is durable at its receiver.
-    SnapshotSent(ReplicaId, bool),
+    /// The transfer of a snapshot has ended, successfully or not.
+    SnapshotSent {
+        peer: ReplicaId,
+        is_durable: bool,
+    },
     /// A change of the membership, and the channel for its result.
     Change(
         MembershipChange,
@@ -88,6 +91,7 @@ pub struct Peers {
     pub log_dir: PathBuf,
     pub cluster: ClusterId,
     streams: BTreeMap<ReplicaId, mpsc::Sender<Bytes>>,
+    /// The last role and membership passed to the roster.
     published: Option<(RoleState, Membership)>,
     /// The last checksum passed to the roster.
     last_checksum: Option<StateHash>,
@@ -142,25 +146,8 @@ impl Peers {
             snapshot,
             bytes,
         } = message;
-        // A snapshot can be large, so it gets its own connection, where it delays no heartbeats.
         if let Some(meta) = snapshot {
-            let transfer = snapshot_transfer::SnapshotTransfer {
-                network: self.network.clone(),
-                roster: self.roster.clone(),
-                log_dir: self.log_dir.clone(),
-                header: self.header(to),
-                meta,
-                raft_message: bytes,
-            };
-            let driver = self.driver.clone();
-            self.network.runtime().spawn(async move {
-                let sent = transfer.send().await;
-                if let Err(error) = &sent {
-                    tracing::warn!(member = to.0, %error, "cannot send snapshot");
-                }
-                // A driver that has stopped needs no report.
-                let _ = driver.send(DriverInput::Peer(PeerInput::SnapshotSent(to, sent.is_ok())));
-            });
+            self.send_snapshot(to, meta, bytes);
             return;
         }
 
@@ -173,6 +160,30 @@ impl Peers {
             // Raft resends lost messages.
             let _ = stream.try_send(bytes.into());
         }
+    }
+
+    /// A snapshot can be large, so it gets its own connection, where it delays no heartbeats.
+    fn send_snapshot(&self, to: ReplicaId, meta: SnapshotMeta, raft_message: Vec<u8>) {
+        let transfer = snapshot_transfer::SnapshotTransfer {
+            network: self.network.clone(),
+            roster: self.roster.clone(),
+            log_dir: self.log_dir.clone(),
+            header: self.header(to),
+            meta,
+            raft_message,
+        };
+        let driver = self.driver.clone();
+        self.network.runtime().spawn(async move {
+            let sent = transfer.send().await;
+            if let Err(error) = &sent {
+                tracing::warn!(member = to.0, %error, "cannot send snapshot");
+            }
+            // A driver that has stopped needs no report.
+            let _ = driver.send(DriverInput::Peer(PeerInput::SnapshotSent {
+                peer: to,
+                is_durable: sent.is_ok(),
+            }));
+        });
     }
 
     fn header(&self, to: ReplicaId) -> v1::StreamHeader {
@@ -216,7 +227,7 @@ impl PeerStream {
     /// Ends with the driver.
     async fn serve(mut self, driver: DriverHandle) {
         while let Some(first) = self.queue.recv().await {
-            self.send_messages(first).await;
+            self.send_until_broken(first).await;
             if driver
                 .send(DriverInput::Peer(PeerInput::Unreachable(self.to)))
                 .is_err()
@@ -229,8 +240,8 @@ impl PeerStream {
         }
     }
 
-    /// Sends messages until the stream breaks.
-    async fn send_messages(&mut self, first: Bytes) {
+    /// Opens a stream, and sends the header, `first`, and then whatever is queued.
+    async fn send_until_broken(&mut self, first: Bytes) {
         let Some(address) = self.roster.address(self.to) else {
             return;
         };
@@ -246,6 +257,7 @@ impl PeerStream {
         let message = |data| v1::SendRaftMessagesRequest { header: None, data };
         let mut service = PeerServiceClient::new(channel);
         let call = service.send_raft_messages(ReceiverStream::new(stream));
+        // The call takes its requests from `feed`, so both must be polled together.
         let feed = async {
             let mut next = Some(message(first));
             let mut sent = requests.send(header).await;

@@ -25,8 +25,9 @@ use tonic::transport::Channel;
 use super::FailureCause;
 use super::roster::{HandshakeError, MemberReport, PeerHandshake, Roster};
 
-/// The interval between handshakes, before and after this member has a cluster.
-const HANDSHAKE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between handshakes while this member is looking for its cluster.
+const JOINING_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 /// Connections to one coordinator for calls of clients.
 const CLIENT_LANES: usize = 16;
 /// The longest wait for a response.
@@ -37,11 +38,18 @@ const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Issues this coordinator's certificate for a new connection.
 type IssueCertificate = dyn Fn() -> Result<MemberCertificate, Error> + Send + Sync;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    /// For this coordinator's own short calls, such as handshakes.
+    Peer,
+    /// For forwarded calls of clients.
+    Client(usize),
+}
+
 pub struct PeerNetwork {
     issue_certificate: Arc<IssueCertificate>,
     runtime: Handle,
-    /// Connections by address and lane: lane 0 for short peer calls, the rest for forwarded calls.
-    channels: Mutex<BTreeMap<(Address, usize), Channel>>,
+    channels: Mutex<BTreeMap<(Address, Lane), Channel>>,
     /// Counts forwarded calls.
     forwarded: AtomicUsize,
 }
@@ -67,7 +75,7 @@ impl PeerNetwork {
     /// are used round-robin: each carries a few hundred calls, and calls that follow a run are
     /// long-lived.
     pub async fn forwarding_channel(&self, address: &Address) -> Result<Channel, Error> {
-        let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
+        let lane = Lane::Client(self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES);
         let channel = self.shared_channel(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
         let call = service.handshake(v1::HandshakeRequest::default());
@@ -79,7 +87,7 @@ impl PeerNetwork {
         }
     }
 
-    fn shared_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
+    fn shared_channel(&self, address: &Address, lane: Lane) -> Result<Channel, Error> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.clone(), lane);
         if let Some(channel) = channels.get(&key) {
@@ -100,7 +108,7 @@ impl PeerNetwork {
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn request_admission(&self, peer: &Address, replica: ReplicaId) -> Result<(), Error> {
-        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, Lane::Peer)?);
         let call = service.add_learner(v1::AddLearnerRequest {
             replica_id: replica.0,
         });
@@ -128,7 +136,7 @@ impl PeerNetwork {
         };
         let mut calls = JoinSet::new();
         for peer in peers {
-            let Ok(channel) = self.shared_channel(peer, 0) else {
+            let Ok(channel) = self.shared_channel(peer, Lane::Peer) else {
                 continue;
             };
             let call = async move {
@@ -145,16 +153,10 @@ impl PeerNetwork {
 
     /// The results of a peer's health checks; None if it does not respond.
     pub async fn health_of(&self, peer: &Address) -> Option<Vec<v1::HealthCheck>> {
-        let mut service = ClusterServiceClient::new(self.shared_channel(peer, 0).ok()?);
+        let mut service = ClusterServiceClient::new(self.shared_channel(peer, Lane::Peer).ok()?);
         let call = service.get_health(v1::GetHealthRequest { local_only: true });
-        Some(
-            tokio::time::timeout(RESPONSE_TIMEOUT, call)
-                .await
-                .ok()?
-                .ok()?
-                .into_inner()
-                .checks,
-        )
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?;
+        Some(response.ok()?.into_inner().checks)
     }
 
     /// Sends a handshake to all known addresses periodically, for as long as the process lives.
@@ -177,8 +179,12 @@ impl PeerNetwork {
             }
 
             handshakes.join_all().await;
-            let has_cluster = roster.cluster().is_some();
-            tokio::time::sleep(HANDSHAKE_INTERVALS[usize::from(has_cluster)]).await;
+            let interval = if roster.cluster().is_some() {
+                HANDSHAKE_INTERVAL
+            } else {
+                JOINING_HANDSHAKE_INTERVAL
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -187,7 +193,7 @@ impl PeerNetwork {
         peer: &Address,
         request: v1::HandshakeRequest,
     ) -> Result<PeerHandshake, Error> {
-        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, Lane::Peer)?);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request))
             .await
             .map_err(|_| Error::new(Code::Unreachable, format!("{peer} is not responding")))?
@@ -223,11 +229,11 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
             .map(decode_checksum)
             .collect(),
     };
-    let number = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
+    let decode_id = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
     let cluster = if handshake.cluster_id.is_empty() {
         None
     } else {
-        Some(ClusterId(number(&handshake.cluster_id)?))
+        Some(ClusterId(decode_id(&handshake.cluster_id)?))
     };
 
     let members = handshake
@@ -240,7 +246,7 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
             )
         })
         .collect();
-    let instance_id = number(&handshake.instance_id)?;
+    let instance_id = decode_id(&handshake.instance_id)?;
     let replica = ReplicaId(handshake.replica_id);
     Some(PeerHandshake {
         instance_id,

@@ -83,6 +83,12 @@ pub struct PeerHandshake {
     pub report: MemberReport,
 }
 
+impl PeerHandshake {
+    pub(super) fn lists_member(&self, replica: ReplicaId) -> bool {
+        self.members.iter().any(|(member, _)| *member == replica)
+    }
+}
+
 /// What this process knows about its peers. The log has only ids: addresses change, so each member
 /// discovers them itself.
 pub struct Roster {
@@ -120,6 +126,19 @@ struct RosterState {
 }
 
 impl RosterState {
+    fn member_ids(&self) -> impl Iterator<Item = &ReplicaId> {
+        self.membership
+            .voters
+            .iter()
+            .chain(&self.membership.learners)
+    }
+
+    /// The successful handshakes. A coordinator also calls itself, so its own may be among them.
+    fn responses(&self) -> impl Iterator<Item = &PeerHandshake> {
+        self.handshakes.values().flatten()
+    }
+
+    /// Makes `address` a target of handshakes, and assigns it to the member unless that has one.
     fn add_address(&mut self, replica: ReplicaId, address: &Address) {
         self.addresses
             .entry(replica)
@@ -134,7 +153,8 @@ impl RosterState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateComparison {
     Equal,
-    /// The voters' states differ at or before this index, and there is no majority.
+    /// A voter's state differs from this member's at or before this index, but no majority agrees
+    /// on another state than this member's.
     Undecided(LogIndex),
     /// Most voters agree with each other, and not with this member.
     LocalDiverged(LogIndex),
@@ -242,11 +262,7 @@ impl Roster {
     /// reported none is assumed to run the previous version.
     pub fn levels(&self) -> RuleLevels {
         let state = self.lock();
-        let members = state
-            .membership
-            .voters
-            .iter()
-            .chain(&state.membership.learners);
+        let members = state.member_ids();
         let others = members.filter(|member| **member != self.local_id);
         let levels = others.map(|member| state.levels.get(member).copied().unwrap_or(LEVEL_MIN));
         RuleLevels {
@@ -265,9 +281,7 @@ impl Roster {
         let state = self.lock();
         let voters = &state.membership.voters;
         let other_voters: Vec<&PeerHandshake> = state
-            .handshakes
-            .values()
-            .flatten()
+            .responses()
             .filter(|peer| peer.replica != self.local_id && voters.contains(&peer.replica))
             .collect();
 
@@ -277,13 +291,14 @@ impl Roster {
                 .iter()
                 .filter_map(|peer| peer.report.checksum_at(local.index))
                 .filter(|other| other.hash != local.hash);
-            let hashes: Vec<u64> = differing.map(|other| other.hash).collect();
-            let has_majority =
-                |hash| hashes.iter().filter(|other| *other == hash).count() > voters.len() / 2;
-            if hashes.iter().any(has_majority) {
+            let rival_hashes: Vec<u64> = differing.map(|other| other.hash).collect();
+            let has_majority = |hash| {
+                rival_hashes.iter().filter(|other| *other == hash).count() > voters.len() / 2
+            };
+            if rival_hashes.iter().any(has_majority) {
                 return StateComparison::LocalDiverged(local.index);
             }
-            if !hashes.is_empty() && result == StateComparison::Equal {
+            if !rival_hashes.is_empty() && result == StateComparison::Equal {
                 result = StateComparison::Undecided(local.index);
             }
         }
@@ -356,9 +371,11 @@ impl Roster {
             state
                 .levels
                 .insert(handshake.replica, handshake.report.rule_level);
-            state.failures.retain(|replica, (_, reported_at)| {
-                *replica != handshake.replica || reported_at.elapsed() < FAILURE_MEMORY
-            });
+            // The member is back, so its failure is forgotten once alerts have had time to see it.
+            let failure = state.failures.get(&handshake.replica);
+            if failure.is_some_and(|(_, reported_at)| reported_at.elapsed() >= FAILURE_MEMORY) {
+                state.failures.remove(&handshake.replica);
+            }
             for (replica, address) in &handshake.members {
                 if let Some(address) = address {
                     state.add_address(*replica, address);
@@ -434,32 +451,24 @@ impl Roster {
         }
     }
 
-    /// This member's response to a handshake.
-    pub fn handshake(&self) -> PeerHandshake {
+    /// This member's response to a handshake. The gRPC handler adds the clock, the state of the
+    /// disk and the advertised address, which the roster does not know.
+    pub fn local_handshake(&self) -> PeerHandshake {
         let state = self.lock();
-        let ids = state
-            .membership
-            .voters
-            .iter()
-            .chain(&state.membership.learners);
+        let ids = state.member_ids();
         let members = ids
             .map(|id| (*id, state.addresses.get(id).cloned()))
             .collect();
-        let instance_id = self.instance_id;
-        let replica = self.local_id;
-        let cluster = state.cluster;
-        let checksums = state.checksums.clone();
-        let store_error = state.store_error.clone();
         let report = MemberReport {
             rule_level: self.rule_level,
-            checksums,
-            store_error,
-            ..<_>::default()
+            checksums: state.checksums.clone(),
+            store_error: state.store_error.clone(),
+            ..MemberReport::default()
         };
         PeerHandshake {
-            instance_id,
-            replica,
-            cluster,
+            instance_id: self.instance_id,
+            replica: self.local_id,
+            cluster: state.cluster,
             members,
             report,
         }
@@ -473,27 +482,16 @@ impl Roster {
         }
         // The leader stops replicating to a removed member, which may thus never see its removal.
         let mut others = state
-            .handshakes
-            .values()
-            .flatten()
+            .responses()
             .filter(|peer| peer.replica != self.local_id)
             .filter(|peer| !peer.members.is_empty())
             .peekable();
-        let is_missing = |peer: &PeerHandshake| {
-            peer.members
-                .iter()
-                .all(|(replica, _)| *replica != self.local_id)
-        };
-        others.peek().is_some() && others.all(is_missing)
+        others.peek().is_some() && others.all(|peer| !peer.lists_member(self.local_id))
     }
 
     pub fn members(&self) -> Vec<MemberStatus> {
         let state = self.lock();
-        let ids = state
-            .membership
-            .voters
-            .iter()
-            .chain(&state.membership.learners);
+        let ids = state.member_ids();
         let statuses = ids.map(|id| {
             let address = state.addresses.get(id).cloned();
             let response = address
@@ -624,7 +622,7 @@ mod tests {
             let handshake = PeerHandshake {
                 replica: ReplicaId(id),
                 report,
-                ..roster.handshake()
+                ..roster.local_handshake()
             };
             roster.record_handshake(&Address::parse(&format!("c{id}")).unwrap(), Ok(handshake));
             assert_eq!(roster.quorum_time(), agreed.map(WallTime));

@@ -1,4 +1,4 @@
-//! Snapshots between coordinators: chunks first, then the message that announces them.
+//! The transfer of a snapshot between coordinators, with the Raft message that announces it.
 //!
 //! The leader sends one to a follower that needs entries which it has compacted. The follower
 //! responds twice: with the number of chunks that it has from an interrupted transfer, and when the
@@ -24,7 +24,9 @@ use tonic::{Status, Streaming};
 
 use super::{PeerNetwork, ReceivedSnapshot, Roster};
 use crate::raft::replay;
-use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore, StoreError};
+use crate::raft::store::{
+    CHUNK_BYTES_MAX, EarlierChunks, LocalSnapshots, SnapshotStore, StoreError,
+};
 
 /// The response channel to the sender of a snapshot.
 pub type ResponseSender = mpsc::Sender<Result<v1::InstallSnapshotResponse, Status>>;
@@ -79,19 +81,21 @@ impl SnapshotTransfer {
             .await
             .map_err(|status| from_status(&status))?
             .into_inner();
-        let mut next = async || match responses.message().await {
+        let mut next_response = async || match responses.message().await {
             Ok(Some(response)) => Ok(response),
             Ok(None) => Err(Error::new(Code::Unreachable, "the receiver disconnected")),
             Err(status) => Err(from_status(&status)),
         };
 
-        let received = next().await?.received_chunk_count;
-        let read = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
+        let received = next_response().await?.received_chunk_count;
+        let sending = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
         let read_error = |reason: String| {
             Error::new(Code::Storage, "cannot read the snapshot").with_detail(reason)
         };
-        let stored = next().await;
-        read.await
+        let stored = next_response().await;
+        // Report a failure on this side first, since it makes the receiver fail too.
+        sending
+            .await
             .map_err(|error| read_error(error.to_string()))?
             .map_err(|error| read_error(error.to_string()))?;
         stored.map(|_| ())
@@ -104,27 +108,27 @@ impl SnapshotTransfer {
         received: u32,
         requests: &mpsc::Sender<v1::InstallSnapshotRequest>,
     ) -> Result<(), SendChunksError> {
-        let send = |chunk: &[u8], is_last| {
-            let request = v1::InstallSnapshotRequest {
-                chunk: chunk.to_vec(),
-                is_last,
-                ..<_>::default()
-            };
+        let send = |request: v1::InstallSnapshotRequest| {
             requests
                 .blocking_send(request)
                 .map_err(|_| SendChunksError::Disconnected)
         };
 
         let mut to_skip = received;
-        let mut visit = |chunk: &[u8]| match to_skip {
-            0 => send(chunk, false).map_err(io::Error::other),
-            _ => {
+        let mut visit = |chunk: &[u8]| {
+            if to_skip > 0 {
                 to_skip -= 1;
-                Ok(())
+                return Ok(());
             }
+            let request = v1::InstallSnapshotRequest {
+                chunk: chunk.to_vec(),
+                ..<_>::default()
+            };
+            send(request).map_err(io::Error::other)
         };
 
-        if self.meta.index == BOOTSTRAP.0 {
+        let (bootstrap_index, _) = BOOTSTRAP;
+        if self.meta.index == bootstrap_index {
             // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
             state.freeze().write(&mut visit)?;
@@ -133,7 +137,10 @@ impl SnapshotTransfer {
             let snapshots = LocalSnapshots::new(&self.log_dir, cluster);
             snapshots.load(&self.meta, &mut visit)?;
         }
-        send(&[], true)
+        send(v1::InstallSnapshotRequest {
+            is_last: true,
+            ..<_>::default()
+        })
     }
 }
 
@@ -156,30 +163,13 @@ pub fn receive(
     let from = ReplicaId(header.from);
     let cluster = cluster_of(header).ok_or_else(unreadable)?;
     let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
-    let mut is_complete = false;
-    let mut chunks = std::iter::from_fn(|| {
-        if is_complete {
-            return None;
-        }
-        match runtime.block_on(requests.message()) {
-            Ok(Some(request)) if request.is_last => {
-                is_complete = true;
-                None
-            }
-            Ok(Some(request)) if request.chunk.len() > CHUNK_BYTES_MAX => {
-                Some(Err(io::Error::other("a chunk is too large")))
-            }
-            Ok(Some(request)) => Some(Ok(request.chunk)),
-            Ok(None) => Some(Err(io::ErrorKind::UnexpectedEof.into())),
-            Err(status) => Some(Err(io::Error::other(status.message().to_owned()))),
-        }
-    });
+    let mut chunks = std::iter::from_fn(|| next_chunk(&mut requests, runtime).transpose()).fuse();
     let unusable = |reason: String| {
         Error::new(Code::Storage, "cannot store the leader's snapshot").with_detail(reason)
     };
     let snapshots = LocalSnapshots::new(log_dir, cluster);
     let partial = snapshots
-        .begin(&meta, true)
+        .begin(&meta, EarlierChunks::Keep)
         .map_err(|error| unusable(error.to_string()))?;
 
     // A sender that has gone closes its stream of chunks, too.
@@ -196,4 +186,20 @@ pub fn receive(
         meta,
         state,
     })
+}
+
+/// Waits for the next chunk. None after the last; a stream that just ends is an error.
+fn next_chunk(
+    requests: &mut Streaming<v1::InstallSnapshotRequest>,
+    runtime: &Handle,
+) -> io::Result<Option<Vec<u8>>> {
+    match runtime.block_on(requests.message()) {
+        Ok(Some(request)) if request.is_last => Ok(None),
+        Ok(Some(request)) if request.chunk.len() > CHUNK_BYTES_MAX => {
+            Err(io::Error::other("a chunk is too large"))
+        }
+        Ok(Some(request)) => Ok(Some(request.chunk)),
+        Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
+        Err(status) => Err(io::Error::other(status.message().to_owned())),
+    }
 }

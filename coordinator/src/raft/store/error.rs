@@ -19,6 +19,7 @@ pub enum StoreError {
     Corrupt { reason: String, path: PathBuf },
     #[error("{}: {reason}; use the version that wrote it, or a newer one", .path.display())]
     Newer { reason: String, path: PathBuf },
+    /// The log has the format of Dagmar 0.1.0, which is no longer read.
     #[error("{}: this log {}", .path.display(), EnvelopeError::Retired)]
     Retired { path: PathBuf },
     #[error("{}: cannot {action}: {source}", .path.display())]

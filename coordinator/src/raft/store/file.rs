@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use redb::StorageBackend;
 
-/// The file of the log. When it is closed, redb sees what a crash would look like: nothing more
-/// reaches the file. So every open verifies every page. After a clean shutdown redb would trust the
-/// state that it saved about itself, and a flipped bit in that state made it panic; besides, a
-/// clean shutdown costs fsyncs that gain nothing.
+/// The file of the log, which keeps redb from ever shutting down cleanly.
+///
+/// After [`close`](Self::close), all writes fail, so the next open looks to redb like the one after
+/// a crash, and it verifies every page. After a clean shutdown, redb would instead trust what it
+/// had saved about the file, and a flipped bit there can make it panic. A clean shutdown also
+/// costs fsyncs that gain nothing.
 #[derive(Clone, Debug)]
 pub(super) struct LogFileBackend {
     file: Arc<File>,
@@ -41,7 +43,9 @@ impl LogFileBackend {
             .create(true)
             .truncate(true)
             .open(path)?;
-        Ok(LogFileBackend::new(file, true))
+        let backend = LogFileBackend::new(file);
+        backend.is_staging.store(true, Ordering::Release);
+        Ok(backend)
     }
 
     /// Makes everything written so far durable; from now on every fsync is done.
@@ -51,22 +55,19 @@ impl LogFileBackend {
     }
 
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Ok(LogFileBackend::new(
-            File::options().read(true).write(true).open(path)?,
-            false,
-        ))
+        let file = File::options().read(true).write(true).open(path)?;
+        Ok(LogFileBackend::new(file))
     }
 
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }
 
-    fn new(file: File, is_staging: bool) -> Self {
-        let flag = |value| Arc::new(AtomicBool::new(value));
+    fn new(file: File) -> Self {
         LogFileBackend {
             file: Arc::new(file),
-            is_staging: flag(is_staging),
-            is_closed: flag(false),
+            is_staging: Arc::new(AtomicBool::new(false)),
+            is_closed: Arc::new(AtomicBool::new(false)),
             #[cfg(test)]
             operations: Arc::default(),
         }

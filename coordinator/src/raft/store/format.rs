@@ -27,8 +27,8 @@ pub(super) struct LogState {
     pub(super) hard_state: HardState,
     /// The number of writes so far. Unlike an index, it never decreases.
     pub(super) sequence: u64,
-    /// The log holds all entries from `first` to `last`, or it is damaged. `last` before `first`
-    /// means none.
+    /// The log holds all entries from `first` to `last`, or it is damaged. In an empty log,
+    /// `last` is `first - 1`.
     pub(super) first: LogIndex,
     pub(super) last: LogIndex,
 }
@@ -57,7 +57,8 @@ pub(super) struct Watermark {
     pub(super) last: LogIndex,
 }
 
-/// A stored record with its kind and encoding.
+/// A record that is stored in an envelope, which adds a kind, a version and a checksum. `write` and
+/// `read` convert the bare body, while `seal` and `open` include the envelope.
 pub(super) trait StoredRecord: Sized {
     const KIND: EnvelopeKind;
     const VERSION: u16 = VERSION;
@@ -90,6 +91,7 @@ impl StoredRecord for LogState {
 
     fn write(&self, out: &mut Vec<u8>) {
         let HardState { term, vote, commit } = self.hard_state;
+        // No replica has the id 0, which therefore stands for "no vote".
         let vote = vote.map_or(0, |id| id.0);
         for number in [
             term.0,
@@ -201,7 +203,7 @@ impl StoredRecord for Watermark {
     }
 }
 
-/// Encodes an entry; `body` and `out` are buffers for reuse.
+/// Replaces the contents of `out` by the entry in its envelope. `body` is scratch space.
 pub(super) fn seal_entry(entry: &LogEntry, body: &mut Vec<u8>, out: &mut Vec<u8>) {
     body.clear();
     put_u64(body, entry.index.0);

@@ -22,6 +22,7 @@ pub struct LocalLogStore {
     pub(super) log: LogFile,
     watermark: WatermarkFile,
     directory: PathBuf,
+    /// The error of a failed write, after which the store refuses all writes.
     poisoned: Option<String>,
     _lock: DirectoryLock,
 }
@@ -116,7 +117,7 @@ impl LocalLogStore {
             });
         }
 
-        // Refuse a retired log before taking the lock, which would write to its directory.
+        // Refuse a log of 0.1.0 before taking the lock, which would write to its directory.
         if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
             return Err(retired);
         }
@@ -128,12 +129,18 @@ impl LocalLogStore {
         check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         snapshots.remove_partial_files()?;
-        let newest = snapshots.newest()?;
         let stored_entries = contents.entries.len();
-        let (recovered, has_snapshot) = reconcile(directory, contents, newest)?;
-        if recovered.entries.len() < stored_entries || log.state().last < recovered.base.index {
-            // The process died after a leader's snapshot was durable, but before the log was
-            // rebased.
+        let StoreContents {
+            snapshots,
+            recovered,
+            has_snapshot,
+        } = reconcile(directory, contents, snapshots)?;
+
+        // If the process died after a leader's snapshot was durable, but before that snapshot
+        // replaced the log, `reconcile` has replaced the log in memory. Do the same on disk.
+        let has_discarded_entries = recovered.entries.len() < stored_entries;
+        let ends_before_snapshot = log.state().last < recovered.base.index;
+        if has_discarded_entries || ends_before_snapshot {
             let snapshot = Some(recovered.base.clone());
             let hard_state = recovered.hard_state;
             let install = PersistRequest {
@@ -142,7 +149,8 @@ impl LocalLogStore {
                 entries: vec![],
                 hard_state,
             };
-            watermark.write(watermark_of(owner, log.persist(&install)?))?;
+            let state = log.persist(&install)?;
+            watermark.write(watermark_of(owner, state))?;
         }
 
         let directory = directory.into();
@@ -176,13 +184,7 @@ impl LocalLogStore {
         let owner = contents.log_base.owner;
         check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
-        let newest = snapshots.newest()?;
-        let (recovered, has_snapshot) = reconcile(directory, contents, newest)?;
-        Ok(StoreContents {
-            snapshots,
-            recovered,
-            has_snapshot,
-        })
+        reconcile(directory, contents, snapshots)
     }
 
     fn poison_on_error<T>(
@@ -228,7 +230,8 @@ impl RaftLogStore for LocalLogStore {
             let state = store.log.truncate_before(index)?;
             // Normal compaction keeps some entries for slow followers. Truncating right up to the
             // snapshot means that runs were removed, whose bytes must leave the disk.
-            if index.0 == snapshot_index {
+            let is_purge = index.0 == snapshot_index;
+            if is_purge {
                 store.log.rewrite_file(&store.directory)?;
                 // The previous snapshot may hold the deleted data too.
                 snapshots.keep_latest(1)?;
@@ -277,16 +280,20 @@ fn check_no_rollback(
 fn reconcile(
     directory: &Path,
     contents: LogContents,
-    newest: Option<SnapshotMeta>,
-) -> Result<(RecoveredLog, bool), StoreError> {
+    snapshots: LocalSnapshots,
+) -> Result<StoreContents, StoreError> {
     let LogContents {
         log_base,
         state,
         entries,
     } = contents;
-    let newest = newest.filter(|meta| meta.index >= log_base.base.index);
+    let newest = snapshots
+        .newest()?
+        .filter(|meta| meta.index >= log_base.base.index);
     let has_snapshot = newest.is_some();
-    if !has_snapshot && log_base.base.index > BOOTSTRAP.0 {
+    // Only a log that starts from the empty state of a new cluster needs no snapshot.
+    let (bootstrap_index, _) = BOOTSTRAP;
+    if !has_snapshot && log_base.base.index > bootstrap_index {
         let message = format!("the snapshot at entry {} is missing", log_base.base.index);
         return Err(StoreError::corrupt(directory, message));
     }
@@ -298,7 +305,11 @@ fn reconcile(
         entries,
     };
     match recovered.reconciled() {
-        Ok(recovered) => Ok((recovered, has_snapshot)),
+        Ok(recovered) => Ok(StoreContents {
+            snapshots,
+            recovered,
+            has_snapshot,
+        }),
         Err(error) => Err(StoreError::corrupt(directory, error.to_string())),
     }
 }

@@ -38,8 +38,9 @@ pub(super) struct LogFile {
     path: PathBuf,
     owner: LogOwner,
     state: LogState,
-    body: Vec<u8>,
-    sealed: Vec<u8>,
+    /// The two buffers save allocations when entries are encoded.
+    body_buffer: Vec<u8>,
+    sealed_buffer: Vec<u8>,
 }
 
 /// The contents of a log file, every value verified.
@@ -56,29 +57,13 @@ impl LogFile {
         log_base: &LogBase,
         first: &PersistRequest,
     ) -> Result<Self, StoreError> {
-        let staging = directory.join(STAGING_FILE_NAME);
-        let path = directory.join(FILE_NAME);
-        let backend =
-            LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
-        let database = open_database(backend.clone(), &staging)?;
         let base = log_base.base.index;
         let state = LogState {
             first: LogIndex(base.0 + 1),
             last: base,
             ..LogState::default()
         };
-        let owner = log_base.owner;
-        let body = Vec::new();
-        let sealed = Vec::new();
-        let mut log = LogFile {
-            database,
-            backend,
-            path,
-            owner,
-            state,
-            body,
-            sealed,
-        };
+        let mut log = LogFile::create_staging(directory, log_base.owner, state)?;
         log.write(first, Some(&log_base.base))?;
         log.rename_into_place(directory)
     }
@@ -91,27 +76,14 @@ impl LogFile {
             state,
             entries,
         } = read_all(&self.database, &self.path)?;
-        let staging = directory.join(STAGING_FILE_NAME);
-        let backend =
-            LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
-        let database = open_database(backend.clone(), &staging)?;
-        let path = self.path.clone();
-        let owner = self.owner;
-        let body = Vec::new();
-        let sealed = Vec::new();
         let empty = LogState {
             last: LogIndex(state.first.0 - 1),
             ..state
         };
-        let mut log = LogFile {
-            database,
-            backend,
-            path,
-            owner,
-            state: empty,
-            body,
-            sealed,
-        };
+        let mut log = LogFile::create_staging(directory, self.owner, empty)?;
+
+        // Bypass `write`, which would count another write and start the log right after its base.
+        // The copy must keep the sequence number and the first index of the original.
         let hard_state = state.hard_state;
         let persist = PersistRequest {
             token: WriteToken::UNSOLICITED,
@@ -120,24 +92,40 @@ impl LogFile {
             hard_state,
         };
         let transaction = log.begin_write()?;
-        let write_base = || -> Result<(), redb::Error> {
-            let mut records = transaction.open_table(RECORDS)?;
-            records.insert(BASE_KEY, &log_base.seal()[..])?;
-            Ok(())
-        };
-
-        let filled =
-            write_base().and_then(|()| log.write_tables(&transaction, &persist, None, state));
-        filled.map_err(|error| redb_error(&staging, error))?;
+        let staging = directory.join(STAGING_FILE_NAME);
+        log.write_tables(&transaction, &persist, Some(&log_base.base), state)
+            .map_err(|error| redb_error(&staging, error))?;
         log.commit(transaction, state)?;
         *self = log.rename_into_place(directory)?;
         Ok(())
     }
 
+    /// Creates an empty database under the staging name. `state` must describe an empty log.
+    fn create_staging(
+        directory: &Path,
+        owner: LogOwner,
+        state: LogState,
+    ) -> Result<Self, StoreError> {
+        let staging = directory.join(STAGING_FILE_NAME);
+        let backend =
+            LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
+        let database = open_database(backend.clone(), &staging)?;
+        Ok(LogFile {
+            database,
+            backend,
+            path: directory.join(FILE_NAME),
+            owner,
+            state,
+            body_buffer: Vec::new(),
+            sealed_buffer: Vec::new(),
+        })
+    }
+
     /// Renames a new file into place as the log.
     fn rename_into_place(self, directory: &Path) -> Result<Self, StoreError> {
         let staging = directory.join(STAGING_FILE_NAME);
-        // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
+        // Sync the contents before the rename, so that a crash never leaves an incomplete file
+        // under the final name. Syncing the directory then makes the rename durable.
         self.backend
             .finish_staging()
             .map_err(StoreError::io("fsync", &staging))?;
@@ -162,22 +150,16 @@ impl LogFile {
         }
 
         let (database, contents) = read?;
-        let owner = contents.log_base.owner;
-        let state = contents.state;
-        let body = Vec::new();
-        let sealed = Vec::new();
-        Ok((
-            LogFile {
-                database,
-                backend,
-                path,
-                owner,
-                state,
-                body,
-                sealed,
-            },
-            contents,
-        ))
+        let log = LogFile {
+            database,
+            backend,
+            path,
+            owner: contents.log_base.owner,
+            state: contents.state,
+            body_buffer: Vec::new(),
+            sealed_buffer: Vec::new(),
+        };
+        Ok((log, contents))
     }
 
     /// Reads the log from a copy in memory: redb repairs the file after a kill before it reads, and
@@ -247,18 +229,19 @@ impl LogFile {
         )
     }
 
-    /// The order inside the transaction does not matter: a crash leaves all of it or nothing.
+    /// Commits one transaction. A `new_base` discards all stored entries, and the log continues
+    /// after that snapshot.
     fn write(
         &mut self,
         persist: &PersistRequest,
-        base: Option<&SnapshotMeta>,
+        new_base: Option<&SnapshotMeta>,
     ) -> Result<LogState, StoreError> {
         let mut state = LogState {
             hard_state: persist.hard_state,
             sequence: self.state.sequence + 1,
             ..self.state
         };
-        if let Some(base) = base {
+        if let Some(base) = new_base {
             state.first = LogIndex(base.index.0 + 1);
             state.last = base.index;
         }
@@ -275,21 +258,22 @@ impl LogFile {
         }
 
         let transaction = self.begin_write()?;
-        self.write_tables(&transaction, persist, base, state)
+        self.write_tables(&transaction, persist, new_base, state)
             .map_err(|error| redb_error(&self.path, error))?;
         self.commit(transaction, state)
     }
 
+    /// `state` describes the log after this transaction, and `self.state` the log before it.
     fn write_tables(
         &mut self,
         transaction: &WriteTransaction,
         persist: &PersistRequest,
-        base: Option<&SnapshotMeta>,
+        new_base: Option<&SnapshotMeta>,
         state: LogState,
     ) -> Result<(), redb::Error> {
         let mut records = transaction.open_table(RECORDS)?;
         let mut entries = transaction.open_table(ENTRIES)?;
-        if let Some(base) = base {
+        if let Some(base) = new_base {
             let log_base = LogBase {
                 owner: self.owner,
                 base: base.clone(),
@@ -306,8 +290,8 @@ impl LogFile {
         }
 
         for entry in &persist.entries {
-            format::seal_entry(entry, &mut self.body, &mut self.sealed);
-            entries.insert(entry.index.0, &self.sealed[..])?;
+            format::seal_entry(entry, &mut self.body_buffer, &mut self.sealed_buffer);
+            entries.insert(entry.index.0, &self.sealed_buffer[..])?;
         }
         records.insert(STATE_KEY, &state.seal()[..])?;
         Ok(())
@@ -318,8 +302,8 @@ impl LogFile {
             .database
             .begin_write()
             .map_err(|error| redb_error(&self.path, error))?;
-        // One-phase commits are faster, but after one flipped bit such a log forgot an acknowledged
-        // commit.
+        // One-phase commits are faster, but one flipped bit can then make redb fall back to the
+        // previous commit, and so lose an acknowledged write.
         transaction.set_two_phase_commit(true);
         Ok(transaction)
     }

@@ -1,4 +1,5 @@
-//! The durable data of a replica: its log, its snapshots, and a watermark of both.
+//! The durable data of a replica: its log, its snapshots, and a watermark that detects a log that
+//! has lost writes.
 
 #[cfg(test)]
 mod crash_tests;
@@ -23,7 +24,7 @@ use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, Write
 pub use error::StoreError;
 pub use format::LogOwner;
 pub use local_store::{LocalLogStore, OpenedStore, StoreContents};
-pub use snapshots::{CHUNK_BYTES_MAX, LocalSnapshots, read_file};
+pub use snapshots::{CHUNK_BYTES_MAX, EarlierChunks, LocalSnapshots, read_file};
 
 /// The log of one replica. After its first error a store refuses everything: whether that write is
 /// durable is unknown, and a repeated fsync may falsely report success.
@@ -77,7 +78,7 @@ pub fn time_commits(
         ..
     } = RecoveredLog::bootstrap(&[owner.replica]);
     let data = Bytes::from(vec![7; bytes]);
-    let mut next = |index: u64| {
+    let mut write_of_entry = |index: u64| {
         hard_state.commit = LogIndex(index.saturating_sub(1)).max(base.index);
         let entry = LogEntry {
             index: LogIndex(index),
@@ -94,10 +95,10 @@ pub fn time_commits(
     };
 
     let first = base.index.0 + 1;
-    let (mut store, _) = LocalLogStore::create(directory, owner, &base, &next(first))?;
+    let (mut store, _) = LocalLogStore::create(directory, owner, &base, &write_of_entry(first))?;
     let mut durations = Vec::with_capacity(commits);
     for offset in 1..=commits as u64 {
-        let persist = next(first + offset);
+        let persist = write_of_entry(first + offset);
         let started_at = Instant::now();
         store.persist(&persist)?;
         durations.push(started_at.elapsed());

@@ -34,11 +34,19 @@ const TRAILER_BYTES: u64 = 8;
 pub struct LocalSnapshots {
     directory: PathBuf,
     cluster: ClusterId,
+    /// The error of a failed `save`, after which every `save` is refused.
     poisoned: Option<String>,
 }
 
 /// The position of a snapshot, also part of its file name, so that a renamed file is noticed.
 type SnapshotKey = (LogIndex, Term);
+
+/// What to do with the complete chunks that an interrupted write of the same snapshot has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EarlierChunks {
+    Keep,
+    Discard,
+}
 
 impl LocalSnapshots {
     /// The snapshots beside the log in the directory `store`, which must exist when one is written.
@@ -75,37 +83,34 @@ impl LocalSnapshots {
             .map(|(footer, _)| footer.meta)
     }
 
-    /// Writes a snapshot; durable when this returns. An error among the chunks leaves none.
+    /// Writes a snapshot; durable when this returns. If a chunk is an error, no snapshot results.
     pub fn write(
         &self,
         meta: &SnapshotMeta,
         chunks: &mut dyn Iterator<Item = io::Result<Vec<u8>>>,
     ) -> Result<(), StoreError> {
-        self.begin(meta, false)?.finish(chunks)
+        self.begin(meta, EarlierChunks::Discard)?.finish(chunks)
     }
 
-    /// Starts a snapshot. With `resume`, keeps the complete chunks of an earlier attempt in this
-    /// process.
+    /// Starts a snapshot, which has a temporary name until it is finished.
     pub fn begin(
         &self,
         meta: &SnapshotMeta,
-        resume: bool,
+        earlier_chunks: EarlierChunks,
     ) -> Result<PartialSnapshot<'_>, StoreError> {
-        // Without its parents: recreating the directory of a deleted log would hide the loss.
+        // Not `create_dir_all`: recreating the directory of a deleted log would hide the loss.
         let is_new_dir = match std::fs::create_dir(&self.directory) {
             Ok(()) => true,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
             Err(error) => return Err(StoreError::io("create", &self.directory)(error)),
         };
 
-        let path = self
-            .path((meta.index, meta.term))
-            .with_extension(&PARTIAL_SUFFIX[1..]);
+        let path = self.partial_file(meta);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
-            .truncate(!resume)
+            .truncate(earlier_chunks == EarlierChunks::Discard)
             .open(&path)
             .map_err(StoreError::io("create", &path))?;
         let footer = SnapshotFooter {
@@ -166,6 +171,11 @@ impl LocalSnapshots {
         Ok((footer, chunks_end))
     }
 
+    fn partial_file(&self, meta: &SnapshotMeta) -> PathBuf {
+        self.file(meta)
+            .with_extension(PARTIAL_SUFFIX.trim_start_matches('.'))
+    }
+
     fn path(&self, (index, term): SnapshotKey) -> PathBuf {
         self.directory
             .join(format!("{index:020}-{term:020}{SUFFIX}"))
@@ -207,7 +217,7 @@ pub struct PartialSnapshot<'a> {
     file: File,
     /// Covers the chunks written so far.
     footer: SnapshotFooter,
-    /// Whether the directory is new.
+    /// Whether `begin` has created the directory of snapshots, whose parent then needs a sync.
     is_new_dir: bool,
 }
 
@@ -255,14 +265,15 @@ impl PartialSnapshot<'_> {
             add_chunk(&mut self.footer, &chunk);
         }
 
-        sealed = self.footer.seal();
-        let length = sealed.len() as u64;
-        sealed.extend_from_slice(&length.to_le_bytes());
+        let mut ending = self.footer.seal();
+        let footer_bytes = ending.len() as u64;
+        ending.extend_from_slice(&footer_bytes.to_le_bytes());
         self.file
-            .write_all(&sealed)
+            .write_all(&ending)
             .map_err(StoreError::io("write", &self.path))?;
 
-        // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
+        // Sync the contents before the rename, so that a crash never leaves an incomplete file
+        // under the final name. Syncing the directory then makes the rename durable.
         self.file
             .sync_all()
             .map_err(StoreError::io("fsync", &self.path))?;
@@ -345,7 +356,8 @@ fn read_chunks(
         visit(chunk).map_err(|error| StoreError::corrupt(path, error.to_string()))?;
     }
 
-    if actual != footer || file.limit() != 0 {
+    let has_unread_bytes = file.limit() != 0;
+    if actual != footer || has_unread_bytes {
         return Err(StoreError::corrupt(
             path,
             "the chunks do not match the snapshot's footer",
@@ -389,12 +401,12 @@ fn next_envelope(file: &mut impl Read, sealed: &mut Vec<u8>) -> std::io::Result<
     file.by_ref()
         .take(HEADER_BYTES as u64)
         .read_to_end(sealed)?;
-    // Bytes 8..12 of the header hold the length of the body: a 4-byte number, then the chunk.
+    // Bytes 8..12 of the header hold the length of the body.
     let length = sealed.get(8..12).map_or(0, |bytes| {
         u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
     });
-    // A damaged length must not make us read more than a chunk can be.
-    let length = length.min(CHUNK_BYTES_MAX + 4);
+    // Cap a damaged length at the largest valid body: the chunk's number, then the chunk.
+    let length = length.min(size_of::<u32>() + CHUNK_BYTES_MAX);
     file.by_ref().take(length as u64).read_to_end(sealed)?;
     Ok(())
 }
@@ -430,7 +442,7 @@ mod tests {
         };
         let chunk = |number: u8| Ok(vec![number; 1_000]);
         let broken = io::ErrorKind::ConnectionReset.into();
-        let partial = snapshots.begin(&meta, true).unwrap();
+        let partial = snapshots.begin(&meta, EarlierChunks::Keep).unwrap();
         assert_eq!(partial.chunks(), 0);
         assert!(
             partial
@@ -439,14 +451,14 @@ mod tests {
         );
 
         // Half of a chunk is cut off.
-        let path = snapshots.file(&meta).with_extension(&PARTIAL_SUFFIX[1..]);
+        let path = snapshots.partial_file(&meta);
         OpenOptions::new()
             .append(true)
             .open(path)
             .unwrap()
             .write_all(&[1; 500])
             .unwrap();
-        let partial = snapshots.begin(&meta, true).unwrap();
+        let partial = snapshots.begin(&meta, EarlierChunks::Keep).unwrap();
         assert_eq!(partial.chunks(), 2);
 
         partial.finish(&mut [chunk(2)].into_iter()).unwrap();

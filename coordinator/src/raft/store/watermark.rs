@@ -18,8 +18,8 @@ pub(super) const FILE_NAME: &str = "highest_durable";
 /// The size of a slot. The two slots are in separate sectors and written alternately, so that a
 /// torn write leaves the other intact.
 const SLOT_BYTES: u64 = 512;
-/// The size of a watermark in its envelope.
-const SEALED_BYTES: usize = HEADER_BYTES + 32;
+/// The size of a watermark in its envelope: the storage id, the sequence and the last index.
+const SEALED_BYTES: usize = HEADER_BYTES + size_of::<u128>() + 2 * size_of::<u64>();
 
 /// The watermark file. Every log write updates it without an fsync, which survives a process crash.
 /// The caller fsyncs it periodically, to survive a power loss.

@@ -39,30 +39,14 @@ fn kubectl(subcommand: &[&str], arguments: &[String]) -> SchedulerCommand {
         .args(arguments)
 }
 
-/// The worker reads its token and its secret variables from one Secret.
+/// The worker reads its token and its secret variables from one Secret, whose name is in
+/// `worker.token_file`.
 fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
-    let token_file = worker
-        .token_file
-        .as_ref()
-        .map(|_| format!("{SECRET_MOUNT_PATH}/token"));
-    let mut arguments = WorkerTemplate {
-        token_file,
-        ..worker.clone()
-    }
-    .arguments(job);
-    arguments.extend(["--data".to_owned(), "/data".to_owned()]);
-    let mut amounts = json!({"cpu": job.cpus.to_string()});
-    if job.memory_mib > 0 {
-        amounts["memory"] = format!("{}Mi", job.memory_mib).into();
-    }
-    if job.gpus > 0 {
-        amounts["nvidia.com/gpu"] = job.gpus.to_string().into();
-    }
-
+    let amounts = resource_amounts(job);
     let mut container = json!({
         "name": "worker",
         "image": worker.image,
-        "args": arguments,
+        "args": worker_arguments(job, worker),
         "resources": {"requests": amounts, "limits": amounts},
     });
     let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
@@ -109,6 +93,32 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
         "metadata": {"name": job.name, "labels": labels},
         "spec": spec,
     })
+}
+
+fn worker_arguments(job: &Job, worker: &WorkerTemplate) -> Vec<String> {
+    // Replace the name of the Secret with the path at which its token is mounted.
+    let token_file = worker
+        .token_file
+        .as_ref()
+        .map(|_| format!("{SECRET_MOUNT_PATH}/token"));
+    let mut arguments = WorkerTemplate {
+        token_file,
+        ..worker.clone()
+    }
+    .arguments(job);
+    arguments.extend(["--data".to_owned(), "/data".to_owned()]);
+    arguments
+}
+
+fn resource_amounts(job: &Job) -> Json {
+    let mut amounts = json!({"cpu": job.cpus.to_string()});
+    if job.memory_mib > 0 {
+        amounts["memory"] = format!("{}Mi", job.memory_mib).into();
+    }
+    if job.gpus > 0 {
+        amounts["nvidia.com/gpu"] = job.gpus.to_string().into();
+    }
+    amounts
 }
 
 /// False for a new job, which has no conditions yet.

@@ -23,7 +23,7 @@ const GENERAL_OPTIONS: [&str; 9] = [
     "client-key",
     "tls-server-name",
 ];
-/// Those that take no value.
+/// The general options that take no value.
 const GENERAL_SWITCHES: [&str; 2] = ["tls-skip-verify", "insecure"];
 
 pub fn submit_command(
@@ -61,7 +61,8 @@ fn list_command(group: &str, arguments: &[String]) -> SchedulerCommand {
         .args([format!("/v1/jobs?prefix={group}-")])
 }
 
-/// The user's arguments without those of `job run` alone, which other commands would refuse.
+/// Selects the general options, with their values, from the user's arguments. The other arguments
+/// are meant for `nomad job run`, and any other command would refuse them.
 fn general_options(arguments: &[String]) -> Vec<&String> {
     let mut options = Vec::new();
     let mut arguments = arguments.iter();
@@ -100,15 +101,18 @@ fn job_spec(job: &Job, worker: &WorkerTemplate) -> Json {
             "Name": "worker",
             "Driver": "raw_exec",
             "Config": {"command": "/bin/sh", "args": ["-c", worker.script(job, "")]},
-            "KillTimeout": KILL_TIMEOUT.0 * 1_000,
+            "KillTimeout": nanoseconds(KILL_TIMEOUT),
             "Resources": resources,
         }],
     });
     if let Some(limit) = job.time_limit {
-        // In nanoseconds.
-        group["MaxRunDuration"] = (limit.0 * 1_000).into();
+        group["MaxRunDuration"] = nanoseconds(limit).into();
     }
     json!({"Job": {"ID": job.name, "Name": job.name, "Type": "batch", "TaskGroups": [group]}})
+}
+
+fn nanoseconds(span: Span) -> u64 {
+    span.0 * 1_000
 }
 
 fn active_jobs(listing: &Json) -> ActiveJobs {

@@ -20,7 +20,7 @@ pub fn submit_call<'a>(
         "cpus": job.cpus,
         "memory_mib": job.memory_mib,
         "gpus": job.gpus,
-        "time_limit_seconds": job.time_limit.map(|limit| limit.0 / 1_000_000),
+        "time_limit_seconds": job.time_limit.map(|limit| limit.as_std().as_secs()),
         "secrets": worker.secrets,
         "arguments": arguments,
     });

@@ -5,8 +5,7 @@ use dagmar_common::error::Error;
 use super::command::SchedulerCommand;
 use crate::job::{ActiveJobs, Job, WorkerTemplate};
 
-/// Slurm's pending reasons that last until somebody changes the job or the cluster. Those with
-/// `PerJob` are limits that the job exceeds on its own.
+/// Slurm's pending reasons that last until somebody changes the job or the cluster.
 const PERMANENT_REASONS: &[&str] = &[
     "AccountNotAllowed",
     "BadConstraints",
@@ -19,9 +18,12 @@ const PERMANENT_REASONS: &[&str] = &[
     "QOSNotAllowed",
 ];
 
-/// Computes the time that Slurm has granted the job, which the partition or the user may have
-/// changed from the request. `1-02:03:04` means 1 day, 2 hours, 3 minutes and 4 seconds.
-const TIME_LEFT: &str = r#" $(
+/// Shell code that expands to `--ends-in SECONDS` with the job's remaining time, or to nothing
+/// if it has no limit. The partition or the user may have changed the limit that was requested.
+///
+/// `squeue` prints `[[DAYS-]HOURS:]MINUTES:SECONDS`. The loop converts the sum so far to the unit
+/// of each next field: by 24 for the hours, which are third from the end, and otherwise by 60.
+const ENDS_IN_ARGUMENT: &str = r#" $(
   squeue --noheader --jobs="$SLURM_JOB_ID" --format=%L | awk -F'[-:]' '
   /^[0-9]+[0-9:-]*$/ {
     for (i = 1; i <= NF; i++) left = left * (NF - i == 2 ? 24 : 60) + $i
@@ -34,8 +36,8 @@ pub fn submit_command(
     worker: &WorkerTemplate,
     arguments: &[String],
 ) -> SchedulerCommand {
-    // Names only: `sbatch` reads the values from its environment, and `ALL` would export
-    // everything.
+    // `--export` gets only names, and `sbatch` reads the values from its environment. Skip a secret
+    // named `ALL`, which is Slurm's keyword for exporting every variable.
     let secrets = worker
         .secrets
         .iter()
@@ -62,11 +64,11 @@ pub fn submit_command(
         .args(arguments)
         .stdin(worker.script(
             &Job {
-                // `TIME_LEFT` supplies `--ends-in` instead.
+                // `ENDS_IN_ARGUMENT` supplies `--ends-in` instead.
                 time_limit: None,
                 ..job.clone()
             },
-            TIME_LEFT,
+            ENDS_IN_ARGUMENT,
         ))
 }
 
@@ -87,6 +89,7 @@ pub fn list() -> Result<ActiveJobs, Error> {
 /// Parses a line of `squeue`: the job's name and its pending reason.
 fn parse_job(line: &str) -> Option<(String, Option<String>)> {
     let (name, reason) = line.trim().split_once('|')?;
+    // A reason with `PerJob` is a limit that the job exceeds on its own.
     let is_permanent = PERMANENT_REASONS.contains(&reason) || reason.contains("PerJob");
     Some((name.to_owned(), is_permanent.then(|| reason.to_owned())))
 }

@@ -53,9 +53,12 @@ impl Harness {
     fn poll(&mut self, demand: &[Demand]) -> Vec<u32> {
         self.observed.demand = demand.to_vec();
         self.review = self.policy.review(self.now, &self.observed);
-        self.observed
-            .jobs
-            .retain(|job, _| self.review.stuck_jobs.iter().all(|stuck| stuck.0 != *job));
+        self.observed.jobs.retain(|job, _| {
+            self.review
+                .stuck_jobs
+                .iter()
+                .all(|stuck| stuck.name != *job)
+        });
         self.suffix += 100;
         self.requested.clear();
         self.policy
@@ -192,7 +195,13 @@ fn jobs_that_can_never_start_free_their_slots() {
     for pending_reason in harness.observed.jobs.values_mut() {
         *pending_reason = Some(reason.clone());
     }
-    let cancelled: Vec<_> = harness.observed.jobs.clone().into_iter().collect();
+    let cancelled: Vec<_> = harness
+        .observed
+        .jobs
+        .clone()
+        .into_iter()
+        .map(|(name, reason)| StuckJob { name, reason })
+        .collect();
     assert_eq!(harness.poll(&demand), [1], "the other class backs off");
     assert_eq!(harness.review.stuck_jobs, cancelled);
 
@@ -331,14 +340,14 @@ fn a_job_stays_pending_until_the_configured_timeout() {
 
     for second in 0..130 {
         harness.now = BootTime(second * 1_000_000);
-        for (job, reason) in harness
+        for StuckJob { name, reason } in harness
             .policy
             .review(harness.now, &harness.observed)
             .stuck_jobs
         {
             assert_eq!(reason, None);
             cancelled.push(second);
-            harness.policy.cancel_failed(harness.now, &job);
+            harness.policy.cancel_failed(harness.now, &name);
         }
     }
 

@@ -58,8 +58,9 @@ impl Agent {
         }
     }
 
-    /// Takes the result of a health check. The leader learns of a change from the next hello, so
-    /// that it cannot be lost; trials that have not started go back (lease rule L22).
+    /// Takes the result of a health check. A change closes the stream: the leader learns of it from
+    /// the next hello, which is repeated until it is answered. An unhealthy worker returns the
+    /// trials that have not started (lease rule L22).
     pub(super) fn on_health_checked(
         &mut self,
         unhealthy_reason: Option<String>,

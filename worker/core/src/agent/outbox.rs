@@ -8,7 +8,7 @@ use dagmar_common::limits::{OUTCOME_BATCH_DELAY, OUTCOME_BATCH_MAX, OUTCOMES_MES
 use dagmar_common::time::Span;
 
 use super::Agent;
-use crate::fence_table::LeasePhase;
+use crate::fence_table::{Lease, LeasePhase};
 use crate::io::{AgentOutput, DisconnectReason};
 use crate::stream::Stream;
 
@@ -64,9 +64,9 @@ impl Agent {
         }
     }
 
-    /// Sends the outbox. The heartbeat comes last, because its sum covers the messages before it.
+    /// Sends the outbox. The heartbeat comes last, because its checksum covers these messages.
     pub(super) fn send_outbox(&mut self, out: &mut Vec<AgentOutput>) {
-        let delayed = self.delay_outcomes();
+        let delayed = self.take_delayed_outcomes();
         let outbox = mem::take(&mut self.outbox);
         if self
             .stream
@@ -87,19 +87,17 @@ impl Agent {
 
         // A trial that has ended by now needs no start message.
         let mut started = outbox.started;
-        started.retain(|trial| {
-            let Some(lease) = self
-                .fences
-                .get_mut(trial.fence)
-                .filter(|lease| lease.is_running())
-            else {
-                return false;
-            };
-            if !mem::replace(&mut lease.start_reported, true) {
+        started.retain(|trial| self.fences.get(trial.fence).is_some_and(Lease::is_running));
+        for trial in &started {
+            // A trial that the hello listed as running is in the checksum already.
+            if let Some(lease) = self.fences.get_mut(trial.fence)
+                && !lease.start_reported
+            {
+                lease.start_reported = true;
                 stream.toggle_started(trial.fence);
             }
-            true
-        });
+        }
+
         if !started.is_empty() {
             stream.send(FromWorker::Started(started), out);
         }
@@ -116,9 +114,9 @@ impl Agent {
     /// Takes outcomes that can wait for a later turn out of the outbox.
     ///
     /// While trials wait on this worker, a delay starves no CPU, and the outcomes of short
-    /// processes share one message and one log entry. The delay is shorter than the work granted
-    /// ahead, and ends with the next heartbeat, whose sum counts the outcomes.
-    fn delay_outcomes(&mut self) -> Vec<Outcome> {
+    /// processes share one message and one log entry. No outcome waits beyond the next heartbeat:
+    /// `report` has removed its trial from the checksum, so the leader would see a mismatch.
+    fn take_delayed_outcomes(&mut self) -> Vec<Outcome> {
         let now = self.now.boot;
         if self.outbox.outcomes.is_empty() {
             self.outcomes_wait_since = None;

@@ -16,16 +16,18 @@ use crate::io::AgentOutput;
 
 /// The functions that may have resident processes here, each with the time of its next check.
 #[derive(Debug, Default)]
-pub(super) struct Residents(BTreeMap<ResidentFunction, BootTime>);
+pub(super) struct Residents {
+    check_times: BTreeMap<ResidentFunction, BootTime>,
+}
 
 impl Residents {
     /// Records that a lease of the function has arrived or ended.
     pub fn touch(&mut self, function: ResidentFunction, now: BootTime) {
-        self.0.insert(function, now + RESIDENT_IDLE_DELAY);
+        self.check_times.insert(function, now + RESIDENT_IDLE_DELAY);
     }
 
     pub fn next_check(&self) -> Option<BootTime> {
-        self.0.values().copied().min()
+        self.check_times.values().copied().min()
     }
 }
 
@@ -33,31 +35,40 @@ impl Agent {
     /// Carries out the leader's answer, unless a lease of the function has arrived since.
     pub(super) fn on_release(&mut self, function: ResidentFunction, out: &mut Vec<AgentOutput>) {
         let is_leased = leased_functions(&self.fences).contains(&function);
-        if !is_leased && self.residents.0.remove(&function).is_some() {
+        if !is_leased && self.residents.check_times.remove(&function).is_some() {
             out.push(AgentOutput::ReleaseResidents(function));
         }
     }
 
-    /// Reports the functions without leases whose check is due. A worker that takes no more leases
-    /// does not need to ask.
     pub(super) fn check_residents(&mut self, out: &mut Vec<AgentOutput>) {
-        let now = self.now.boot;
         let Some(next_check) = self.residents.next_check() else {
             return;
         };
-        if self.is_stale || self.is_shutting_down || self.identity.cpu_millis == 0 {
-            let leased = leased_functions(&self.fences);
-            self.residents.0.retain(|function, check_at| {
-                *check_at = now + RESIDENT_POLL_INTERVAL;
-                let is_leased = leased.contains(function);
-                if !is_leased {
-                    out.push(AgentOutput::ReleaseResidents(function.clone()));
-                }
-                is_leased
-            });
-            return;
+        // A worker that takes no more leases need not ask whether more work will come.
+        if self.is_stale || self.is_shutting_down || self.is_draining() {
+            self.release_idle_residents(out);
+        } else if self.now.boot >= next_check {
+            self.report_idle_residents(out);
         }
+    }
 
+    fn release_idle_residents(&mut self, out: &mut Vec<AgentOutput>) {
+        let leased = leased_functions(&self.fences);
+        for (function, check_at) in &mut self.residents.check_times {
+            if leased.contains(function) {
+                *check_at = self.now.boot + RESIDENT_POLL_INTERVAL;
+            } else {
+                out.push(AgentOutput::ReleaseResidents(function.clone()));
+            }
+        }
+        self.residents
+            .check_times
+            .retain(|function, _| leased.contains(function));
+    }
+
+    /// Asks the leader about each function that has no lease here, and whose check is due.
+    fn report_idle_residents(&mut self, out: &mut Vec<AgentOutput>) {
+        let now = self.now.boot;
         let stream = self
             .stream
             .as_mut()
@@ -65,12 +76,14 @@ impl Agent {
         let Some(stream) = stream else {
             return;
         };
-        if now < next_check {
-            return;
-        }
 
         let leased = leased_functions(&self.fences);
-        for (function, check_at) in self.residents.0.iter_mut().filter(|(_, at)| **at <= now) {
+        for (function, check_at) in self
+            .residents
+            .check_times
+            .iter_mut()
+            .filter(|(_, at)| **at <= now)
+        {
             *check_at = now + RESIDENT_POLL_INTERVAL;
             if !leased.contains(function) {
                 stream.send(FromWorker::Idle(function.clone()), out);

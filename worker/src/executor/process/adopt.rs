@@ -50,7 +50,8 @@ impl TrialRunner {
         let runner = match adoptable {
             Some(Ok(adoptable)) => adopt(config, logs, leftovers, adoptable, stages, report)?,
             _ => {
-                // The new runner replaces the journal, and reports it if that cannot be read.
+                // Read the journal before `with_logs` replaces it. An error can be ignored here,
+                // because `with_logs` reads the file too, and fails.
                 let starts = journal::read(&config.root.join(journal::FILE)).unwrap_or_default();
                 let runner = TrialRunner::with_logs(logs, config, cpu_millis, report)?;
                 runner.salvage_checkpoints(&starts, stages);
@@ -63,7 +64,8 @@ impl TrialRunner {
 
     /// Saves the checkpoints of the trials that ended with an earlier daemon.
     fn salvage_checkpoints(&self, starts: &BTreeMap<Fence, JournalEntry>, stages: &Stages) {
-        // After a power failure, files can be incomplete although they were renamed.
+        // Salvage only if the host has stayed up. After a power failure, files can be incomplete
+        // although they were renamed.
         if !self.follows_crash {
             return;
         }
@@ -77,7 +79,7 @@ impl TrialRunner {
     }
 
     /// Takes the adopted trials, whose ends have not been reported yet. The cause says why a trial
-    /// is being stopped.
+    /// is being stopped, and is `Natural` if it is not.
     pub fn take_adopted(&mut self) -> BTreeMap<Fence, ExitCause> {
         std::mem::take(&mut self.adopted)
     }
@@ -89,7 +91,7 @@ impl TrialRunner {
         } = self;
         shared.backlog.close();
         drop(supervisor);
-        shared.trials().supervisor_lost = true;
+        shared.trials().is_disconnected = true;
         shared.logs.flush();
     }
 }
@@ -103,8 +105,8 @@ fn adopt(
     report: impl FnMut(Vec<TrialReport>) + Send + 'static,
 ) -> io::Result<TrialRunner> {
     add_started(&mut leftovers.open, &adoptable.tasks);
-    let path = config.root.join(journal::FILE);
-    let mut starts = journal::read(&path)?;
+    let journal_path = config.root.join(journal::FILE);
+    let mut starts = journal::read(&journal_path)?;
     let listed = stop_causes(&adoptable.tasks);
     let adopted = unfinished_trials(&leftovers.open, &listed);
     starts.retain(|fence, _| adopted.contains_key(fence));
@@ -136,31 +138,33 @@ fn adopt(
 
     let first_segment = starts.values().map(|entry| entry.segment).min();
     let fences: BTreeSet<Fence> = adopted.keys().copied().collect();
+    // Without journal entries there is no output to find, and `u32::MAX` skips every segment.
     logs.resume(&fences, first_segment.unwrap_or(u32::MAX))?;
 
     // A trial that is not listed has either exited or never reached the supervisor. The second list
     // below tells the two apart.
     let mut unconfirmed = fences;
     unconfirmed.retain(|fence| !listed.contains_key(fence));
-    let records = config.root.join(trial_records::FILE);
+    let records_path = config.root.join(trial_records::FILE);
     let trials = Trials {
         running,
         environments,
-        records: TrialRecords::resume(&records, adoptable.mark(), leftovers.open.clone())?,
+        records: TrialRecords::resume(&records_path, adoptable.mark(), leftovers.open.clone())?,
         gpus,
-        journal: Journal::create(&path, starts)?,
+        journal: Journal::create(&journal_path, starts)?,
         unconfirmed,
         workspaces: HashMap::new(),
         cold_steps: ColdSteps::default(),
         released_process_sets: HashMap::new(),
         ended: HashMap::new(),
         pending_requests: RequestBatch::default(),
-        supervisor_lost: false,
+        is_disconnected: false,
     };
     let shared = Shared::new(trials, logs, config.limits.clone());
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
 
-    // The second list arrives after all unacknowledged exits.
+    // The supervisor sends this second list after all unacknowledged exits. So an unconfirmed trial
+    // that has not exited by then, and is still not listed, never reached it.
     hello.push(&Request::List);
     supervisor.send_initial(&hello)?;
     let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
@@ -177,7 +181,7 @@ fn stop_causes(tasks: &[ListedTask]) -> BTreeMap<Fence, ExitCause> {
         .collect()
 }
 
-/// The trials without an outcome, each with the cause for which it is being stopped.
+/// The trials without an outcome, each with the cause for which it is being stopped, or `Natural`.
 fn unfinished_trials(
     open: &BTreeMap<Fence, OpenTrial>,
     listed: &BTreeMap<Fence, ExitCause>,
@@ -238,7 +242,8 @@ fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     }
 }
 
-/// A running trial as its start message and its files describe it.
+/// Rebuilds a running trial from its journal entry and its files. Without an entry, the task and
+/// all that derives from it are empty. With a `pid`, the secrets of that process are masked too.
 pub(in crate::executor) fn restore_running(
     config: &ExecutorConfig,
     fence: Fence,
@@ -260,7 +265,7 @@ pub(in crate::executor) fn restore_running(
         .map(|(attempts, start)| attempts.adopt(start));
     RunningTrial {
         metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
-        key: ScopeKey::default(),
+        scope_key: ScopeKey::default(),
         output,
         parameters: match start {
             Some(start) if collects_exports => Some(given_parameters(start, attempt.as_deref())),
@@ -282,7 +287,7 @@ pub(in crate::executor) fn restore_running(
         directory: start
             .map(|start| task_directory(&start.task, base))
             .unwrap_or_default(),
-        publishes: start.is_some_and(|start| {
+        may_store_files: start.is_some_and(|start| {
             !start.task.catalog.put.is_empty()
                 || start.task.is_traced()
                 || returns_data(&start.task)

@@ -13,14 +13,16 @@ use crate::task::start_failure::spawn_failure_outcome;
 pub enum StartRefusal {
     /// The trial can never start.
     Failed(Box<Outcome>),
-    /// The trial can start later or elsewhere; with the fault of this host, if there is one.
-    Returned(Option<String>),
+    /// The trial can start later or elsewhere, and nothing is wrong with this host.
+    Returned,
+    /// The trial is returned because of this fault of the host.
+    HostFault(String),
 }
 
 impl StartRefusal {
     /// The host cannot write a file that the trial needs.
     pub fn write_failed(subject: &str, error: &io::Error) -> StartRefusal {
-        StartRefusal::Returned(Some(format!("cannot write {subject} for steps: {error}")))
+        StartRefusal::HostFault(format!("cannot write {subject} for steps: {error}"))
     }
 
     /// The parameters cannot be written. `InvalidData` means that one of them is lost.
@@ -34,11 +36,11 @@ impl StartRefusal {
     pub fn into_report(self, fence: Fence) -> TrialReport {
         match self {
             StartRefusal::Failed(outcome) => TrialReport::Finished(*outcome),
-            StartRefusal::Returned(None) => TrialReport::Returned {
+            StartRefusal::Returned => TrialReport::Returned {
                 fence,
                 started: false,
             },
-            StartRefusal::Returned(Some(reason)) => TrialReport::StagingFailed { fence, reason },
+            StartRefusal::HostFault(reason) => TrialReport::StagingFailed { fence, reason },
         }
     }
 

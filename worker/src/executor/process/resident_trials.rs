@@ -21,6 +21,7 @@ use crate::task::resident_functions::resident_function;
 
 /// What happens next to a trial that the agent has admitted.
 pub enum Admitted {
+    /// The trial gets a process of its own.
     Fresh(StartTrial),
     Resident(Assignment),
 }
@@ -40,7 +41,7 @@ impl TrialRunner {
         Some(Admitted::Fresh(start))
     }
 
-    /// Removes a trial that waits for a resident process; false if it does not.
+    /// Removes a trial that waits for a resident process. Returns whether it was waiting.
     pub fn withdraw(&self, fence: Fence) -> bool {
         self.residents().withdraw(fence)
     }
@@ -96,8 +97,8 @@ impl TrialRunner {
         Some(trials.running.get(&fence)?.task.clone())
     }
 
-    /// Frees the resources of a trial, which idle resident processes may hold, and allocates its
-    /// GPUs. Returns false if too few are free.
+    /// Releases the idle resident processes that hold resources which this trial needs, and
+    /// allocates its GPUs. Returns false if too few GPUs are free.
     pub(super) fn allocate(&self, trials: &mut Trials, start: &StartTrial) -> bool {
         let fence = start.fence;
         let task = &*start.task;
@@ -134,7 +135,7 @@ impl TrialRunner {
     }
 }
 
-/// Sends what the supervisor must know about resident processes before it starts a trial.
+/// Adds the requests about resident processes that must precede a trial's spawn request.
 pub(super) fn push_requests(
     start: &StartTrial,
     process_set: Option<u64>,

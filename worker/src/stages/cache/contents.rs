@@ -27,9 +27,10 @@ use super::key::Trial;
 use crate::stages::catalog_put::OutputWriter;
 use crate::{run_as, untrusted_files};
 
-/// The limits for files that are stored although no hit needs them: for each, and for all attempts
-/// of a step.
+/// The size limit of a file that is stored although no cache hit needs it.
 const FILE_BYTES_MAX: u64 = 10_000_000;
+/// The limit for the total size of such files, over all attempts of a step. Inputs and written
+/// files are counted separately.
 const STEP_BYTES_MAX: u64 = 100_000_000;
 
 /// The hash of a larger file reveals nothing about a secret in it.
@@ -81,22 +82,41 @@ impl<'a> SecretFiles<'a> {
         }
     }
 
-    /// Salts the state of a secret file. An input is searched if it may be stored, or guessed.
-    pub fn protect(&self, path: &TracedPath, state: &mut FileState, is_written: bool) {
-        let limit = if path.is_in_project() {
+    /// Salts the hash of a file that the step wrote, if the file is secret.
+    pub fn protect_write(&self, path: &TracedPath, state: &mut FileState) {
+        if let FileState::File { hash, .. } = *state
+            && self.is_secret(path)
+        {
+            *state = self.salted(hash);
+        }
+    }
+
+    /// Salts the hash of a file that the step read, if the file is secret.
+    pub fn protect_input(&self, path: &TracedPath, state: &mut FileState) {
+        let FileState::File { hash, size, .. } = *state else {
+            return;
+        };
+        // A file is searched only if it could leak a secret. A project file could by being stored.
+        // Of any other file only the hash is recorded, from which a short content can be guessed.
+        let searched_bytes_max = if path.is_in_project() {
             FILE_BYTES_MAX
         } else {
             GUESSABLE_BYTES_MAX
         };
-        if let FileState::File { hash, size, .. } = *state
-            && (self.contains(path, is_written || size <= limit)
-                || (!is_written && self.is_ignored_with_password(path)))
+        if self.is_credential_file(path)
+            || (size <= searched_bytes_max && self.has_secret_value(path))
+            || self.is_ignored_with_password(path)
         {
-            *state = FileState::Credential(self.trial.salt.hash(&hash.0));
+            *state = self.salted(hash);
         }
     }
 
-    /// Whether an input has a password, and only its trace would bring it into the catalog.
+    fn salted(&self, hash: Digest) -> FileState {
+        FileState::Credential(self.trial.salt.hash(&hash.0))
+    }
+
+    /// Whether a project file has a password, and was neither in the project's snapshot nor written
+    /// by a step. Only its trace would bring such a file into the catalog.
     fn is_ignored_with_password(&self, path: &TracedPath) -> bool {
         let trial = self.trial;
         trial.is_in_place()
@@ -106,7 +126,12 @@ impl<'a> SecretFiles<'a> {
             && !lock(&trial.run.written).contains(path)
     }
 
-    fn contains(&self, path: &TracedPath, searches_content: bool) -> bool {
+    fn is_secret(&self, path: &TracedPath) -> bool {
+        self.is_credential_file(path) || self.has_secret_value(path)
+    }
+
+    /// Whether the task's secrets are read from a file, or it is a known kind of credential file.
+    fn is_credential_file(&self, path: &TracedPath) -> bool {
         let root = if path.is_in_project() {
             self.trial.project
         } else {
@@ -119,17 +144,18 @@ impl<'a> SecretFiles<'a> {
             .sources
             .iter()
             .any(|source| location.starts_with(source));
-        if is_source || run_as::impersonate(|| is_credential(root, relative)) {
-            return true;
-        }
+        is_source || run_as::impersonate(|| is_credential(root, relative))
+    }
 
-        match self.masks {
-            // A file that cannot be searched counts as secret.
-            Some(masks) if searches_content => untrusted_files::open(&location)
-                .and_then(|file| masks.occur_in(file))
-                .unwrap_or(true),
-            _ => false,
-        }
+    /// Whether the value of one of the task's secrets occurs in a file.
+    fn has_secret_value(&self, path: &TracedPath) -> bool {
+        let Some(masks) = self.masks else {
+            return false;
+        };
+        // A file that cannot be searched counts as secret.
+        untrusted_files::open(&self.trial.project.join(path.as_path()))
+            .and_then(|file| masks.occur_in(file))
+            .unwrap_or(true)
     }
 }
 
@@ -160,8 +186,10 @@ impl<'a> Installations<'a> {
 }
 
 impl Trial<'_> {
-    /// Stores the project files that the step wrote. Unless a hit `is_restorable` from them, large
-    /// ones are left out. `outputs` have what the step has stored already.
+    /// Stores the project files that the step wrote, and returns the root of their tree.
+    ///
+    /// If `is_restorable`, a cache hit will need the files, so the size limits do not apply. A file
+    /// that is also in the step's `outputs` is not stored again.
     pub fn store_writes(
         &self,
         writer: &mut OutputWriter<'_>,
@@ -170,19 +198,26 @@ impl Trial<'_> {
         is_restorable: bool,
     ) -> Result<Option<Digest>, Error> {
         let in_project = writes.iter().filter(|write| write.path.is_in_project());
-        let mut files: Vec<_> = in_project
+        let written: Vec<_> = in_project
             .filter_map(|write| traced_file(&write.path, &write.state))
             .collect();
-        if files.is_empty() {
+        if written.is_empty() {
             return Ok(None);
         }
 
         let published = self.contents_of(outputs)?;
-        files.retain(|file| match published.get(&file.hash) {
-            // Unavailable after `store_copy: false`.
-            Some(content) => content.is_available(),
-            None => is_restorable || charge(&self.step.written_bytes, file.size),
-        });
+        let mut files = Vec::new();
+        for file in written {
+            let is_included = match published.get(&file.hash) {
+                // With `store_copy: false`, only the hash was published, and no copy is wanted.
+                Some(content) => content.is_available(),
+                None => is_restorable || try_charge(&self.step.written_bytes, file.size),
+            };
+            if is_included {
+                files.push(file);
+            }
+        }
+
         // Files may be moved into the store only from a workspace that nothing uses afterwards.
         let is_private = self
             .workspaces
@@ -204,35 +239,11 @@ impl Trial<'_> {
         if !self.is_in_place() {
             return Ok(None);
         }
-        let mut installations = Installations::new(self.project);
-        let mut files = Vec::new();
-        for Input { path, observed } in inputs.iter().filter(|input| input.path.is_in_project()) {
-            let hash = match observed {
-                Observation::State(FileState::File { hash, .. }) | Observation::Module(hash) => {
-                    *hash
-                }
-                _ => continue,
-            };
-
-            let recorded = self
-                .snapshot()
-                .get(path.as_path())
-                .and_then(|entry| entry.content());
-            if recorded.is_some_and(|content| content.hash == hash && content.is_available())
-                || lock(&self.run.written).contains(path)
-                || installations.contains(path)
-                || is_private_state(path.as_path())
-                || (matches!(observed, Observation::Module(_)) && secret_files.contains(path, true))
-            {
-                continue;
-            }
-            files.extend(self.unchanged_since_submission(path, hash));
-        }
-
-        files.dedup_by_key(|file| file.path);
-        if files.is_empty() {
+        let candidates = self.storable_inputs(inputs, secret_files);
+        if candidates.is_empty() {
             return Ok(None);
         }
+
         let artifact_tree = tree::overlay(
             self.workspaces,
             &self.start.scope.artifacts(),
@@ -243,19 +254,64 @@ impl Trial<'_> {
             .map(|(path, content)| (path, content.hash))
             .collect();
         let directory = self.traced_directory();
-        files.retain(|file| {
-            let name = file
+
+        let mut files = Vec::new();
+        for file in candidates {
+            let artifact_name = file
                 .path
                 .strip_prefix(directory.as_path())
                 .unwrap_or(file.path);
-            !artifacts.contains(&(name, file.hash))
-                && (lock(&self.run.stored).contains_key(&file.hash)
-                    || charge(&self.step.input_bytes, file.size))
-        });
+            if artifacts.contains(&(artifact_name, file.hash)) {
+                continue;
+            }
+            let is_stored_already = lock(&self.run.stored).contains_key(&file.hash);
+            if is_stored_already || try_charge(&self.step.input_bytes, file.size) {
+                files.push(file);
+            }
+        }
         self.store_files(writer, &files, &HashMap::new(), None)
     }
 
-    /// The file, if it still has this content and no step of the run can have written it.
+    /// The user's own files among `inputs` that the snapshot lacks and that are not secret.
+    /// `inputs` must be sorted by path.
+    fn storable_inputs<'p>(
+        &self,
+        inputs: &'p [Input],
+        secret_files: &SecretFiles<'_>,
+    ) -> Vec<TracedFile<'p>> {
+        let mut installations = Installations::new(self.project);
+        let mut files = Vec::new();
+        for Input { path, observed } in inputs.iter().filter(|input| input.path.is_in_project()) {
+            let hash = match observed {
+                Observation::State(FileState::File { hash, .. }) | Observation::Module(hash) => {
+                    *hash
+                }
+                _ => continue,
+            };
+
+            let is_in_snapshot = self
+                .snapshot()
+                .get(path.as_path())
+                .and_then(|entry| entry.content())
+                .is_some_and(|content| content.hash == hash && content.is_available());
+            // Only modules are searched for secrets here. Any other secret file has become a
+            // `FileState::Credential` in `protect_input`, and was skipped above.
+            if is_in_snapshot
+                || lock(&self.run.written).contains(path)
+                || installations.contains(path)
+                || is_private_state(path.as_path())
+                || (matches!(observed, Observation::Module(_)) && secret_files.is_secret(path))
+            {
+                continue;
+            }
+            files.extend(self.unchanged_since_submission(path, hash));
+        }
+
+        files.dedup_by_key(|file| file.path);
+        files
+    }
+
+    /// The file, if it is small enough to store, still has this hash, and is older than the run.
     fn unchanged_since_submission<'p>(
         &self,
         path: &'p TracedPath,
@@ -263,8 +319,10 @@ impl Trial<'_> {
     ) -> Option<TracedFile<'p>> {
         let location = self.project.join(path.as_path());
         let metadata = fs::symlink_metadata(&location).ok()?;
-        let changed_at = metadata.ctime().saturating_mul(1_000_000) + metadata.ctime_nsec() / 1_000;
-        if metadata.len() > FILE_BYTES_MAX || changed_at > self.start.name.origin.0 {
+        let changed_at_us =
+            metadata.ctime().saturating_mul(1_000_000) + metadata.ctime_nsec() / 1_000;
+        let submitted_at_us = self.start.name.origin.0;
+        if metadata.len() > FILE_BYTES_MAX || changed_at_us > submitted_at_us {
             return None;
         }
         let (state, _) = self.workspaces.file_hashes().state(&location).ok()?;
@@ -350,7 +408,7 @@ fn traced_file<'p>(path: &'p TracedPath, state: &FileState) -> Option<TracedFile
 }
 
 /// Counts a file against the limits of its step. Returns false if it exceeds them.
-fn charge(used: &AtomicU64, size: u64) -> bool {
+fn try_charge(used: &AtomicU64, size: u64) -> bool {
     let add = |used: u64| Some(used + size).filter(|sum| *sum <= STEP_BYTES_MAX);
     size <= FILE_BYTES_MAX
         && used

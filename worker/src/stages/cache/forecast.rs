@@ -22,9 +22,9 @@ use crate::task::pass_env::PassEnvRules;
 /// What a step with `cache: true` would do.
 pub enum CachePrediction {
     Hit(Vec<OutputValue>),
-    /// With the reasons; none if the step has no earlier result.
+    /// Why the step would run. Empty if it has no earlier result.
     Miss(Vec<String>),
-    /// With the reason.
+    /// Why only a real run can tell.
     Unknown(String),
     /// Its key has a secret, and looking that up may execute a command.
     NeedsSecret,
@@ -33,7 +33,9 @@ pub enum CachePrediction {
 /// Predicts the steps of one local run, in the order in which they would start.
 pub struct CacheForecaster {
     workspaces: Workspaces,
-    /// The changes to the project, or the copy that each step would start with.
+    /// For a run in place, the changes that earlier steps would have made to the project.
+    /// Otherwise, the copy of the project with which each step would start. None before the first
+    /// lookup.
     files: Option<PredictedFiles>,
 }
 
@@ -76,11 +78,7 @@ impl CacheForecaster {
     ) -> Result<Vec<KeyPart>, Error> {
         let workspaces = &self.workspaces;
         let root = &self.workspaces.root;
-        // Without a salt there are no hashes to compare, and `Trial::new` would create one.
-        if ResultCache::next_to(&workspaces.blobs)
-            .existing_salt()?
-            .is_none()
-        {
+        if !self.has_salt()? {
             return Ok(Vec::new());
         }
 
@@ -94,13 +92,18 @@ impl CacheForecaster {
             .collect())
     }
 
-    /// Fails if the step's files or values cannot be seen.
+    /// A cache without a salt has never recorded a key. Check this before `Trial::new`, which would
+    /// create the salt.
+    fn has_salt(&self) -> Result<bool, Error> {
+        let salt = ResultCache::next_to(&self.workspaces.blobs).existing_salt()?;
+        Ok(salt.is_some())
+    }
+
+    /// Looks a step up, and remembers for later steps which files it would fetch or restore. Fails
+    /// if the step's files or values cannot be read.
     pub fn predict(&mut self, start: &StartTrial) -> Result<CachePrediction, Error> {
         let workspaces = &self.workspaces;
-        if ResultCache::next_to(&workspaces.blobs)
-            .existing_salt()?
-            .is_none()
-        {
+        if !self.has_salt()? {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
 
@@ -127,21 +130,25 @@ impl CacheForecaster {
 
         let directory = trial.traced_directory();
         // In place, fetched artifacts stay for later steps. In a copy, only this step sees them.
-        if !project.is_copy {
-            for tree in artifacts.drain(..) {
+        let files = if project.is_copy {
+            let mut own_copy = Cow::Borrowed(&*project);
+            for tree in &artifacts {
+                own_copy.to_mut().unpack(tree, directory.as_path());
+            }
+            own_copy
+        } else {
+            for tree in artifacts {
                 project.unpack(&tree, directory.as_path());
             }
-        }
+            Cow::Borrowed(&*project)
+        };
 
-        let mut files = Cow::Borrowed(&*project);
-        for tree in artifacts.iter() {
-            files.to_mut().unpack(tree, directory.as_path());
-        }
-
-        let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
+        let fixed_key = trial.fixed_key()?;
+        let hit = match trial.look_up(&fixed_key, &StepView::of(&trial, Some(&files)))? {
             Lookup::Hit(hit) => hit,
-            // The run takes a snapshot first, which may or may not have that file.
-            Lookup::Miss(miss) if miss.is_blocked => {
+            // A real run first stores a snapshot of the project. If that includes the file, the hit
+            // may overwrite it after all.
+            Lookup::Miss(miss) if miss.would_lose_file => {
                 let reason = "a hit needs a copy of a file that it would overwrite";
                 return Ok(CachePrediction::Unknown(reason.to_owned()));
             }

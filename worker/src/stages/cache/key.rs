@@ -33,6 +33,7 @@ use sha2::{Digest as _, Sha256};
 use super::memo::{Fresh, RunMemo, StepMemo};
 use crate::container::local_image_id;
 use crate::stages::Attempt;
+use crate::stages::attempts::DataRequests;
 use crate::stages::catalog_get::parse_pattern;
 use crate::stages::workspaces::Workspaces;
 use crate::task::environment::{ParameterFile, gets_variables};
@@ -94,9 +95,11 @@ pub const SESSION_VARIABLES: &[&str] = &[
 
 /// Stands for a missing value, since no JSON text has this hash.
 const ABSENT: Digest = Digest([0; 32]);
-/// Stands for the secrets of a step that cannot start, which must not reuse a result without them.
+/// Stands for a secret whose lookup failed. It differs from `ABSENT`, so that the step fails to
+/// start instead of reusing a result that was computed without the secret.
 const UNREADABLE: Digest = Digest([1; 32]);
 
+/// The parts of a key that are known before the step runs.
 pub struct FixedKey {
     task: Arc<Task>,
     pub key: StepKey,
@@ -157,8 +160,9 @@ impl<'a> Trial<'a> {
     }
 
     pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {
-        // The key is not memoized for copies of a project, which can differ in the files that hold
-        // secrets and requirements.
+        // The memo is shared by all trials of the step. It cannot serve copies of a project, whose
+        // files of secrets and requirements can differ, or a key with the outcomes of preceding
+        // steps.
         if !self.is_in_place() || self.start.preceding_steps.is_some() {
             return self.compute_fixed_key().map(Arc::new);
         }
@@ -196,8 +200,8 @@ impl<'a> Trial<'a> {
         let mut parts = definition(task);
         parts.insert(KeyPart::Project, Digest::of(start.project.as_bytes()));
 
-        // The worker reads the requirements, not the step, so no trace has them. A step whose
-        // environment or secrets cannot be resolved does not start.
+        // The requirements are in the key because no trace has them: the worker reads them, not the
+        // step.
         if let Some(python) = self.python_identity(project, environment) {
             parts.insert(definition_part("python"), python);
         }
@@ -236,7 +240,9 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// The identity of the task's virtual environment, if it has one.
+    /// Identifies the task's virtual environment by the path of its interpreter, which depends on
+    /// the requirements. None if the task has no environment, or cannot start because it is
+    /// invalid.
     fn python_identity(
         &self,
         project: &Path,
@@ -259,13 +265,17 @@ impl<'a> Trial<'a> {
         let task = &self.start.task;
         let secret_cache = self.workspaces.secret_caches.for_trial(self.start);
         let roots = [project, &self.workspaces.root];
-        let found = secrets::look_up(task, environment, &secret_cache, roots);
-        let missing = if found.is_ok() { ABSENT } else { UNREADABLE };
-        let found = found.unwrap_or_default().variables;
+        let looked_up = secrets::look_up(task, environment, &secret_cache, roots);
+        let missing = if looked_up.is_ok() {
+            ABSENT
+        } else {
+            UNREADABLE
+        };
+        let found = looked_up.unwrap_or_default().variables;
 
         secrets_in_key(task)
             .map(|name| {
-                let value = found.iter().find(|(found, _)| found == name);
+                let value = found.iter().find(|(variable, _)| variable == name);
                 let hash = value.map_or(missing, |(_, value)| self.salt.hash(value));
                 (KeyPart::Secret(name.clone()), hash)
             })
@@ -294,14 +304,35 @@ impl<'a> Trial<'a> {
 
     /// The parts of the key on which an attempt has turned out to depend.
     pub fn selector(&self, attempt: &Attempt, observed: &Observed) -> Selector {
+        let requests = lock(&attempt.requests);
+        let mut parts = self.used_parameters(&requests, observed);
+        if self.start.task.environment.container.is_some() {
+            parts.push(KeyPart::Image);
+        }
+
+        let observed_patterns = observed
+            .artifacts
+            .iter()
+            .filter(|pattern| parse_pattern(pattern).is_ok());
+        for pattern in requests.artifacts.iter().chain(observed_patterns) {
+            parts.push(KeyPart::Artifacts(pattern.clone()));
+        }
+        parts.sort();
+        parts.dedup();
+        Selector(parts)
+    }
+
+    /// A `Value` for each parameter that an attempt has used. If it may have used any of them,
+    /// `ValueNames` stands for them all.
+    fn used_parameters(&self, requests: &DataRequests, observed: &Observed) -> Vec<KeyPart> {
         let StartTrial {
             task, scope, name, ..
         } = self.start;
-        let has_read = |file| {
+        let has_read = |file: ParameterFile| {
             observed
                 .private_reads
                 .iter()
-                .any(|path| ParameterFile::of(path) == file)
+                .any(|path| ParameterFile::of(path) == Some(file))
         };
 
         let is_container = task.environment.container.is_some();
@@ -309,12 +340,11 @@ impl<'a> Trial<'a> {
         let sees_all = gets_variables(task)
             || is_container
             || observed.saw_all_values
-            || has_read(Some(ParameterFile::Parameters));
+            || has_read(ParameterFile::Parameters);
         let lists = parameters::map_scope(scope, &name.maps)
             .map(|map| parameters::lists(map, &name.maps))
             .unwrap_or_default();
 
-        let requests = lock(&attempt.requests);
         let env = task
             .environment
             .env
@@ -330,8 +360,10 @@ impl<'a> Trial<'a> {
         );
         // `ValueNames` covers every parameter except the lists of enclosing maps. Those count only
         // if they are used, so that adding an item does not invalidate the other items.
-        names.retain(|name| !sees_all || lists.contains_key(*name));
-        if has_read(Some(ParameterFile::Lists)) {
+        if sees_all {
+            names.retain(|name| lists.contains_key(*name));
+        }
+        if has_read(ParameterFile::Lists) {
             names.extend(lists.keys().map(|name| &**name));
         }
 
@@ -342,24 +374,7 @@ impl<'a> Trial<'a> {
         if sees_all {
             parts.push(KeyPart::ValueNames);
         }
-        if is_container {
-            parts.push(KeyPart::Image);
-        }
-        let announced = observed
-            .artifacts
-            .iter()
-            .filter(|pattern| parse_pattern(pattern).is_ok());
-        parts.extend(
-            requests
-                .artifacts
-                .iter()
-                .chain(announced)
-                .cloned()
-                .map(KeyPart::Artifacts),
-        );
-        parts.sort();
-        parts.dedup();
-        Selector(parts)
+        parts
     }
 
     /// The hashes of the parts that a selector names. `outputs` are those of the attempt, if it has
@@ -372,6 +387,7 @@ impl<'a> Trial<'a> {
                 KeyPart::Value(name) => scope
                     .get(name)
                     .map_or(Ok(ABSENT), |value| self.hash_value(name, value))?,
+                // This part hashes the list of names, and adds a part for the value of each.
                 KeyPart::ValueNames => {
                     let given = self.given_values();
                     for (name, value) in &given {
@@ -421,8 +437,9 @@ impl<'a> Trial<'a> {
             return Ok(*hash);
         }
 
-        // The origin is hashed too, because a function converts a value only if it was written as
-        // text.
+        // Equal JSON can reach a function as different arguments: a value that was written as text
+        // is converted to the annotated type, and one from Python code is not. So the origin
+        // counts.
         let is_from_python = matches!(
             &self.start.task.function,
             Function::Process(TaskCommand::Python(function))
@@ -446,7 +463,7 @@ impl<'a> Trial<'a> {
     fn image(&self, outputs: &[OutputValue]) -> Option<String> {
         let environment = &self.start.task.environment;
         let name = environment.container.as_ref()?;
-        // Such a name identifies the image, even on a worker that has not pulled it.
+        // `NAME@DIGEST` identifies the image, even on a worker that has not pulled it.
         if name.contains('@') {
             return Some(name.clone());
         }
@@ -464,8 +481,19 @@ impl<'a> Trial<'a> {
             .or_else(|| local_image_id(name, self.project))
     }
 
-    /// The declared type of each returned value, which decides how its text is read. Only a result
-    /// has the names, so these parts are compared instead of being looked up.
+    /// Adds those [`Self::output_types`] to a key that are declared.
+    pub fn with_output_types(&self, mut key: StepKey, outputs: &[OutputValue]) -> StepKey {
+        let types = self.output_types(outputs);
+        key.parts
+            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+        key
+    }
+
+    /// A key part for each returned value, with the hash of its declared type; None if it has no
+    /// type. The type decides how the returned text is read.
+    ///
+    /// The names of the outputs are unknown before a step has run. So these parts cannot help to
+    /// find a result, and are compared with those of a result that was found.
     pub fn output_types<'o>(
         &'o self,
         outputs: &'o [OutputValue],
@@ -485,7 +513,8 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// The fields that say what a task computes. Its inputs enter the key as what they resolve to.
+/// The key parts for the fields that say what a task computes. Fields that only name its inputs are
+/// left out, because the contents of those inputs are compared instead.
 fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
     let mut keyed = Cow::Borrowed(task);
     if returns_by_position(task) {
@@ -517,14 +546,19 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
 /// Whether a task is a call in a `@pipeline`. The names of its results are generated, change when
 /// other calls are added, and mean nothing to its function.
 pub(super) fn returns_by_position(task: &Task) -> bool {
-    matches!(&task.function, Function::Process(TaskCommand::Python(function)) if function.conversion == ValueConversion::None)
+    matches!(
+        &task.function,
+        Function::Process(TaskCommand::Python(function))
+            if function.conversion == ValueConversion::None
+    )
 }
 
 fn definition_part(name: &str) -> KeyPart {
     KeyPart::Definition(name.to_owned())
 }
 
-/// Only lists, texts and booleans are hashed, whose JSON has one form.
+/// `json` must contain only lists, texts, booleans and nulls, which are always written the same
+/// way.
 fn digest_of(json: &Json) -> Digest {
     Digest::of(json.to_string().as_bytes())
 }

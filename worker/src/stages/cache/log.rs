@@ -14,7 +14,7 @@ use dagmar_storage::{BlobSource, regular_file};
 
 use crate::logs::segments::LogStore;
 
-/// Of a longer log, this much of the start and of the end is kept.
+/// This much is kept of the start of a log, and as much of its end. The middle is omitted.
 const PART_BYTES_MAX: usize = 2 << 20;
 /// More than the metrics and both parts of the output can take.
 const BLOB_BYTES_MAX: u64 = 2 * METRICS_BYTES_MAX;
@@ -29,9 +29,11 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
         let text = LogText { at: None, ..text };
         let output_bytes = body.len() - body.payload.metrics as usize;
         if text.stream == LogStream::Metrics || output_bytes < PART_BYTES_MAX {
-            return body.push(text);
+            body.push(text);
+            return;
         }
 
+        // The start is full. Of the remaining output, `tail` keeps only the newest part.
         tail_bytes += text.bytes.len();
         tail.push_back(text.to_vec());
         while tail_bytes > PART_BYTES_MAX
@@ -42,6 +44,8 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
         }
     });
     read.map_err(|error| Error::new(Code::Storage, error.to_string()))?;
+
+    // The first text of the tail reports the size of the gap before it.
     for text in tail {
         body.push(LogText {
             stream: text.stream,
@@ -75,7 +79,9 @@ pub fn replay(logs: &LogStore, fence: Fence, blob: &[u8]) -> Result<Option<LogRa
     for text in texts {
         logs.append(fence, LogText { at, ..text });
     }
-    let range = logs.finish(fence, 0, false).location;
+    let dropped_bytes = 0;
+    let with_last_lines = false;
+    let range = logs.finish(fence, dropped_bytes, with_last_lines).location;
     logs.flush_sealed();
     Ok(range)
 }

@@ -1,11 +1,12 @@
 //! The search for an earlier result, and what a hit repeats.
 //!
-//! The command of a step leads to selectors. Each completes the key, which leads to a few traces.
-//! The newest of them whose inputs are unchanged and whose writes can be repeated is a hit.
-//!
 //! A *selector* lists what an earlier attempt turned out to use, such as the parameters `lr` and
 //! `seed`. A *trace* records the files that the attempt read and wrote. *Shared inputs* are the
 //! part that many traces have in common, such as the files of Python itself.
+//!
+//! A lookup reads the selectors that are stored for the step's command. For each, it completes the
+//! key with the current values of what the selector lists, and reads the traces stored under that
+//! key. The newest trace whose inputs are unchanged and whose writes can be repeated is a hit.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
@@ -56,7 +57,7 @@ pub struct Miss {
     pub(super) since: Option<CachedResult>,
     pub(super) reasons: Vec<String>,
     /// A result is valid, but would overwrite a file that the catalog does not have.
-    pub(super) is_blocked: bool,
+    pub(super) would_lose_file: bool,
     /// The digest of the fixed key, which must be the same when the step has ended.
     pub(super) fixed_key: Option<Digest>,
     /// What the step's container is given, or why that is unknown.
@@ -160,8 +161,11 @@ impl Trial<'_> {
         Ok(CacheDecision::Run(miss))
     }
 
-    /// The step's result from before a retry, if it is given the same now. Running it again would
-    /// repeat its side effects, so the network, `ttl` and the caller's variables do not count.
+    /// The result that the step had in this run before a retry, if its inputs are unchanged.
+    ///
+    /// This is laxer than a cache lookup, because running the step again would repeat its side
+    /// effects. Use of the network, the `ttl`, and changed variables and secrets (the salted parts
+    /// of the key) do not invalidate the result.
     fn own_result(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Option<Hit>, Error> {
         let name = &self.start.name;
         let results = self
@@ -171,7 +175,10 @@ impl Trial<'_> {
         let Some(result) = results.iter().find(|result| result.run == name.run_id) else {
             return Ok(None);
         };
-        let Some(trace) = self.load(result)?.filter(|trace| trace.doubts.is_empty()) else {
+        let Some(trace) = self
+            .load_trace(result)?
+            .filter(|trace| trace.doubts.is_empty())
+        else {
             return Ok(None);
         };
 
@@ -180,13 +187,13 @@ impl Trial<'_> {
             return Ok(None);
         }
         self.check_allowed(&key)?;
-        let held = HeldContents {
+        let catalog = CatalogContents {
             trial: self,
             results: &results,
             written: OnceCell::new(),
-            has_refused: &Cell::new(false),
+            would_lose_file: &Cell::new(false),
         };
-        let restoration = self.plan_restoration(&trace, view, &held).ok();
+        let restoration = self.plan_restoration(&trace, view, &catalog).ok();
         Ok(restoration.map(|restoration| Hit {
             result: result.clone(),
             trace,
@@ -203,35 +210,32 @@ impl Trial<'_> {
             )
         });
         let selector = Selector(selected.cloned().collect());
-        let mut key = fixed.with(self.select(&selector, &[])?);
-        let types = self.output_types(outputs_of(trace));
-        key.parts
-            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
-
-        Ok(key)
+        let key = fixed.with(self.select(&selector, &[])?);
+        Ok(self.with_output_types(key, outputs_of(trace)))
     }
 
     /// Searches for a valid result, without restoring it.
     pub fn look_up(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Lookup, Error> {
+        // Of the results with a matching key, the one with the fewest reasons against it.
         let mut closest: Option<(CachedResult, Reasons)> = None;
-        let is_blocked = Cell::new(false);
+        let would_lose_file = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, &[])?;
             let results = self
                 .workspaces
                 .read_entry(fixed.results_entry(&selected))?
                 .results;
-            let held = HeldContents {
+            let catalog = CatalogContents {
                 trial: self,
                 results: &results,
                 written: OnceCell::new(),
-                has_refused: &is_blocked,
+                would_lose_file: &would_lose_file,
             };
             for result in &results {
-                let Some(trace) = self.load(result)? else {
+                let Some(trace) = self.load_trace(result)? else {
                     continue;
                 };
-                match self.validate(result, &trace, view, &held) {
+                match self.validate(result, &trace, view, &catalog) {
                     Ok(restoration) => {
                         self.check_allowed(&selected)?;
                         let result = result.clone();
@@ -253,18 +257,19 @@ impl Trial<'_> {
             }
         }
 
-        // The last result is what the user has in mind, even if an older one has the same key.
+        // Prefer to explain the miss by what has changed since the step's last result. That is the
+        // one that the user has in mind, even if an older one has the same key.
         let explained = self
             .compare_with_latest(fixed, view, closest.is_some())?
             .or(closest);
         let (since, reasons) = explained.unzip();
         let mut reasons = reasons.unwrap_or_default();
         reasons.truncate(REASONS_MAX);
-        let is_blocked = is_blocked.get();
+        let would_lose_file = would_lose_file.get();
         Ok(Lookup::Miss(Box::new(Miss {
             since,
             reasons,
-            is_blocked,
+            would_lose_file,
             ..Miss::default()
         })))
     }
@@ -276,7 +281,7 @@ impl Trial<'_> {
             .as_ref()
             .and_then(|memo| memo.get(now))
             .cloned();
-        if let Some((_, selectors)) = known.filter(|(known, _)| *known == key) {
+        if let Some((_, selectors)) = known.filter(|(entry_key, _)| *entry_key == key) {
             return Ok(selectors);
         }
         let selectors: Arc<[Selector]> = self.workspaces.read_entry(key)?.selectors.into();
@@ -285,7 +290,7 @@ impl Trial<'_> {
     }
 
     /// None if the trace was removed with its run, or is damaged.
-    fn load(&self, result: &CachedResult) -> Result<Option<Trace>, Error> {
+    fn load_trace(&self, result: &CachedResult) -> Result<Option<Trace>, Error> {
         match Trace::load(self.workspaces, result.trace) {
             Err(error)
                 if matches!(
@@ -303,7 +308,7 @@ impl Trial<'_> {
     pub fn latest(&self, path: &str) -> Result<Option<(CachedResult, Trace)>, Error> {
         let history = self.workspaces.read_entry(self.history_entry(path))?;
         for result in history.results {
-            if let Some(trace) = self.load(&result)? {
+            if let Some(trace) = self.load_trace(&result)? {
                 return Ok(Some((result, trace)));
             }
         }
@@ -311,6 +316,9 @@ impl Trial<'_> {
     }
 
     /// What has changed since the last result of this step, or else of another item of its map.
+    ///
+    /// `has_candidate` says that the caller has rejected a result with a matching key. Returns None
+    /// if that candidate explains the miss better, or if there is no last result.
     fn compare_with_latest(
         &self,
         fixed: &FixedKey,
@@ -319,13 +327,14 @@ impl Trial<'_> {
     ) -> Result<Option<(CachedResult, Reasons)>, Error> {
         let path = &*self.start.name.path;
         let any_item = wildcard_path(&self.start.name.path);
+        let is_in_map = any_item != path;
         // In a map, prefer the candidate: the last result at this index may be for another item.
-        if has_candidate && any_item != path {
+        if has_candidate && is_in_map {
             return Ok(None);
         }
 
         let mut latest = self.latest(path)?;
-        if latest.is_none() && any_item != path {
+        if latest.is_none() && is_in_map {
             latest = self.latest(&any_item)?;
         }
         let Some((result, trace)) = latest else {
@@ -339,7 +348,7 @@ impl Trial<'_> {
             .differences(&key)
             .filter(|part| **part != KeyPart::ValueNames);
         let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
-        if let Err(changes) = self.changed_files(&trace, view, &|_| false) {
+        if let Err(changes) = self.check_inputs_unchanged(&trace, view, &|_| false) {
             reasons.extend(changes);
         }
         if reasons.is_empty() && has_candidate {
@@ -361,7 +370,7 @@ impl Trial<'_> {
         result: &CachedResult,
         trace: &Trace,
         view: &StepView<'_>,
-        held: &HeldContents<'_>,
+        catalog: &CatalogContents<'_>,
     ) -> Result<Restoration, Reasons> {
         let task = &self.start.task;
         // The policy may have been laxer when the result was stored.
@@ -381,7 +390,7 @@ impl Trial<'_> {
         {
             return Err(vec![format!("{part} changed")]);
         }
-        self.plan_restoration(trace, view, held)
+        self.plan_restoration(trace, view, catalog)
     }
 
     /// Fails if an input has changed, or if a write cannot be repeated.
@@ -389,17 +398,20 @@ impl Trial<'_> {
         &self,
         trace: &Trace,
         view: &StepView<'_>,
-        held: &HeldContents<'_>,
+        catalog: &CatalogContents<'_>,
     ) -> Result<Restoration, Reasons> {
-        self.changed_files(trace, view, &|hash| held.written().contains_key(&hash))?;
+        self.check_inputs_unchanged(trace, view, &|hash| {
+            catalog.written_by_step().contains_key(&hash)
+        })?;
 
-        let is_held = |path: &TracedPath, hash| held.contains(path, hash);
+        let is_in_catalog = |path: &TracedPath, hash| catalog.contains(path, hash);
         let plan = |writes: &[Write], stored: &Tree| {
-            Restoration::plan(writes, stored, view, Some(&self.salt), &is_held)
+            Restoration::plan(writes, stored, view, Some(&self.salt), &is_in_catalog)
         };
         let planned = if self.is_in_place() {
+            // Most hits find their files in place. So first plan as if no file were stored, and
+            // load the listing of the stored files only if one is needed.
             match plan(&trace.writes, &Tree::default()) {
-                // Most hits find their files in place, and need not load the listing.
                 Err(Conflict::NotStored(_)) if trace.written_files.is_some() => {
                     let stored = trace
                         .load_written_files(self.workspaces)
@@ -419,8 +431,9 @@ impl Trial<'_> {
         planned.map_err(|conflict| vec![conflict.to_string()])
     }
 
-    /// `is_own` says whether another result of the step has written a content.
-    fn changed_files(
+    /// Fails with the changes to the files that a trace has read. `is_own` says whether another
+    /// result of the step has written a file with a given hash.
+    fn check_inputs_unchanged(
         &self,
         trace: &Trace,
         view: &StepView<'_>,
@@ -475,6 +488,7 @@ impl Trial<'_> {
         let now = self.workspaces.cache.memos.now();
         let shared = match verdicts.get(&blob) {
             Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
+            // The comparison is out of date, but the list of inputs need not be loaded again.
             Some(known) => known.value.shared.clone(),
             None => {
                 let shared = SharedInputs::load(self.workspaces, blob)?;
@@ -500,7 +514,8 @@ impl Trial<'_> {
         Ok(verdict)
     }
 
-    /// A result must not reveal data that this worker may not read.
+    /// Fails if a parameter in the key refers to data that this worker may not read, which a cached
+    /// result could reveal.
     fn check_allowed(&self, selected: &StepKey) -> Result<(), Error> {
         let workspaces = self.workspaces;
         if workspaces.remote.is_none() {
@@ -539,12 +554,13 @@ impl Trial<'_> {
             .log
             .map(|blob| log::load(workspaces, blob))
             .transpose()?;
-        let is_shared = restoration
+        let changes_shared_input = restoration
             .paths()
             .any(|path| lock(&self.run.shared_paths).contains(path));
         let applied = restoration.apply(workspaces, self.project);
-        // Also after an error, since some of the files may have been written.
-        if is_shared {
+        // Invalidate the verdicts on shared inputs even after an error, since some of the files may
+        // have been written.
+        if changes_shared_input {
             workspaces.cache.memos.note_host_change();
         }
 
@@ -599,8 +615,8 @@ impl Trial<'_> {
         Ok(blobs.into_iter().filter(is_new).collect())
     }
 
-    /// Fails unless the blobs exist, and keeps the removal of their run from deleting them before
-    /// this run names them.
+    /// Restarts the retention of blobs, and fails if one is gone. Otherwise, removing the run that
+    /// stored them could delete them before the log of this run refers to them.
     fn renew(&self, blobs: Vec<Digest>) -> Result<(), Error> {
         let store = self.workspaces.store()?;
         if let Some(remote) = &self.workspaces.remote {
@@ -627,16 +643,18 @@ impl Trial<'_> {
     }
 }
 
-/// Finds out whether the catalog has a content, so that a hit may overwrite a file with it.
-struct HeldContents<'a> {
+/// Finds out whether the catalog has a copy of a file's current content. Only then may a hit
+/// overwrite the file.
+struct CatalogContents<'a> {
     trial: &'a Trial<'a>,
     /// The other results of the step, one of which has probably left the file.
     results: &'a [CachedResult],
     written: OnceCell<HashMap<Digest, FileContent>>,
-    has_refused: &'a Cell<bool>,
+    /// Set when `contains` finds no copy of a file.
+    would_lose_file: &'a Cell<bool>,
 }
 
-impl HeldContents<'_> {
+impl CatalogContents<'_> {
     fn contains(&self, path: &TracedPath, hash: Digest) -> bool {
         let Trial {
             workspaces, run, ..
@@ -656,7 +674,7 @@ impl HeldContents<'_> {
             run.packed
                 .get_or_init(|| StoredContents::new(store).into_packed())
         };
-        let is_held = hash == Digest::of(b"")
+        let is_in_catalog = hash == Digest::of(b"")
             || store.read(hash).is_ok()
             || is_intact(lock(&run.stored).get(&hash))
             || is_intact(
@@ -665,15 +683,16 @@ impl HeldContents<'_> {
                     .get(path.as_path())
                     .and_then(|entry| entry.content()),
             )
-            || is_intact(self.written().get(&hash))
+            || is_intact(self.written_by_step().get(&hash))
             || is_intact(packed().get(&hash));
-        if !is_held {
-            self.has_refused.set(true);
+        if !is_in_catalog {
+            self.would_lose_file.set(true);
         }
-        is_held
+        is_in_catalog
     }
 
-    fn written(&self) -> &HashMap<Digest, FileContent> {
+    /// The stored files of `results` and of the step's last result, by hash.
+    fn written_by_step(&self) -> &HashMap<Digest, FileContent> {
         self.written.get_or_init(|| {
             let Trial {
                 workspaces, start, ..
@@ -702,7 +721,8 @@ impl HeldContents<'_> {
     }
 }
 
-/// Gives the results of a call the names that they have in `task`.
+/// Renames the outputs in a trace to the names that `task` has at the same positions. See
+/// [`returns_by_position`] for why they can differ.
 pub(super) fn with_return_names(mut trace: Trace, task: &Task) -> Trace {
     if let Some(result) = &mut trace.result
         && returns_by_position(task)

@@ -12,6 +12,7 @@ use dagmar_common::data::FileContent;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_storage::Selector;
 use dagmar_storage::trace::{Comparison, SharedInputs, TracedPath};
@@ -22,7 +23,7 @@ use super::key::FixedKey;
 
 /// What was read from the host is trusted for this long, unless a step changes the host.
 const FRESH_FOR: Duration = Duration::from_secs(1);
-/// A table with more entries starts anew.
+/// A table of runs or of steps is emptied when it would exceed its limit.
 const RUNS_MAX: usize = 16;
 const STEPS_MAX: usize = 64;
 
@@ -30,7 +31,8 @@ const STEPS_MAX: usize = 64;
 pub struct Memos {
     /// By run and origin time. A retry has another origin, so it shares no memo: its files may
     /// differ.
-    runs: Mutex<HashMap<(RunNo, i64), Arc<RunMemo>>>,
+    runs: Mutex<HashMap<(RunNo, WallTime), Arc<RunMemo>>>,
+    /// Counts the calls of [`Self::note_host_change`].
     host_changes: AtomicU64,
 }
 
@@ -40,9 +42,9 @@ pub struct RunMemo {
     steps: Mutex<HashMap<String, Arc<StepMemo>>>,
     /// The project at submission.
     pub snapshot: OnceLock<Tree>,
-    /// The project files that traced steps have written, or would have without a hit.
+    /// The project files that traced steps have written, or that their cache hits have restored.
     pub written: Mutex<HashSet<TracedPath>>,
-    /// The project paths among the shared inputs that have a verdict.
+    /// The project paths on which a [`Verdict`] depends. Restoring one counts as a host change.
     pub shared_paths: Mutex<HashSet<TracedPath>>,
     /// The files that traces of the run have stored, by hash.
     pub stored: Mutex<HashMap<Digest, FileContent>>,
@@ -60,19 +62,20 @@ pub struct StepMemo {
     pub values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
     /// The hashes of values whose data this worker may read.
     pub allowed_values: Mutex<HashSet<Digest>>,
-    /// By the blob of the inputs.
+    /// By the blob that lists the shared inputs.
     pub verdicts: Mutex<HashMap<Digest, Fresh<Verdict>>>,
     /// The shared inputs of the last trace.
     pub shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
-    /// The size of the files that were stored without being needed for a hit.
+    /// The total size of the input files that were stored with traces.
     pub input_bytes: AtomicU64,
+    /// The total size of the written files that were stored although no hit needs them.
     pub written_bytes: AtomicU64,
 }
 
 /// The selectors of a command, with the key of their entry.
 type Selectors = (Digest, Arc<[Selector]>);
 
-/// Shared inputs, with how they compare to the files.
+/// The inputs that many traces share, such as libraries, and whether they have changed on disk.
 #[derive(Clone)]
 pub struct Verdict {
     pub shared: Arc<SharedInputs>,
@@ -85,6 +88,7 @@ pub struct Fresh<T> {
     read_at: Moment,
 }
 
+/// A time, with the number of host changes until then.
 #[derive(Clone, Copy)]
 pub struct Moment {
     time: Instant,
@@ -92,7 +96,7 @@ pub struct Moment {
 }
 
 impl Memos {
-    /// Drops all that was read from the host.
+    /// Makes every [`Fresh`] value stale, because files on the host may have changed.
     pub fn note_host_change(&self) {
         self.host_changes.fetch_add(1, Ordering::SeqCst);
     }
@@ -110,8 +114,8 @@ impl Memos {
     }
 
     pub(super) fn of(&self, start: &StartTrial) -> (Arc<RunMemo>, Arc<StepMemo>) {
-        let run = entry(&self.runs, (start.name.run, start.name.origin.0), RUNS_MAX);
-        let step = entry(&run.steps, wildcard_path(&start.name.path), STEPS_MAX);
+        let run = get_or_create(&self.runs, (start.name.run, start.name.origin), RUNS_MAX);
+        let step = get_or_create(&run.steps, wildcard_path(&start.name.path), STEPS_MAX);
         (run, step)
     }
 }
@@ -122,6 +126,8 @@ impl<T> Fresh<T> {
         Fresh { value, read_at }
     }
 
+    /// None if the value is too old, or the host has changed since it was read. `read_at` can be
+    /// later than `now`, if another thread has just stored the value.
     pub fn get(&self, now: Moment) -> Option<&T> {
         let is_fresh = now.host_changes <= self.read_at.host_changes
             && now.time.saturating_duration_since(self.read_at.time) < FRESH_FOR;
@@ -129,7 +135,7 @@ impl<T> Fresh<T> {
     }
 }
 
-fn entry<K: Eq + Hash, V: Default>(
+fn get_or_create<K: Eq + Hash, V: Default>(
     table: &Mutex<HashMap<K, Arc<V>>>,
     key: K,
     max: usize,

@@ -81,6 +81,7 @@ impl Workspaces {
         }
     }
 
+    /// The salt for the hashes of secrets and variables: the cluster's, or else that of this host.
     fn salt(&self) -> Result<Salt, Error> {
         if let Some(salt) = self.cache.salt.get() {
             return Ok(*salt);
@@ -96,7 +97,8 @@ impl Workspaces {
         Ok(*self.cache.salt.get_or_init(|| salt))
     }
 
-    /// Call it with the worker's own rights, and use the result as the task user.
+    /// The remembered hashes of files. The first call loads them from the worker's directory, so it
+    /// must be outside of `run_as::impersonate`. Hashing a step's file must be inside.
     fn file_hashes(&self) -> &FileHashes {
         self.cache
             .hashes
@@ -131,7 +133,7 @@ fn canonical(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-/// Adds an output in its place. Returns false if the outcome has no room for it.
+/// Adds an output, keeping the outputs sorted by key. Returns false if the outcome has no room.
 pub(super) fn insert_output(outcome: &mut Outcome, output: OutputValue) -> bool {
     let index = outcome
         .outputs

@@ -61,66 +61,84 @@ impl Trial<'_> {
         run_as::impersonate(|| TracedPath::within(&canonical(self.project), &canonical(&directory)))
     }
 
+    /// The paths that match `patterns` and are neither in `writes` nor in one of the `input_lists`.
+    /// All of these lists must be sorted by path.
     fn unknown_matches<'p>(
         &self,
         patterns: impl Iterator<Item = &'p str>,
         view: &StepView<'_>,
-        inputs: &[&[Input]],
+        input_lists: &[&[Input]],
         writes: &[Write],
     ) -> Vec<TracedPath> {
         let is_known = |path: &TracedPath| {
             written_state(writes, path).is_some()
-                || inputs.iter().any(|input| is_input(input, path))
+                || input_lists.iter().any(|inputs| is_input(inputs, path))
         };
 
-        let mut unknown = Vec::new();
+        let mut paths = Vec::new();
         for pattern in patterns.filter_map(|text| PathPattern::new(text).ok()) {
             let directory = self.traced_directory();
             let base = join_normalized(&directory, Path::new(pattern.base()));
+            // A pattern that names a written file can match nothing else.
             if matches!(written_state(writes, &base), Some(FileState::File { .. })) {
                 continue;
             }
             if let Some(predicted) = view.predicted {
                 for (path, state) in predicted.below(&base) {
-                    if state.hash().is_some()
+                    let is_file = state.hash().is_some();
+                    if is_file
                         && let Ok(relative) = path.as_path().strip_prefix(directory.as_path())
                         && pattern.matches(relative)
                     {
-                        unknown.push(path.clone());
+                        paths.push(path.clone());
                     }
                 }
             }
-
-            // Errors are ignored here, because `put` fails with the same error.
-            let on_disk = self.project.join(directory.as_path());
-            let matches = Matches::new(&pattern, &on_disk, false)
-                .into_iter()
-                .flatten();
-            for found in matches.map_while(Result::ok) {
-                let path = join_normalized(&directory, &found.path);
-                let is_hidden = view
-                    .predicted
-                    .is_some_and(|predicted| predicted.state(&path).is_some());
-                if is_hidden {
-                    continue;
-                }
-                let is_known_file = is_known(&path)
-                    && view
-                        .state(&path)
-                        .is_some_and(|state| state.hash().is_some());
-                if !is_known_file {
-                    unknown.extend(self.resolve(&on_disk, &found));
-                }
-            }
+            paths.extend(self.matches_on_disk(&pattern, &directory, view, &is_known));
         }
 
-        unknown.retain(|path| !is_known(path));
-        unknown.sort_unstable();
-        unknown.dedup();
-        unknown
+        paths.retain(|path| !is_known(path));
+        paths.sort_unstable();
+        paths.dedup();
+        paths
     }
 
-    /// The path whose state `put` would store, without links above it.
+    /// The resolved paths of a pattern's matches in the step's `directory`. Known regular files are
+    /// skipped. A known link is not, since it may lead to an unknown file.
+    fn matches_on_disk(
+        &self,
+        pattern: &PathPattern,
+        directory: &TracedPath,
+        view: &StepView<'_>,
+        is_known: &dyn Fn(&TracedPath) -> bool,
+    ) -> Vec<TracedPath> {
+        let on_disk = self.project.join(directory.as_path());
+        // Errors are ignored here, because `put` fails with the same error.
+        let Ok(matches) = Matches::new(pattern, &on_disk) else {
+            return Vec::new();
+        };
+
+        let mut paths = Vec::new();
+        for found in matches.map_while(Result::ok) {
+            let path = join_normalized(directory, &found.path);
+            let is_hidden_by_prediction = view
+                .predicted
+                .is_some_and(|predicted| predicted.state(&path).is_some());
+            if is_hidden_by_prediction {
+                continue;
+            }
+            let is_known_file = is_known(&path)
+                && view
+                    .state(&path)
+                    .is_some_and(|state| state.hash().is_some());
+            if !is_known_file {
+                paths.extend(self.resolve(&on_disk, &found));
+            }
+        }
+        paths
+    }
+
+    /// The canonical path of a match. A link that `put` stores as a link is not followed.
     fn resolve(&self, directory: &Path, Match { path, found }: &Match) -> Option<TracedPath> {
         let path = directory.join(path);
         run_as::impersonate(|| {

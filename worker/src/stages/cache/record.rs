@@ -58,7 +58,7 @@ pub struct Recording {
     attempt: Arc<Attempt>,
     /// The canonical directory in which it ran.
     project: PathBuf,
-    /// None unless this daemon has looked it up.
+    /// None if the attempt had no cache lookup, or was adopted from an earlier daemon.
     miss: Option<Miss>,
     observed: Observed,
 }
@@ -191,10 +191,12 @@ impl Trial<'_> {
             private.extend(ACCOUNT_FILES.map(|file| canonical(Path::new(file))));
         }
 
-        // A fresh directory is nested, and has the inputs from outside the project around it.
-        let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
+        // A reproduction runs in place, but below a child of a private directory. That child
+        // mirrors `/`, with the project and the inputs from outside of it, so its files must be
+        // traced.
+        let is_child_of_private = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
         let fresh_directory = if self.is_in_place() {
-            self.project.ancestors().find(is_top)
+            self.project.ancestors().find(is_child_of_private)
         } else {
             None
         };
@@ -236,7 +238,8 @@ struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
-    /// Returns why the result was not cached.
+    /// Stores the trace, adds it to `outcome`, and writes the cache entries. If the attempt has
+    /// succeeded but its result cannot be cached, returns the reason.
     fn record(
         &self,
         observed: Observed,
@@ -256,7 +259,7 @@ impl Recorder<'_> {
         let selector = trial.selector(self.attempt, &observed);
         let selected = trial.select(&selector, &outcome.outputs)?;
         let results_entry = fixed.results_entry(&selected);
-        let key = self.with_output_types(fixed.with(selected), &outcome.outputs);
+        let key = trial.with_output_types(fixed.with(selected), &outcome.outputs);
 
         let secret_files = SecretFiles::new(trial, self.masks);
         let last_shared = self.last_shared();
@@ -289,7 +292,8 @@ impl Recorder<'_> {
 
         // Entries come last, so that none names a trace that is not stored yet.
         let entry = self.result_entry(blob, started_at, &fixed);
-        let mut entries = self.history_entries(&entry, shared);
+        let has_new_shared_inputs = self.replace_last_shared(shared);
+        let mut entries = self.history_entries(&entry, has_new_shared_inputs);
         if is_cacheable && not_stored.is_none() {
             entries.push((results_entry, entry));
             if let Some(entry) = self.selector_entry(&fixed, selector)? {
@@ -298,13 +302,6 @@ impl Recorder<'_> {
         }
         let added = self.add_entries(outcome.fence, entries);
         Ok(not_stored.or(failure_text("cannot write the cache entry", added)))
-    }
-
-    fn with_output_types(&self, mut key: StepKey, outputs: &[OutputValue]) -> StepKey {
-        let types = self.trial.output_types(outputs);
-        key.parts
-            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
-        key
     }
 
     fn trace_of(
@@ -339,15 +336,17 @@ impl Recorder<'_> {
         trace: &Trace,
         outputs: &[OutputValue],
     ) -> Result<Option<String>, Error> {
-        Ok(match miss.map(|miss| miss.fixed_key) {
-            None => Some("the worker restarted while the step ran".to_owned()),
-            Some(Some(before)) if before != fixed.digest => {
-                Some("a secret or the requirements changed while the step ran".to_owned())
-            }
-            Some(_) => {
-                not_cacheable(&self.trial.start.task, trace).or(self.private_output(outputs)?)
-            }
-        })
+        let Some(miss) = miss else {
+            return Ok(Some("the worker restarted while the step ran".to_owned()));
+        };
+        if miss
+            .fixed_key
+            .is_some_and(|at_lookup| at_lookup != fixed.digest)
+        {
+            let reason = "a secret or the requirements changed while the step ran";
+            return Ok(Some(reason.to_owned()));
+        }
+        Ok(not_cacheable(&self.trial.start.task, trace).or(self.private_path_refusal(outputs)?))
     }
 
     fn store_writes(
@@ -404,7 +403,7 @@ impl Recorder<'_> {
             run: name.run_id.clone(),
             step: name.path.to_string(),
             started_at,
-            selectors: fixed.selectors_entry,
+            selectors_entry: fixed.selectors_entry,
         };
         CacheEntry {
             results: vec![result],
@@ -415,16 +414,16 @@ impl Recorder<'_> {
     fn history_entries(
         &self,
         entry: &CacheEntry,
-        shared: Arc<SharedInputs>,
+        has_new_shared_inputs: bool,
     ) -> Vec<(Digest, CacheEntry)> {
         let trial = self.trial;
         let name = &trial.start.name;
         let mut entries = vec![(trial.history_entry(&name.path), entry.clone())];
 
-        // The entry for all items says which inputs they share.
+        // The items of a map also have a common history, in which `last_shared` finds their shared
+        // inputs. It needs an entry only when those change.
         let any_item = wildcard_path(&name.path);
-        let previous = lock(&trial.step.shared_inputs).replace(shared.clone());
-        if any_item != *name.path && previous.is_none_or(|previous| previous != shared) {
+        if any_item != *name.path && has_new_shared_inputs {
             entries.push((trial.history_entry(&any_item), entry.clone()));
         }
         entries
@@ -474,20 +473,26 @@ impl Recorder<'_> {
     }
 
     /// Leaves no secret in a trace, and no hash from which one could be guessed.
-    fn protect_secrets(&self, trace: &mut Trace, files: &SecretFiles<'_>, checked: &SharedInputs) {
+    fn protect_secrets(
+        &self,
+        trace: &mut Trace,
+        files: &SecretFiles<'_>,
+        last_shared: &SharedInputs,
+    ) {
         if let Some(masks) = self.masks {
             self.reread_notebook(&mut trace.writes);
             self.remove_secret_names(trace, masks);
         }
         for Write { path, state, .. } in &mut trace.writes {
-            files.protect(path, state, true);
+            files.protect_write(path, state);
         }
 
+        // An input that is in `last_shared` with the same hash was checked for an earlier trace.
         for input in &mut trace.inputs {
-            if checked.inputs.binary_search(input).is_err()
+            if last_shared.inputs.binary_search(input).is_err()
                 && let Observation::State(state) = &mut input.observed
             {
-                files.protect(&input.path, state, false);
+                files.protect_input(&input.path, state);
             }
         }
 
@@ -517,7 +522,9 @@ impl Recorder<'_> {
             trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
         }
 
-        // Many programs test whether a key is given as text or as the name of a file.
+        // Many programs accept a key either as text or as a file name, and so look for a file that
+        // is named like the secret. Such a path is invented: the part of it that exists has no
+        // secret.
         let exists = |path: &&Path| {
             run_as::impersonate(|| self.trial.project.join(path).symlink_metadata().is_ok())
         };
@@ -549,11 +556,12 @@ impl Recorder<'_> {
         }
     }
 
-    /// Why the outputs would mean nothing in another run.
-    fn private_output(&self, outputs: &[OutputValue]) -> Result<Option<String>, Error> {
+    /// A reason against caching, if an output has a path in the worker's private directories. That
+    /// path would mean nothing in another run.
+    fn private_path_refusal(&self, outputs: &[OutputValue]) -> Result<Option<String>, Error> {
         let workspaces = self.trial.workspaces;
         let mut directories = workspaces.private_dirs();
-        // Steps are given these paths in the form in which the worker has them.
+        // `private_dirs` are canonical, but steps are given paths whose links are not resolved.
         let given = ["workspaces", "scratch", "inputs"];
         directories.extend(given.map(|name| workspaces.directory.with_file_name(name)));
         let names_directory = |value: &Value| {
@@ -594,13 +602,20 @@ impl Recorder<'_> {
         })
     }
 
+    /// Remembers the shared inputs for the step's next trace. Returns whether they have changed.
+    fn replace_last_shared(&self, shared: Arc<SharedInputs>) -> bool {
+        let previous = lock(&self.trial.step.shared_inputs).replace(shared.clone());
+        previous.is_none_or(|previous| previous != shared)
+    }
+
     /// Takes out the inputs that other attempts of the step probably have, too.
     fn split_shared(&self, trace: &mut Trace, last: &SharedInputs) -> Arc<SharedInputs> {
         let is_in_place = self.trial.is_in_place();
         let project = self.trial.project;
         let mut installations = Installations::new(project);
         let is_shareable = |input: &mut Input| {
-            // Python looks for every library in the project first.
+            // Python looks for every library in the project first, so all attempts find the same
+            // project paths absent.
             let is_absent = input.observed == Observation::State(FileState::Absent);
             !input.path.is_in_project()
                 || (is_in_place && (is_absent || installations.contains(&input.path)))

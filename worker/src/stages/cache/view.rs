@@ -23,7 +23,7 @@ pub struct StepView<'a> {
     pub predicted: Option<&'a PredictedFiles>,
 }
 
-/// Project files that are not on disk.
+/// The states that project paths would have in a real run. They override what is on disk.
 #[derive(Clone, Default)]
 pub struct PredictedFiles {
     states: BTreeMap<TracedPath, FileState>,
@@ -96,6 +96,7 @@ impl PredictedFiles {
         files
     }
 
+    /// Predicts that a tree is unpacked in a directory of the project.
     pub fn unpack(&mut self, tree: &Tree, directory: &Path) {
         for Entry { path, kind } in tree.entries() {
             let state = match kind {
@@ -113,6 +114,7 @@ impl PredictedFiles {
         }
     }
 
+    /// Predicts that a cache hit repeats these writes.
     pub fn apply(&mut self, writes: &[Write]) {
         // A hit leaves a credential file as it is.
         let restored = writes
@@ -128,11 +130,12 @@ impl PredictedFiles {
         &'s self,
         directory: &'s TracedPath,
     ) -> impl Iterator<Item = (&'s TracedPath, &'s FileState)> {
+        // A directory sorts directly before its content, so these paths are consecutive.
         let rest = self.states.range(directory..);
         rest.take_while(|(path, _)| path.as_path().starts_with(directory.as_path()))
     }
 
-    /// None if the disk decides.
+    /// None if nothing is predicted for the path, so that its state on disk applies.
     pub fn state(&self, path: &TracedPath) -> Option<FileState> {
         match self.states.get(path) {
             Some(state) => Some(state.clone()),

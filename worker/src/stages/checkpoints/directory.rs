@@ -1,6 +1,9 @@
 //! The checkpoint directory of one attempt, which is beside the scratch directories.
 //!
 //! All attempts of a step get the same path, because training libraries write it into their files.
+//!
+//! A *note* beside the directory tells the next daemon that the store may have a checkpoint of the
+//! step. The note holds the [origin](CheckpointDir::origin), or is empty if there is none.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,13 +28,15 @@ pub struct CheckpointDir {
     path: PathBuf,
     /// Whether the directory at `path` belongs to this attempt.
     is_open: AtomicBool,
+    /// Whether the store may have a checkpoint of the step. Set once the note exists.
     may_be_stored: AtomicBool,
     /// Set if the attempt has ended without using the directory.
     is_unused: AtomicBool,
     origin: OnceLock<Fence>,
-    /// What becomes the directory when the attempt starts.
+    /// An unpacked checkpoint, which is moved to `path` when the attempt starts.
     restored: Mutex<Option<Restored>>,
-    /// Locked during a save. None after the last one.
+    /// What the stored checkpoint holds. Locked during a save, and None once the attempt has
+    /// finished, which prevents further saves.
     pub(super) saved: Mutex<Option<SavedFiles>>,
 }
 
@@ -58,7 +63,8 @@ impl CheckpointDir {
         self.origin.get().copied()
     }
 
-    /// Whether there is something to save or to discard. Call it after the end of the process.
+    /// Whether there is something to save or to discard. Call it after the end of the process. If
+    /// there is nothing, this also marks the directory as one that `close_checkpoint` can recycle.
     pub fn needs_finishing(&self) -> bool {
         let is_unused = self.is_empty() && !self.may_be_stored();
         self.is_unused.store(is_unused, Ordering::Relaxed);

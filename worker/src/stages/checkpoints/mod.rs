@@ -37,7 +37,8 @@ use crate::error_text::error_text;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// For a request that nobody waits for, so that it is tried only once.
+/// A request to the store is retried while its `is_awaited` flag is true. With this flag, it is
+/// tried only once.
 static NOT_AWAITED: AtomicBool = AtomicBool::new(false);
 
 /// What the checkpoints of all attempts share.
@@ -80,7 +81,8 @@ impl Workspaces {
         MarkerDir::next_to(&self.blobs).has_directory(&slot_of(start).marker_directory())
     }
 
-    /// Unpacks the checkpoint of an earlier attempt, or discards it if its inputs were others.
+    /// Unpacks the checkpoint of an earlier attempt. Discards it if the step's inputs have changed,
+    /// or if it is damaged.
     pub(super) fn restore_checkpoint(&self, start: &StartTrial) -> Result<(), Error> {
         let Some(root) = self.current_checkpoint(start)? else {
             return Ok(());
@@ -88,8 +90,9 @@ impl Workspaces {
         let attempt = self.attempts.register(start);
         match self.unpack_checkpoint(start, root) {
             Ok(Some(mut restored)) => {
-                // After `send`, the origin is a fence of another engine. If it is ahead of ours, it
-                // would keep the attempts here from continuing each other's metrics.
+                // In a run that `dagmar send` has moved here, the origin is a fence of another
+                // engine. If it were greater than our fences, attempts would not continue each
+                // other's metrics.
                 restored.origin = restored.origin.min(start.fence);
                 attempt.checkpoint.set_restored(restored);
                 self.checkpoints.announce(start.fence);
@@ -97,7 +100,8 @@ impl Workspaces {
             }
             Ok(None) => {}
             Err(error) if is_staging_failure(&error) => return Err(error),
-            // The last save of the previous lease has arrived in the meantime.
+            // A late save of the previous attempt has replaced the checkpoint while it was
+            // unpacked, and freed its blobs. Restore the new one.
             Err(_) if self.current_checkpoint(start)? != Some(root) => {
                 return self.restore_checkpoint(start);
             }
@@ -106,7 +110,7 @@ impl Workspaces {
                 attempt.step_reference()
             ),
         }
-        self.replace_checkpoint(start, None, &NOT_AWAITED)
+        self.discard_checkpoint(start, &NOT_AWAITED)
     }
 
     /// None if the checkpoint was made from other inputs, or a retry has discarded it.
@@ -139,7 +143,7 @@ impl Workspaces {
     /// Discards the checkpoint of a step that has taken its result from the cache.
     pub(super) fn discard_unneeded_checkpoint(&self, start: &StartTrial) {
         if self.may_have_checkpoint(start)
-            && let Err(error) = self.replace_checkpoint(start, None, &NOT_AWAITED)
+            && let Err(error) = self.discard_checkpoint(start, &NOT_AWAITED)
         {
             warn!(
                 "cannot discard the checkpoint of lease {}: {error}",
@@ -178,7 +182,7 @@ impl Workspaces {
         let finished = if !has_succeeded && !attempt.checkpoint.is_empty() {
             self.save_checkpoint(&attempt, &mut saved, is_awaited)
         } else if attempt.checkpoint.may_be_stored() {
-            self.replace_checkpoint(&attempt.start, None, is_awaited)
+            self.discard_checkpoint(&attempt.start, is_awaited)
         } else {
             Ok(())
         };
@@ -255,16 +259,18 @@ impl Workspaces {
             return Ok(());
         }
 
-        // After an error it is unknown which checkpoint is current, so nothing may be reused.
+        // Forget the saved files until the commit has succeeded. After an error it is unknown which
+        // checkpoint is current, so the next save must not rely on the blobs of either.
         *saved = SavedFiles::default();
         let written = snapshot.writer.commit()?;
+        // Surplus blobs are from passes of the snapshot that had to start over.
         let (needed, surplus): (Vec<Digest>, Vec<Digest>) = written
             .iter()
             .partition(|blob| snapshot.blobs.contains(blob));
-        let mut committed = self.upload(&needed, is_awaited);
-        if committed.is_ok() {
-            committed = self.replace_checkpoint(start, Some(snapshot.root), is_awaited);
-        }
+        let committed = self
+            .upload(&needed, is_awaited)
+            .and_then(|()| self.replace_checkpoint(start, Some(snapshot.root), is_awaited));
+        // On a cluster, the local blobs served only for the upload, whether or not it succeeded.
         if self.remote.is_some() {
             self.store()?.remove(&needed)?;
         }
@@ -282,6 +288,10 @@ impl Workspaces {
             Some(remote) => remote.checkpoint(&start.name),
             None => slot_of(start).current(self.store()?),
         }
+    }
+
+    fn discard_checkpoint(&self, start: &StartTrial, is_awaited: &AtomicBool) -> Result<(), Error> {
+        self.replace_checkpoint(start, None, is_awaited)
     }
 
     fn replace_checkpoint(
@@ -339,7 +349,8 @@ fn slot_of(start: &StartTrial) -> CheckpointSlot {
 /// continues after the bug that crashed it was fixed.
 fn hash_inputs(start: &StartTrial) -> Digest {
     let mut environment = start.task.environment.clone();
-    // Packages count as code, and a cluster selects them for a pipeline that names none.
+    // Like project files, Python packages do not count. They can also change when a run moves to a
+    // cluster, which selects packages for a pipeline that names none.
     environment.python = None;
 
     let mut text = format!("{:?}\n{environment:?}\n", start.task.function);

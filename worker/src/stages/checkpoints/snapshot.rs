@@ -27,8 +27,10 @@ use crate::stages::catalog_put::OutputWriter;
 use crate::stages::workspaces::Workspaces;
 use crate::{run_as, untrusted_files};
 
+/// How often the directory is listed and copied before the save fails.
 const PASSES_MAX: u32 = 5;
-/// These passes also start over if a file has grown since the listing: it may have been rewritten.
+/// The first passes start over even if a file has only grown since the listing, because it may have
+/// been rewritten. Later passes assume that the step appends to it.
 const STRICT_PASSES: u32 = 2;
 /// The memory of an entry during a save, besides its names.
 const ENTRY_BYTES: usize = 256;
@@ -40,6 +42,7 @@ enum Listed {
     File(Stamp),
     Link(PathBuf),
     EmptyDir,
+    /// The file disappeared during the listing, so the pass must start over.
     Vanished,
 }
 
@@ -51,6 +54,7 @@ struct Stamp {
     created: Option<SystemTime>,
     size: u64,
     modified: SystemTime,
+    /// The `ctime`, in seconds and nanoseconds.
     changed: (i64, i64),
     is_executable: bool,
 }
@@ -76,6 +80,7 @@ struct Copier<'a> {
     directory: &'a Path,
     label: Label,
     fence: Fence,
+    /// Whether this is one of the [`STRICT_PASSES`].
     is_strict: bool,
     large_files: HashMap<Stamp, FileContent>,
 }
@@ -93,7 +98,8 @@ impl From<Error> for CopyError {
 }
 
 impl SavedFiles {
-    /// Call it while no step can reach the directory.
+    /// Describes a directory that was just restored, so that it is not saved again unchanged. This
+    /// reads with the rights of the worker, so call it while no step can reach the directory.
     pub fn of_restored(directory: &Path) -> Result<SavedFiles, Error> {
         Ok(SavedFiles {
             listing_hash: Some(hash(&list(directory)?)),
@@ -173,7 +179,8 @@ impl Copier<'_> {
         listing: &Listing,
         writer: &mut OutputWriter<'_>,
     ) -> Result<StoredTree, CopyError> {
-        // Large files first: another pass reuses them, and so reaches the small ones at once.
+        // Copy the large files first. If the step changes a small file meanwhile, the next pass
+        // reuses these copies, and so reads the small files right after listing them.
         for (path, listed) in listing {
             if let Listed::File(stamp) = listed
                 && stamp.is_large()
@@ -331,6 +338,7 @@ fn list(directory: &Path) -> Result<Listing, Error> {
             },
             Found::Link(target) => Listed::Link(target),
             Found::EmptyDir => Listed::EmptyDir,
+            // A tree cannot hold an absolute link, even to a file in the directory.
             Found::Unsupported(_) => match relative_target(directory, &path) {
                 Some(target) => Listed::Link(target),
                 None => continue,
@@ -354,6 +362,7 @@ fn list(directory: &Path) -> Result<Listing, Error> {
 /// The relative form of a link whose target is an absolute path in the directory.
 fn relative_target(directory: &Path, link: &Path) -> Option<PathBuf> {
     let absolute = fs::read_link(directory.join(link)).ok()?;
+    // One `..` for each directory above the link: `a/latest` to `DIRECTORY/b` becomes `../b`.
     let mut target: PathBuf = link.iter().skip(1).map(|_| Component::ParentDir).collect();
     target.push(absolute.strip_prefix(directory).ok()?);
     stays_inside(link, &target).then_some(target)

@@ -1,4 +1,7 @@
-//! A checkpoint as a tree: its files are below a [`Label`], and each ends with a [`trailer`].
+//! How a checkpoint is stored as a tree.
+//!
+//! A tree has no place for metadata. So the checkpoint's [`Label`] is encoded in the paths, as in
+//! `SLOT/v1-INPUTS-ORIGIN/model.pt`, and a [`trailer`] is appended to the content of each file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,12 +23,14 @@ use crate::stages::attempts::SCRATCH_MODE;
 
 /// The start of a label. A checkpoint with another one is not restored.
 const FORMAT: &str = "v1-";
-pub const TRAILER_BYTES: u64 = 48;
+/// The length of a [`trailer`]: the time, the fence, and the slot's tag.
+pub const TRAILER_BYTES: u64 = 8 + 8 + 32;
 
 /// What a checkpoint was made by and from.
 #[derive(Clone, Copy)]
 pub struct Label {
     pub slot: CheckpointSlot,
+    /// The hash of the step's definition, values and artifacts.
     pub inputs: Digest,
     /// The lease of the last attempt that started with an empty directory.
     pub origin: Fence,
@@ -38,6 +43,8 @@ impl Label {
         format!("{top}/{FORMAT}{}-{}", self.inputs, self.origin).into()
     }
 
+    /// Reads the label, and checks that all entries are below it and that each file is long enough
+    /// to have a trailer.
     pub fn of_tree(slot: CheckpointSlot, tree: &Tree, root: Digest) -> Result<Label, Error> {
         let label = Label::parse(slot, tree).ok_or_else(|| foreign_tree_error(root))?;
         let directory = label.directory();
@@ -52,6 +59,7 @@ impl Label {
         }
     }
 
+    /// Reads the label from the second component of the first path.
     fn parse(slot: CheckpointSlot, tree: &Tree) -> Option<Label> {
         let name = tree.entries().first()?.path.iter().nth(1)?.to_str()?;
         let (inputs, origin) = name.strip_prefix(FORMAT)?.split_once('-')?;
@@ -74,8 +82,11 @@ fn is_stored_in(directory: &Path, entry: &Entry) -> bool {
             .is_none_or(|content| content.size >= TRAILER_BYTES)
 }
 
-/// The end of a stored file. Programs find their latest checkpoint by its time, so that is kept. The
-/// fence keeps two attempts from sharing a blob, which the earlier one could then free.
+/// The bytes that are appended to a stored file.
+///
+/// The modification time is kept because programs find their latest checkpoint by it. The fence and
+/// the slot make the blob unique to this attempt, so that freeing the checkpoint cannot delete a
+/// blob that something else needs.
 pub fn trailer(modified: SystemTime, fence: Fence, slot: CheckpointSlot) -> Vec<u8> {
     let since_epoch = modified.duration_since(SystemTime::UNIX_EPOCH);
     let nanoseconds = since_epoch.unwrap_or_default().as_nanos() as u64;
@@ -120,7 +131,8 @@ impl Restored {
     }
 }
 
-/// Gives each file its own size and time, and each directory the time of its newest file.
+/// Cuts the trailer off each file and restores its time. Each directory gets the time of its newest
+/// file. The tree must have passed [`Label::of_tree`].
 fn remove_trailers(tree: &Tree, root: &Path) -> io::Result<()> {
     let mut directories = BTreeMap::new();
     for (path, content) in tree.files() {

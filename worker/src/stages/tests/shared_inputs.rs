@@ -7,7 +7,7 @@ use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 
-use super::super::catalog_put::{OutputWriter, PutSource};
+use super::super::catalog_put::{Keep, OutputWriter, PutSource};
 use super::super::matches::Match;
 use super::super::returned_data::restore_references;
 use super::*;
@@ -28,7 +28,12 @@ fn directory(fixture: &Fixture, files: usize) -> DataRef {
     });
     let mut writer = OutputWriter::new(fixture.stages.workspaces.store().unwrap());
     let stored = writer
-        .put_tree(Path::new("raw"), matches, &PutSource::live(root), false)
+        .put_tree(
+            Path::new("raw"),
+            matches,
+            &PutSource::live(root),
+            Keep::Content,
+        )
         .unwrap();
     writer.commit().unwrap();
     DataRef::Dir {

@@ -11,11 +11,13 @@ const LINE_MIN: usize = 8;
 /// Bytes and their escape sequences.
 type Rules = &'static [(u8, &'static str)];
 
-/// Between quotes in a shell: in `set -x` and `set` of bash, in `set` of dash and `shlex` of
-/// Python, and in `export -p` of bash.
+/// How shells print a value between quotes.
 const SHELL_QUOTES: [Rules; 3] = [
+    // `set -x` and `set` of bash.
     &[(b'\'', r"'\''")],
+    // `set` of dash, and `shlex` of Python.
     &[(b'\'', r#"'"'"'"#)],
+    // `export -p` of bash.
     &[
         (b'"', r#"\""#),
         (b'\\', r"\\"),
@@ -24,7 +26,7 @@ const SHELL_QUOTES: [Rules; 3] = [
     ],
 ];
 
-/// In `$'…'` of bash and in `repr` of Python, which escapes a quote only if there are both.
+/// In `$'…'` of bash and in `repr` of Python. Python escapes `'` only if the text also has `"`.
 const BACKSLASH_ESCAPES: [Rules; 2] = [
     &[
         (b'\'', r"\'"),
@@ -66,15 +68,43 @@ const HTML_QUOTES: [Rules; 6] = [
     &[(b'"', "&#34;"), (b'\'', "&#39;")],
 ];
 
-/// The characters that stay in URLs beside letters and digits, and the text for a space: in
-/// general, in paths, in forms, by `encodeURIComponent`, and in forms of browsers and Java.
-const URLS: [(&[u8], &str); 5] = [
-    (b"-_.~", "%20"),
-    (b"-_.~/", "%20"),
-    (b"-_.~", "+"),
-    (b"-_.~!*'()", "%20"),
-    (b"-_.*", "+"),
+/// A variant of percent-encoding.
+struct UrlStyle {
+    /// The characters that are not encoded, besides letters and digits.
+    unreserved: &'static [u8],
+    space: &'static str,
+}
+
+const URL_STYLES: [UrlStyle; 5] = [
+    // RFC 3986.
+    UrlStyle {
+        unreserved: b"-_.~",
+        space: "%20",
+    },
+    // Paths.
+    UrlStyle {
+        unreserved: b"-_.~/",
+        space: "%20",
+    },
+    // Form data.
+    UrlStyle {
+        unreserved: b"-_.~",
+        space: "+",
+    },
+    // `encodeURIComponent` of JavaScript.
+    UrlStyle {
+        unreserved: b"-_.~!*'()",
+        space: "%20",
+    },
+    // Form data of browsers and Java.
+    UrlStyle {
+        unreserved: b"-_.*",
+        space: "+",
+    },
 ];
+
+const UPPER_HEX: &[u8; 16] = b"0123456789ABCDEF";
+const LOWER_HEX: &[u8; 16] = b"0123456789abcdef";
 
 /// The lengths of lines in base64: those of `base64` and Python, and of `openssl` and PEM.
 const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
@@ -107,16 +137,14 @@ pub(super) fn forms_of<'a>(
 
 fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
     let mut forms = Vec::new();
+    let encoded = base64_at_offset(text, 0).unwrap_or_default();
+    for width in BASE64_LINE_WIDTHS {
+        forms.extend(wrap(&encoded, width));
+    }
+
     // Base64 encodes groups of three bytes, so a secret inside a longer text, such as
     // `user:secret`, has three encodings, depending on where it starts.
     let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
-    let encoded = base64_at_offset(text, 0).unwrap_or_default();
-    forms.extend(
-        BASE64_LINE_WIDTHS
-            .iter()
-            .filter_map(|width| wrap(&encoded, *width)),
-    );
-
     // The secret may itself be base64, so it gets a URL-safe form too.
     for form in base64.chain([text.to_vec()]) {
         forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
@@ -133,38 +161,46 @@ fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
     forms
 }
 
-/// Adds the escaped forms of a text.
 fn add_escaped(text: &[u8], forms: &mut Vec<Vec<u8>>) {
-    forms.extend(
-        SHELL_QUOTES
-            .iter()
-            .map(|rules| escape(text, rules, |_| None)),
-    );
+    forms.extend(SHELL_QUOTES.iter().map(|rules| escape(text, rules)));
     for rules in BACKSLASH_ESCAPES {
-        forms.push(escape(text, rules, |_| None));
-        forms.push(escape(text, rules, |byte| Some(format!("\\{byte:03o}"))));
-        forms.push(escape(text, rules, |byte| Some(format!("\\x{byte:02x}"))));
+        forms.push(escape(text, rules));
+        forms.push(escape_with(text, rules, |byte| {
+            Some(format!("\\{byte:03o}"))
+        }));
+        forms.push(escape_with(text, rules, |byte| {
+            Some(format!("\\x{byte:02x}"))
+        }));
     }
 
     for extra in JSON_EXTRA {
-        let json = escape(text, &[JSON, extra].concat(), |_| None);
+        let json = escape(text, &[JSON, extra].concat());
         for json in [escape_non_ascii(&json), json] {
             // JSON can be a text in other JSON.
-            forms.push(escape(&json, JSON, |_| None));
+            forms.push(escape(&json, JSON));
             forms.push(json);
         }
     }
 
     let html = HTML_QUOTES.iter().map(|quotes| [HTML, quotes].concat());
-    forms.extend(html.map(|rules| escape(text, &rules, |_| None)));
-    for (unreserved, space) in URLS {
-        forms.push(url_encode(text, unreserved, space, true));
-        forms.push(url_encode(text, unreserved, space, false));
+    forms.extend(html.map(|rules| escape(text, &rules)));
+    for style in &URL_STYLES {
+        forms.push(url_encode(text, style, UPPER_HEX));
+        forms.push(url_encode(text, style, LOWER_HEX));
     }
 }
 
-/// Replaces the bytes of the rules, and by `encode` those that ASCII does not print.
-fn escape(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<String>) -> Vec<u8> {
+fn escape(text: &[u8], rules: &[(u8, &str)]) -> Vec<u8> {
+    escape_with(text, rules, |_| None)
+}
+
+/// Applies `rules`. A byte that has no rule and is not printable ASCII is replaced by what `encode`
+/// returns, if anything.
+fn escape_with(
+    text: &[u8],
+    rules: &[(u8, &str)],
+    encode: impl Fn(u8) -> Option<String>,
+) -> Vec<u8> {
     let mut form = Vec::with_capacity(text.len());
     for byte in text {
         if let Some((_, to)) = rules.iter().find(|(from, _)| from == byte) {
@@ -211,19 +247,14 @@ fn escape_non_ascii(json: &[u8]) -> Vec<u8> {
     ascii.into_bytes()
 }
 
-fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Vec<u8> {
+fn url_encode(text: &[u8], style: &UrlStyle, digits: &[u8; 16]) -> Vec<u8> {
     let mut url = Vec::with_capacity(text.len());
     for byte in text {
-        if byte.is_ascii_alphanumeric() || unreserved.contains(byte) {
+        if byte.is_ascii_alphanumeric() || style.unreserved.contains(byte) {
             url.push(*byte);
         } else if *byte == b' ' {
-            url.extend_from_slice(space.as_bytes());
+            url.extend_from_slice(style.space.as_bytes());
         } else {
-            let digits = if is_upper {
-                b"0123456789ABCDEF"
-            } else {
-                b"0123456789abcdef"
-            };
             url.extend([
                 b'%',
                 digits[usize::from(byte >> 4)],
@@ -237,21 +268,25 @@ fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Ve
 /// The base64 characters that depend only on the text when it follows `offset` other bytes.
 fn base64_at_offset(text: &[u8], offset: usize) -> Option<Vec<u8>> {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let bits = (offset + text.len()) * 8;
-    let byte = |at: usize| {
-        at.checked_sub(offset)
-            .and_then(|at| text.get(at))
+    // The unknown bytes around the text read as 0.
+    let byte_at = |index: usize| {
+        index
+            .checked_sub(offset)
+            .and_then(|index| text.get(index))
             .copied()
             .unwrap_or(0)
     };
-
-    // A letter has six bits; those that it shares with other bytes are left out.
-    let letters = (offset * 8).div_ceil(6)..bits / 6;
-    let letter = |at: usize| {
-        let first = at * 6 / 8;
-        let shift = at * 6 % 8;
-        let two = u16::from(byte(first)) << 8 | u16::from(byte(first + 1));
-        ALPHABET[usize::from(two >> (10 - shift) & 63)]
+    // A letter encodes six bits, which may lie in two adjacent bytes.
+    let letter_at = |index: usize| {
+        let first_bit = index * 6;
+        let window = u16::from_be_bytes([byte_at(first_bit / 8), byte_at(first_bit / 8 + 1)]);
+        let bits_after = 16 - 6 - first_bit % 8;
+        ALPHABET[usize::from(window >> bits_after & 0b11_1111)]
     };
-    (letters.len() >= LENGTH_MIN).then(|| letters.map(letter).collect())
+
+    // Only the letters whose bits all come from the text.
+    let start_bit = offset * 8;
+    let end_bit = start_bit + text.len() * 8;
+    let indices = start_bit.div_ceil(6)..end_bit / 6;
+    (indices.len() >= LENGTH_MIN).then(|| indices.map(letter_at).collect())
 }

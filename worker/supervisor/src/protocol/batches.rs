@@ -4,6 +4,10 @@ use super::encoding::encode_into;
 use super::frames::{append_frame, bodies};
 use super::{Event, Request, VERSION};
 
+/// The memory that a cleared batch keeps for reuse. What a burst needed beyond it is returned.
+const REQUEST_CAPACITY_KEPT: usize = 1 << 20;
+const EVENT_CAPACITY_KEPT: usize = 256 << 10;
+
 /// Encoded requests that are sent together.
 #[derive(Debug, Default)]
 pub struct RequestBatch(Vec<u8>);
@@ -31,7 +35,7 @@ impl RequestBatch {
 
     pub fn clear(&mut self) {
         self.0.clear();
-        self.0.shrink_to(1 << 20);
+        self.0.shrink_to(REQUEST_CAPACITY_KEPT);
     }
 }
 
@@ -54,14 +58,14 @@ impl EventBatch {
 
     pub fn clear(&mut self) {
         self.0.clear();
-        self.0.shrink_to(256 << 10);
+        self.0.shrink_to(EVENT_CAPACITY_KEPT);
     }
 
     pub(super) fn events(&self) -> impl Iterator<Item = Event<'_>> {
         bodies(&self.0).filter_map(|body| Event::decode(body).ok())
     }
 
-    /// Empties the batch and returns its outputs.
+    /// Empties the batch and returns only its `Output` events.
     pub fn take_outputs(&mut self) -> EventBatch {
         let batch = std::mem::take(self);
         let mut outputs = EventBatch::default();

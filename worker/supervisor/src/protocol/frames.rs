@@ -8,51 +8,54 @@ use rustix::io::Errno;
 use super::MalformedFrame;
 use crate::limits::FRAME_BYTES_MAX;
 
+const LENGTH_BYTES: usize = size_of::<u32>();
+
 /// Free space offered to each read.
 const READ_RESERVE: usize = 64 << 10;
 
 /// Appends a frame whose body `write_body` appends.
 pub(super) fn append_frame(out: &mut Vec<u8>, write_body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; 4]);
+    out.extend_from_slice(&[0; LENGTH_BYTES]);
     write_body(out);
-    let length = (out.len() - start - 4) as u32;
-    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    let length = (out.len() - start - LENGTH_BYTES) as u32;
+    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
 }
 
 /// The bodies of the complete frames in `bytes`.
 pub(super) fn bodies(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let (length, rest) = bytes.split_first_chunk::<4>()?;
+        let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
         let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         bytes = rest;
         Some(body)
     })
 }
 
-/// Received bytes that do not form a complete frame yet.
+/// Buffers a stream, and splits it into frames.
 #[derive(Debug, Default)]
 pub struct FrameReader {
     bytes: Vec<u8>,
+    /// The frames in `bytes` before this offset have been returned.
     consumed: usize,
 }
 
 impl FrameReader {
     /// Reads once. Returns the number of bytes, 0 at the end of the stream.
     pub fn read_from(&mut self, source: impl AsFd) -> Result<usize, Errno> {
-        self.ensure_capacity();
+        self.compact_and_reserve();
         rustix::io::read(source, spare_capacity(&mut self.bytes))
     }
 
     #[cfg(test)]
     pub fn extend(&mut self, bytes: &[u8]) {
-        self.ensure_capacity();
+        self.compact_and_reserve();
         self.bytes.extend_from_slice(bytes);
     }
 
     /// The body of the next complete frame: its version and its message.
     pub fn next_body(&mut self) -> Result<Option<&[u8]>, MalformedFrame> {
-        let Some(head) = self.bytes[self.consumed..].first_chunk::<4>() else {
+        let Some(head) = self.bytes[self.consumed..].first_chunk::<LENGTH_BYTES>() else {
             return Ok(None);
         };
         let length = u32::from_le_bytes(*head) as usize;
@@ -60,7 +63,7 @@ impl FrameReader {
             return Err(MalformedFrame::TooLong { bytes: length });
         }
 
-        let start = self.consumed + 4;
+        let start = self.consumed + LENGTH_BYTES;
         if self.bytes.len() - start < length {
             return Ok(None);
         }
@@ -68,7 +71,7 @@ impl FrameReader {
         Ok(Some(&self.bytes[start..start + length]))
     }
 
-    fn ensure_capacity(&mut self) {
+    fn compact_and_reserve(&mut self) {
         if self.consumed == self.bytes.len() {
             self.bytes.clear();
             // Memory that one large frame needed is returned.

@@ -1,4 +1,4 @@
-//! The invariants of budgets: the counts agree with the rows, and no map waits for nothing.
+//! The invariants of budgets: the counts agree with the rows, and every throttled map will resume.
 
 use super::holds;
 use crate::state::composite::Phase;
@@ -28,6 +28,7 @@ impl RunRow {
     fn check_budgets(&self) -> Result<(), String> {
         let mut open_steps = 0;
         for group in self.groups.iter() {
+            // The first open item of a map is counted with the frame around it.
             open_steps +=
                 u64::from(group.open.saturating_sub(1)) * self.steps_of_further_item(group);
         }
@@ -39,6 +40,7 @@ impl RunRow {
 
         for number in &self.throttled_maps {
             let group = self.groups.get(*number);
+            // A map is resumed when the agenda runs empty, as it does after an item has ended.
             let will_resume = group.open > 0 || !self.agenda.is_empty();
             holds!(
                 group.phase != Phase::Ended && will_resume,

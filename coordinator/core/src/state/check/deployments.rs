@@ -11,13 +11,13 @@ use crate::state::run_quota::RunQuotaStatus;
 
 impl State {
     pub(super) fn check_deployments(&self, namespace: &Namespace) -> Result<(), String> {
-        let all = &self.deployments[namespace];
+        let pipelines = &self.deployments[namespace];
         holds!(
-            all.is_index_consistent(),
+            pipelines.is_index_consistent(),
             "the index of deployed pipelines differs from the rows"
         );
         let mut tickets = BTreeSet::new();
-        for (name, pipeline) in all.iter() {
+        for (name, pipeline) in pipelines.iter() {
             let checked = self
                 .check_admission(name, pipeline)
                 .and(check_backfills(pipeline));
@@ -27,22 +27,27 @@ impl State {
             let due = pipeline.due.iter().map(|due| due.ticket);
             for ticket in due.chain(pipeline.unassigned.iter().map(|success| success.id)) {
                 holds!(
-                    ticket <= all.rows.last_ticket,
+                    ticket <= pipelines.rows.last_ticket,
                     "ticket {ticket} was never issued"
                 );
                 holds!(tickets.insert(ticket), "ticket {ticket} was issued twice");
             }
         }
+        self.check_runs_awaiting_admission(namespace)
+    }
 
+    /// A run that awaits admission is queued for its pipeline or for the run quota, and runs nothing.
+    fn check_runs_awaiting_admission(&self, namespace: &Namespace) -> Result<(), String> {
+        let pipelines = &self.deployments[namespace];
         for (_, run) in self.runs.live() {
             if !run.awaits_admission || run.namespace != *namespace {
                 continue;
             }
             let deployment = run.context.fields.deployment.as_ref();
-            let pipeline = deployment.and_then(|deployment| all.get(&deployment.pipeline));
-            let is_queued =
+            let pipeline = deployment.and_then(|deployment| pipelines.get(&deployment.pipeline));
+            let waits_for_pipeline =
                 pipeline.is_some_and(|pipeline| pipeline.queued.contains_key(&run.number));
-            let is_queued = is_queued || run.quota_status == RunQuotaStatus::Queued;
+            let is_queued = waits_for_pipeline || run.quota_status == RunQuotaStatus::Queued;
             holds!(is_queued, "run {} awaits admission in no queue", run.number);
             holds!(
                 run.leases == 0,
@@ -67,7 +72,8 @@ impl State {
             let is_both = is_queued && pipeline.active.contains_key(number);
             holds!(!is_both, "run {number} is both queued and active");
 
-            // A queued run that was cancelled works on its agenda in order to end.
+            // A cancelled run stays in the pipeline's queue, but no longer awaits admission: it has
+            // to process its agenda in order to end.
             let waits =
                 (is_queued && run.stop.is_none()) || run.quota_status == RunQuotaStatus::Queued;
             holds!(
@@ -88,6 +94,7 @@ impl State {
 }
 
 fn check_backfills(pipeline: &DeployedPipeline) -> Result<(), String> {
+    // A partition is open while its run is due or active. `open` has the backfill id of each.
     let due = pipeline.due.iter().filter_map(|due| due.backfill);
     let open: Vec<u64> = due
         .chain(

@@ -15,9 +15,10 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::record::NodeStatus;
 
 use super::State;
-use super::lease::{LeaseRow, RECORDED_OUTCOMES_MAX};
+use super::lease::{LeaseRow, NO_FENCE, RECORDED_OUTCOMES_MAX};
 use super::node::NodeFlags;
 use super::request::Requests;
+use super::run::RunRow;
 use super::timer::TimerEvent;
 use super::worker::WorkerRow;
 use crate::placement::{ClassNo, WaitingRun};
@@ -130,24 +131,7 @@ impl State {
                 "run {}: its agenda and the run queue disagree",
                 run.number
             );
-            for (node, wait) in &run.waits {
-                let event = Some(TimerEvent::Wait {
-                    run: run.number,
-                    node: *node,
-                });
-                let owns_timer = wait
-                    .timer
-                    .is_none_or(|timer| self.timers.rows.get(timer).event == event);
-                holds!(
-                    owns_timer,
-                    "run {}: row {node} waits for another's timer",
-                    run.number
-                );
-                holds!(
-                    !run.nodes.get(*node).status.has_ended(),
-                    "row {node} waits after its end"
-                );
-            }
+            self.check_waits(run)?;
 
             if run.is_queued {
                 queued.insert(slot);
@@ -159,6 +143,32 @@ impl State {
             run_queue == queued && run_queue.len() == self.run_queue.len(),
             "the run queue is inconsistent"
         );
+        self.check_timers_have_runs()
+    }
+
+    fn check_waits(&self, run: &RunRow) -> Result<(), String> {
+        for (node, wait) in &run.waits {
+            let event = Some(TimerEvent::Wait {
+                run: run.number,
+                node: *node,
+            });
+            let owns_timer = wait
+                .timer
+                .is_none_or(|timer| self.timers.rows.get(timer).event == event);
+            holds!(
+                owns_timer,
+                "run {}: row {node} waits for another's timer",
+                run.number
+            );
+            holds!(
+                !run.nodes.get(*node).status.has_ended(),
+                "row {node} waits after its end"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_timers_have_runs(&self) -> Result<(), String> {
         for row in self.timers.rows.iter() {
             let Some(due) = row.event else { continue };
             let (TimerEvent::Backoff { run, .. }
@@ -206,13 +216,33 @@ impl State {
             *live_by_slot.entry(lease.slot).or_default() += u32::from(lease.is_live);
         }
 
-        // The ring buffer of recent outcomes, which detects duplicates.
+        self.check_recorded_outcomes()?;
+
+        for (slot, run) in self.runs.live() {
+            let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
+            holds!(
+                run.leases == leases,
+                "run {} has {leases} leases",
+                run.number
+            );
+            let leased_tasks = run.leased_tasks();
+            holds!(
+                leased_tasks == leases,
+                "run {}: {leased_tasks} nodes, {leases} leases",
+                run.number
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the ring buffer of recent outcomes, which detects duplicates.
+    fn check_recorded_outcomes(&self) -> Result<(), String> {
         holds!(
             self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
             "too many outcomes"
         );
         for (row, recorded) in (0..).zip(self.leases.recorded.iter()) {
-            if recorded.fence == 0 {
+            if recorded.fence == NO_FENCE {
                 continue;
             }
             let fence = Fence(recorded.fence);
@@ -227,21 +257,6 @@ impl State {
             holds!(
                 self.leases.get(fence).is_none(),
                 "fence {fence} is recorded and still open"
-            );
-        }
-
-        for (slot, run) in self.runs.live() {
-            let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
-            holds!(
-                run.leases == leases,
-                "run {} has {leases} leases",
-                run.number
-            );
-            let leased_tasks = run.leased_tasks();
-            holds!(
-                leased_tasks == leases,
-                "run {}: {leased_tasks} nodes, {leases} leases",
-                run.number
             );
         }
         Ok(())
@@ -267,13 +282,13 @@ impl State {
     }
 
     /// Follows a worker's doubly linked list of leases, checks its links, and returns the leases in
-    /// list order. The links are fences, and fence 0 marks both ends of the list.
+    /// list order. The links are fences, and `NO_FENCE` marks both ends of the list.
     fn walk_lease_list(&self, number: WorkerNo) -> Result<Vec<(u64, &LeaseRow)>, String> {
         let worker = self.workers.get(number);
         let mut list = Vec::new();
-        let mut previous = 0;
+        let mut previous = NO_FENCE;
         let mut fence = worker.first_lease;
-        while fence != 0 {
+        while fence != NO_FENCE {
             let Some(lease) = self.leases.live(Fence(fence)) else {
                 return Err(format!("fence {fence} in its list is no live lease"));
             };
@@ -322,7 +337,7 @@ impl State {
         }
 
         let recalled = list.iter().filter(|(_, row)| row.is_recalled).count();
-        let first_prefetched = prefetched.first().map_or(0, |(fence, _)| *fence);
+        let first_prefetched = prefetched.first().map_or(NO_FENCE, |(fence, _)| *fence);
         let cpu_millis: u64 = charged
             .iter()
             .map(|(_, lease)| u64::from(self.scheduler.cpu_millis(lease.class)))
@@ -416,14 +431,15 @@ impl State {
         }
         let required = &self.scheduler.classes[class];
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        // A retry may leave the worker on which it failed idle, to wait for a better one.
+        // A retry may leave the worker on which it failed idle, to wait for a better one. The
+        // scheduler then keeps that worker as a candidate, and sets a time to look at it again.
         let is_avoided = |number| {
             self.scheduler.recheck_at.is_some() && self.scheduler.candidates.contains(&number)
         };
         let idle = workers.find(|(number, worker)| {
             worker.is_schedulable(self.leader_epoch)
                 && !is_avoided(*number)
-                && worker.first_prefetched == 0
+                && worker.first_prefetched == NO_FENCE
                 && required.fits(worker)
                 && required.fits_lifetime(worker, self.log_time())
                 && required.free_slots(worker) > 0

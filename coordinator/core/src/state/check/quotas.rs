@@ -48,7 +48,12 @@ impl State {
         }
 
         holds!(held.is_empty(), "leases are in no account: {held:?}");
-        // Only the end of a lease or another round frees what a claim withholds.
+        self.check_first_claim()
+    }
+
+    /// A claim keeps capacity of a worker idle for a waiting trial. It is reconsidered only when a
+    /// lease ends or the scheduler runs again, so one of these must be ahead.
+    fn check_first_claim(&self) -> Result<(), String> {
         if let Some(claim) = self.scheduler.claims.first() {
             let is_pending = self.scheduler.is_unfinished || self.scheduler.recheck_at.is_some();
             let is_busy = self.workers.get(claim.worker).leases > 0;

@@ -15,7 +15,7 @@ use crate::state::run::RunRow;
 impl RunRow {
     pub(super) fn check(&self) -> Result<(), String> {
         let mut nested_counts = vec![NodeCounts::default(); self.groups.len()];
-        let mut open = vec![0_u32; self.groups.len()];
+        let mut open_frames = vec![0_u32; self.groups.len()];
         let mut total = NodeCounts::default();
         let mut ready = 0;
         let mut has_pending_work = false;
@@ -23,11 +23,7 @@ impl RunRow {
             if frame.is_free() {
                 continue;
             }
-            let (frame_counts, remaining) = self.check_frame(number, frame)?;
-            holds!(
-                frame.remaining_nodes == remaining,
-                "frame {number}: {remaining} nodes are left"
-            );
+            let frame_counts = self.check_frame(number, frame)?;
             ready += frame_counts.ready;
             has_pending_work |=
                 frame_counts.ready + frame_counts.leased + frame_counts.backoffs > 0;
@@ -35,15 +31,12 @@ impl RunRow {
             // The steps of a frame count in every composite around it, up to the root.
             let mut group = frame.group;
             if group != NONE {
-                open[group as usize] += 1;
+                open_frames[group as usize] += 1;
             }
 
             while group != NONE {
                 nested_counts[group as usize] += frame_counts.counts;
-                group = self
-                    .frames
-                    .get(self.nodes.get(self.groups.get(group).node).frame)
-                    .group;
+                group = self.frame_around(group).group;
             }
         }
 
@@ -58,7 +51,7 @@ impl RunRow {
             holds!(can_progress, "the run is live but cannot progress");
         }
 
-        self.check_groups(&open)?;
+        self.check_groups(&open_frames)?;
         self.check_counts(&nested_counts, total)
     }
 
@@ -69,13 +62,13 @@ impl RunRow {
         nested_counts: &[NodeCounts],
         mut total: NodeCounts,
     ) -> Result<(), String> {
-        let ended = self.closed_frame_counts();
+        let closed = self.closed_frame_counts();
         for (number, group) in (0..).zip(self.groups.iter()) {
             if !is_live(group.phase) {
                 continue;
             }
             let mut expected = nested_counts[number as usize];
-            expected += ended[number as usize];
+            expected += closed[number as usize];
             holds!(
                 group.counts == expected,
                 "group {number}: {:?} is {expected:?}",
@@ -83,12 +76,11 @@ impl RunRow {
             );
         }
 
-        let root = (0..).zip(self.groups.iter()).filter(|(number, group)| {
-            self.frames.get(self.nodes.get(group.node).frame).is_root()
-                && self.is_group_of(group.node, *number)
+        let outermost = (0..).zip(self.groups.iter()).filter(|(number, group)| {
+            self.frame_around(*number).is_root() && self.is_group_of(group.node, *number)
         });
-        for (number, _) in root {
-            total += ended[number as usize];
+        for (number, _) in outermost {
+            total += closed[number as usize];
         }
 
         holds!(
@@ -113,7 +105,7 @@ impl RunRow {
         .sum()
     }
 
-    fn check_frame(&self, number: u32, frame: &FrameRow) -> Result<(FrameCounts, u32), String> {
+    fn check_frame(&self, number: u32, frame: &FrameRow) -> Result<FrameCounts, String> {
         let section = self.graph.graph.section(frame.section);
         let mut frame_counts = FrameCounts::default();
         let mut remaining = 0;
@@ -151,17 +143,13 @@ impl RunRow {
                 NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Composite(_) => {}
             }
 
-            let counts = &mut frame_counts.counts;
-            match node.status {
-                NodeStatus::Waiting => counts.waiting += 1,
-                NodeStatus::Ready | NodeStatus::Leased => counts.active += 1,
-                NodeStatus::Succeeded => counts.succeeded += 1,
-                NodeStatus::Failed => counts.failed += 1,
-                NodeStatus::Skipped => counts.skipped += 1,
-                NodeStatus::Cancelled => counts.cancelled += 1,
-            }
+            frame_counts.counts.add(node.status, 1);
         }
-        Ok((frame_counts, remaining))
+        holds!(
+            frame.remaining_nodes == remaining,
+            "frame {number}: {remaining} nodes are left"
+        );
+        Ok(frame_counts)
     }
 
     fn check_queues(&self, ready: u32) -> Result<(), String> {
@@ -201,13 +189,13 @@ impl RunRow {
         Ok(())
     }
 
-    fn check_groups(&self, open: &[u32]) -> Result<(), String> {
+    fn check_groups(&self, open_frames: &[u32]) -> Result<(), String> {
         for (number, group) in self.groups.iter().enumerate() {
             let opened = group.next - group.first;
             holds!(
-                group.open == open[number],
+                group.open == open_frames[number],
                 "group {number} has {} frames open",
-                open[number]
+                open_frames[number]
             );
             // Each frame that was ever opened is still open, awaits a retry, or is in a range.
             let recorded: u32 = group.ranges.iter().map(|range| range.count).sum();
@@ -241,9 +229,8 @@ impl RunRow {
 
     /// For each composite, the counts of frames that are not open: ended, truncated, or unopened.
     fn closed_frame_counts(&self) -> Vec<NodeCounts> {
-        let mut sums: Vec<NodeCounts> = Vec::new();
+        let mut sums = vec![NodeCounts::default(); self.groups.len()];
         // An inner map has a higher number than the map around it, so it is summed up first.
-        sums.resize(self.groups.len(), NodeCounts::default());
         for number in (0..self.groups.len() as u32).rev() {
             let group = self.groups.get(number);
             let mut sum = NodeCounts::default();
@@ -254,19 +241,11 @@ impl RunRow {
                         continue;
                     }
                     let node = self.ended_nodes.get(range.block + no.0);
-                    let count = u64::from(range.count);
-                    match node.status {
-                        NodeStatus::Succeeded => sum.succeeded += count,
-                        NodeStatus::Failed => sum.failed += count,
-                        NodeStatus::Skipped => sum.skipped += count,
-                        NodeStatus::Cancelled => sum.cancelled += count,
-                        _ => {}
+                    if node.status.has_ended() {
+                        sum.add(node.status, u64::from(range.count));
                     }
-
-                    if let (NodeKind::Composite(_), false) = (section.kind(no), node.group == NONE)
-                    {
-                        let inner = sums[node.group as usize];
-                        sum += inner;
+                    if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {
+                        sum += sums[node.group as usize];
                     }
                 }
             }
@@ -286,29 +265,27 @@ impl RunRow {
         sums
     }
 
-    /// Adds maps inside open frames to the map around them.
+    /// Adds the sum of each composite whose node is in an open frame to the composite around it,
+    /// innermost first.
     fn add_open_nested_counts(&self, sums: &mut [NodeCounts]) {
-        for number in self.open_nested_groups().into_iter().rev() {
-            let parent = self
-                .frames
-                .get(self.nodes.get(self.groups.get(number).node).frame)
-                .group;
-            let inner = sums[number as usize];
-            sums[parent as usize] += inner;
+        for number in (0..self.groups.len() as u32).rev() {
+            let frame = self.frame_around(number);
+            let node = self.groups.get(number).node;
+            if !frame.is_free() && !frame.is_root() && self.is_group_of(node, number) {
+                let inner = sums[number as usize];
+                sums[frame.group as usize] += inner;
+            }
         }
     }
 
-    /// Maps whose node lies in an open frame of another map.
-    fn open_nested_groups(&self) -> Vec<u32> {
-        let numbered = (0..).zip(self.groups.iter());
-        let nested = numbered.filter(|(number, group)| {
-            let frame = self.frames.get(self.nodes.get(group.node).frame);
-            !frame.is_free() && !frame.is_root() && self.is_group_of(group.node, *number)
-        });
-        nested.map(|(number, _)| number).collect()
+    /// The frame that has the row of the group's composite node.
+    fn frame_around(&self, group: u32) -> &FrameRow {
+        let node = self.nodes.get(self.groups.get(group).node);
+        self.frames.get(node.frame)
     }
 
-    /// Whether the row still belongs to that map's node, and not to a later frame.
+    /// Whether the node at `row` is still the composite of this group. A group outlives the frame
+    /// around it, whose rows a later frame may reuse.
     fn is_group_of(&self, row: u32, group: u32) -> bool {
         let node = self.nodes.get(row);
         node.link == group && matches!(self.kind(row), NodeKind::Composite(_))

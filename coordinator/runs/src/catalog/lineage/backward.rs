@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::NodeRecord;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
@@ -32,168 +33,228 @@ struct InputIndex {
 
 struct WantedFile {
     input: InputIndex,
+    /// The run in which the file was read.
     run: RunId,
-    path: PathBuf,
+    /// None if the file may have had any name at its producer.
+    path: Option<PathBuf>,
     /// A parameter of the run, which none of its steps can have produced.
     is_initial: bool,
 }
 
-struct Backward<'s, 'a> {
-    search: &'s mut Search<'a>,
-    files: HashMap<Digest, Vec<WantedFile>>,
-    wanted_count: usize,
-    /// The steps of the current run whose values are wanted, with the names of the values.
-    values: HashMap<usize, Vec<(InputIndex, String)>>,
-    /// The run whose copy of the searched content is followed, once it is known.
-    origin: Option<RunId>,
+struct WantedValue {
+    input: InputIndex,
+    name: String,
 }
 
-/// `runs` has the newest first. `origin` may be empty.
-pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> Result<(), Error> {
-    // Newer runs cannot have contributed, so they come last, as other producers only.
-    let origin_index = runs
+/// A step whose outputs are compared with the wanted files.
+struct Producer<'r> {
+    run: &'r RunId,
+    /// `RUN/STEP`
+    reference: String,
+    input_hashes: BTreeSet<Digest>,
+}
+
+impl Producer<'_> {
+    /// Whether an output with the hash of a wanted file is where that file came from.
+    ///
+    /// Within a run, the names must match too. Between runs a file may have been renamed, so the
+    /// hash is enough, unless the file is empty or this step has only copied it.
+    fn provides(&self, output: &Data, wanted: &WantedFile) -> bool {
+        let names_match = wanted
+            .path
+            .as_deref()
+            .is_none_or(|path| output.is_named_like(path));
+        if wanted.run == *self.run {
+            return names_match && !wanted.is_initial;
+        }
+        let hash = output.hash();
+        let is_new_content = !is_empty(hash) && !self.input_hashes.contains(&hash);
+        names_match || is_new_content
+    }
+}
+
+struct Backward<'s, 'a> {
+    search: &'s mut Search<'a>,
+    /// By the hash of their content.
+    wanted_files: HashMap<Digest, Vec<WantedFile>>,
+    /// How many files were ever wanted, including those whose producer was found since.
+    wanted_count: usize,
+    /// By the index of the step in the current run that has returned them.
+    wanted_values: HashMap<usize, Vec<WantedValue>>,
+    /// Several runs may have produced the searched content. Only the first one found is followed
+    /// further; the others are just named in the response.
+    followed_run: Option<RunId>,
+}
+
+/// `runs` has the newest first. The search starts at `start_run`, or at the newest run if `runs` has
+/// none of that name.
+pub(super) fn search(
+    search: &mut Search<'_>,
+    runs: &[RunId],
+    start_run: &str,
+) -> Result<(), Error> {
+    let start = runs
         .iter()
-        .position(|run| run.as_str() == origin)
+        .position(|run| run.as_str() == start_run)
         .unwrap_or(0);
-    let (newer, older) = runs.split_at(origin_index);
-    let files = HashMap::new();
-    let values = HashMap::new();
+    let (newer, start_and_older) = runs.split_at(start);
     let mut backward = Backward {
         search,
-        files,
+        wanted_files: HashMap::new(),
         wanted_count: 0,
-        values,
-        origin: None,
+        wanted_values: HashMap::new(),
+        followed_run: None,
     };
-    for run in older {
-        backward.run(run)?;
+    for run in start_and_older {
+        backward.visit_run(run)?;
     }
-    backward.files.clear();
+
+    // Newer runs cannot have provided the inputs of older ones. They are visited only to find other
+    // producers of the searched content.
+    backward.wanted_files.clear();
     for run in newer {
-        backward.run(run)?;
+        backward.visit_run(run)?;
     }
     Ok(())
 }
 
 impl Backward<'_, '_> {
-    fn run(&mut self, run: &RunId) -> Result<(), Error> {
-        if self.search.is_cut_short() {
+    fn visit_run(&mut self, run: &RunId) -> Result<(), Error> {
+        if self.search.stop_if_over_limit() {
             return Ok(());
         }
         let Some(run) = self.search.load(run)? else {
             return Ok(());
         };
 
-        self.values.clear();
+        self.wanted_values.clear();
         let steps = run.steps()?;
         for (index, step) in steps.iter().enumerate().rev() {
             // A composite only repeats the outputs of its steps.
             if step.frame_count > 0 {
                 continue;
             }
-            if self.search.is_cut_short() {
+            if self.search.stop_if_over_limit() {
                 return Ok(());
             }
-            self.step(&run, index)?;
+            self.visit_step(&run, index)?;
         }
+        self.visit_parameters(&run)
+    }
 
-        // The searched file may also have entered the run as a `file` or `dir` parameter.
+    /// Looks for the searched file among the `file` and `dir` parameters of a run.
+    fn visit_parameters(&mut self, run: &RecordedRun<'_>) -> Result<(), Error> {
         let parameters = self
             .search
             .reader
             .outputs(&run.record.initial_parameters, None)?;
-        let mut found = self.matching(parameters)?;
+        let mut found = self.outputs_of_interest(parameters)?;
         found.retain(|data| self.search.is_searched(data.hash()));
         self.note_location(&found);
 
-        // An older run may have produced it, so this is not the origin yet.
-        if self.origin.is_none() && !found.is_empty() {
+        // `followed_run` stays unset, because a step of an older run may have produced the file.
+        if self.followed_run.is_none() && !found.is_empty() {
             let outputs = found
                 .iter()
                 .map(|data| data.to_item(run.credentials()))
                 .collect();
-            self.search.add_step(&run, None, false, Vec::new(), outputs);
+            self.search.add_step(run, None, None, Vec::new(), outputs);
         }
         Ok(())
     }
 
-    fn step(&mut self, run: &RecordedRun<'_>, index: usize) -> Result<(), Error> {
+    /// Lists a step if it has produced something that is searched or wanted.
+    fn visit_step(&mut self, run: &RecordedRun<'_>, index: usize) -> Result<(), Error> {
         let step = &run.steps()?[index];
-        let id = &run.record.run_id;
         let trace = self.search.reader.trace(run, step)?;
         let outputs = self.search.reader.outputs(&step.outputs, trace.as_ref())?;
-        let found = self.matching(outputs)?;
-        let values = self.values.remove(&index);
-        if found.is_empty() && values.is_none() {
+        let found = self.outputs_of_interest(outputs)?;
+        let values = self.wanted_values.remove(&index).unwrap_or_default();
+        if found.is_empty() && values.is_empty() {
             return Ok(());
         }
 
         self.note_location(&found);
         let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
-        let read = BTreeSet::from_iter(inputs.data.iter().map(Data::hash));
-        let reference = step_reference(run, step);
-        let mut outputs = Vec::new();
-        for data in found {
-            let mut is_needed = false;
-            // Several runs may have produced the same content. Only the first one found is followed
-            // further; the others are just named.
-            if self.search.is_searched(data.hash()) {
-                is_needed = self.origin.get_or_insert_with(|| id.clone()) == id;
-                let others = &mut self.search.response.other_producers;
-                if !is_needed && others.len() < STEPS_MAX && others.last() != Some(&reference) {
-                    others.push(reference.clone());
-                }
-            }
+        let producer = Producer {
+            run: &run.record.run_id,
+            reference: step_reference(run, step),
+            input_hashes: inputs.data.iter().map(Data::hash).collect(),
+        };
 
-            // Within a run, an output provides a wanted input only if the names match too. Between
-            // runs a file may have been renamed, so the hash is enough, unless the file is empty or
-            // this step has only copied it.
-            let is_distinctive = !is_empty(data.hash()) && !read.contains(&data.hash());
-            let is_provided = |wanted: &WantedFile| {
-                if wanted.run == *id {
-                    !wanted.is_initial && data.is_named_like(&wanted.path)
-                } else {
-                    is_distinctive || data.is_named_like(&wanted.path)
-                }
-            };
-
-            let wanted = self.files.remove(&data.hash()).unwrap_or_default();
-            self.search.reader.charge(wanted.len());
-            let (provided, open): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_provided);
-            for wanted in provided.iter() {
-                self.link(wanted.input, &reference);
+        let mut output_items = Vec::new();
+        for output in found {
+            let is_searched = self.search.is_searched(output.hash());
+            if is_searched {
+                self.note_producer_of_searched(&producer);
             }
-
-            if !open.is_empty() {
-                self.files.insert(data.hash(), open);
-            }
-            if is_needed || !provided.is_empty() {
-                outputs.push(data.to_item(run.credentials()));
+            let is_followed = is_searched && self.followed_run.as_ref() == Some(producer.run);
+            let was_wanted = self.resolve_wanted_files(&producer, &output);
+            if is_followed || was_wanted {
+                output_items.push(output.to_item(run.credentials()));
             }
         }
+        output_items.extend(self.resolve_wanted_values(&producer, step, values));
 
-        let mut names = BTreeSet::new();
-        for (input, name) in values.into_iter().flatten() {
-            self.link(input, &reference);
-            names.insert(name);
-        }
-
-        let returned = step
-            .outputs
-            .iter()
-            .filter(|(name, _)| names.contains(&**name));
-        outputs.extend(returned.map(|(name, value)| value_item(Kind::Value, name, Some(value))));
-        if !outputs.is_empty() {
-            let inputs = self.want(run, index, inputs, trace.as_ref())?;
-            let is_traced = trace.is_some_and(|trace| trace.is_complete());
+        if !output_items.is_empty() {
+            let input_items = self.want_inputs(run, index, inputs, trace.as_ref())?;
             self.search
-                .add_step(run, Some(step), is_traced, inputs, outputs);
+                .add_step(run, Some(step), trace.as_ref(), input_items, output_items);
         }
         Ok(())
     }
 
+    fn note_producer_of_searched(&mut self, producer: &Producer<'_>) {
+        let followed_run = self
+            .followed_run
+            .get_or_insert_with(|| producer.run.clone());
+        if *followed_run == *producer.run {
+            return;
+        }
+        let others = &mut self.search.response.other_producers;
+        if others.len() < STEPS_MAX && others.last() != Some(&producer.reference) {
+            others.push(producer.reference.clone());
+        }
+    }
+
+    /// Links the wanted files that came from `output` to their producer, after which they are no
+    /// longer wanted. Returns whether there were any.
+    fn resolve_wanted_files(&mut self, producer: &Producer<'_>, output: &Data) -> bool {
+        let candidates = self.wanted_files.remove(&output.hash()).unwrap_or_default();
+        self.search.reader.charge(candidates.len());
+        let (provided, still_wanted): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|wanted| producer.provides(output, wanted));
+        for wanted in &provided {
+            self.link(wanted.input, &producer.reference);
+        }
+        if !still_wanted.is_empty() {
+            self.wanted_files.insert(output.hash(), still_wanted);
+        }
+        !provided.is_empty()
+    }
+
+    /// Links wanted values to the step that has returned them, and describes them as its outputs.
+    fn resolve_wanted_values(
+        &mut self,
+        producer: &Producer<'_>,
+        step: &NodeRecord,
+        values: Vec<WantedValue>,
+    ) -> Vec<v1::LineageItem> {
+        let mut names = BTreeSet::new();
+        for WantedValue { input, name } in values {
+            self.link(input, &producer.reference);
+            names.insert(name);
+        }
+        step.outputs
+            .iter()
+            .filter(|(name, _)| names.contains(&**name))
+            .map(|(name, value)| value_item(Kind::Value, name, Some(value)))
+            .collect()
+    }
+
     /// The outputs, and the files in them, whose content is searched or wanted.
-    fn matching(&mut self, outputs: Vec<Data>) -> Result<Vec<Data>, Error> {
+    fn outputs_of_interest(&mut self, outputs: Vec<Data>) -> Result<Vec<Data>, Error> {
         let mut found = Vec::new();
         for data in outputs {
             if let LayerContent::Tree(tree) = &data.layer.content {
@@ -212,10 +273,11 @@ impl Backward<'_, '_> {
     }
 
     fn is_of_interest(&self, hash: Digest) -> bool {
-        self.search.is_searched(hash) || self.files.contains_key(&hash)
+        self.search.is_searched(hash) || self.wanted_files.contains_key(&hash)
     }
 
-    /// Remembers the first copy of the searched content, or else the first stored one.
+    /// Puts the first copy of the searched content into the response. A copy whose bytes are stored
+    /// replaces one of which only the hash is known.
     fn note_location(&mut self, found: &[Data]) {
         for data in found {
             let known = self.search.response.artifact.as_ref();
@@ -228,6 +290,7 @@ impl Backward<'_, '_> {
         }
     }
 
+    /// Names the producer of an input, unless the input was left out of the response.
     fn link(&mut self, InputIndex { step, input }: InputIndex, producer: &str) {
         let step = self.search.response.steps.get_mut(step);
         if let Some(item) = step.and_then(|step| step.inputs.get_mut(input)) {
@@ -235,19 +298,20 @@ impl Backward<'_, '_> {
         }
     }
 
-    /// Describes the inputs of the step that is listed next, and looks for their producers.
-    fn want(
+    /// Describes the inputs of a step, and makes them wanted. The caller must add this step to the
+    /// response next, because the wanted inputs refer to that position.
+    fn want_inputs(
         &mut self,
         run: &RecordedRun<'_>,
         index: usize,
         inputs: Inputs,
         trace: Option<&Trace>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
-        let listed = self.search.response.steps.len();
+        let position_in_response = self.search.response.steps.len();
         let mut items = Vec::new();
         for (item, origin) in self.search.reader.describe(run, index, inputs, trace)? {
             let input = InputIndex {
-                step: listed,
+                step: position_in_response,
                 input: items.len(),
             };
             items.push(item);
@@ -260,10 +324,13 @@ impl Backward<'_, '_> {
                 }) => {
                     let tasks = tasks_behind(run.steps()?, provider, &name);
                     for task in tasks.into_iter().take(STEPS_MAX) {
-                        self.values
+                        self.wanted_values
                             .entry(task)
                             .or_default()
-                            .push((input, name.to_string()));
+                            .push(WantedValue {
+                                input,
+                                name: name.to_string(),
+                            });
                     }
                 }
                 Origin::Parameter(_) | Origin::Outside => {}
@@ -282,15 +349,14 @@ impl Backward<'_, '_> {
         let is_parameter = data.kind == Kind::Data;
         // The place of data in a value changes when a map collects it, so only its content counts.
         let is_returned = is_parameter && data.provider.is_some();
-        self.files.entry(data.hash()).or_default().push(WantedFile {
-            input,
-            run: run.record.run_id.clone(),
-            path: if is_returned {
-                PathBuf::new()
-            } else {
-                data.layer.path.clone()
-            },
-            is_initial: is_parameter && !is_returned,
-        });
+        self.wanted_files
+            .entry(data.hash())
+            .or_default()
+            .push(WantedFile {
+                input,
+                run: run.record.run_id.clone(),
+                path: (!is_returned).then(|| data.layer.path.clone()),
+                is_initial: is_parameter && !is_returned,
+            });
     }
 }

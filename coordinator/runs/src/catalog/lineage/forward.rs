@@ -32,21 +32,38 @@ const DERIVED_MAX: usize = 1_000_000;
 struct Derived {
     /// The last step that has produced it, as `RUN/STEP`.
     producer: Rc<str>,
-    /// Where that step has only passed on content that it had read, or left an empty file, the
-    /// content counts under this path only.
-    path: Option<PathBuf>,
+    /// Set if that step has only copied the content, or if the content is empty. The hash then says
+    /// nothing about where a file came from, so a file counts as derived only under this path.
+    required_path: Option<PathBuf>,
+}
+
+impl Derived {
+    /// Whether an input that has the hash of this content counts as derived.
+    fn applies_to(&self, input: &Data) -> bool {
+        // The path of data in a value is its place in that value, which changes between steps.
+        self.required_path
+            .as_ref()
+            .is_none_or(|path| input.kind == Kind::Data || input.is_named_like(path))
+    }
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct ReturnedValue {
+    step_path: String,
+    name: Arc<str>,
 }
 
 struct Forward<'s, 'a> {
     search: &'s mut Search<'a>,
+    /// The path of the searched file. It is empty if the request has only a hash.
     path: &'s Path,
     derived: HashMap<Digest, Derived>,
-    /// The derived values of the current run by step and name. Composites pass them on.
-    values: HashMap<(String, Arc<str>), Rc<str>>,
-    /// The files of interest in trees and shared inputs, until more content is derived.
-    matches: HashMap<Digest, Rc<[Layer]>>,
-    /// The other versions of `path` that the current run has read.
-    versions: HashSet<Digest>,
+    /// The derived values of the current run, each with its producer as `RUN/STEP`.
+    derived_values: HashMap<ReturnedValue, Rc<str>>,
+    /// The results of `files_of_interest`. They are valid until more content is derived.
+    cached_matches: HashMap<Digest, Rc<[Layer]>>,
+    /// The hashes of the other versions of `path` that the current run has read.
+    other_versions: HashSet<Digest>,
 }
 
 /// `runs` has the newest first. `path` may be empty.
@@ -55,40 +72,39 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Re
         search,
         path,
         derived: HashMap::new(),
-        values: HashMap::new(),
-        matches: HashMap::new(),
-        versions: HashSet::new(),
+        derived_values: HashMap::new(),
+        cached_matches: HashMap::new(),
+        other_versions: HashSet::new(),
     };
     for run in runs.iter().rev() {
-        forward.run(run)?;
+        forward.visit_run(run)?;
     }
     Ok(())
 }
 
 impl Forward<'_, '_> {
-    fn run(&mut self, run: &RunId) -> Result<(), Error> {
-        if self.search.is_cut_short() {
+    fn visit_run(&mut self, run: &RunId) -> Result<(), Error> {
+        if self.search.stop_if_over_limit() {
             return Ok(());
         }
         let Some(run) = self.search.load(run)? else {
             return Ok(());
         };
 
-        self.values.clear();
-        self.versions.clear();
-        self.matches.clear();
+        self.derived_values.clear();
+        self.other_versions.clear();
+        self.cached_matches.clear();
         let mut has_untraced_step = false;
         for (index, step) in run.steps()?.iter().enumerate() {
-            let has_trace = Trace::named_in(&step.outputs).is_some();
-            if step.deciding_attempt().is_none() && (!has_trace || step.frame_count > 0) {
+            if !has_recorded_inputs(step) {
                 continue;
             }
-            if self.search.is_cut_short() {
+            if self.search.stop_if_over_limit() {
                 return Ok(());
             }
             let trace = self.search.reader.trace(&run, step)?;
             has_untraced_step |= !trace.as_ref().is_some_and(Trace::is_complete);
-            self.step(&run, index, trace.as_ref())?;
+            self.visit_step(&run, index, trace.as_ref())?;
         }
 
         // A step without a complete trace may have read any project file unobserved, so report the
@@ -102,7 +118,8 @@ impl Forward<'_, '_> {
         Ok(())
     }
 
-    fn step(
+    /// If a step has read anything searched or derived, lists it and marks its outputs as derived.
+    fn visit_step(
         &mut self,
         run: &RecordedRun<'_>,
         index: usize,
@@ -110,33 +127,31 @@ impl Forward<'_, '_> {
     ) -> Result<(), Error> {
         let step = &run.steps()?[index];
         let inputs = self.search.reader.inputs(run, index, trace)?;
-        let mut read = self.with_files(run, inputs.data)?;
+        let mut read = self.expand_directories(run, inputs.data)?;
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
             let files = self.search.reader.shared_inputs(blob)?;
             read.extend(
-                self.matching(blob, &files)
+                self.files_of_interest(blob, &files)
                     .iter()
                     .cloned()
                     .map(Data::traced),
             );
         }
 
-        let mut items = self.derived_files(run, step, &read);
-        items.extend(self.derived_values(run.steps()?, inputs.parameters));
+        let mut items = self.describe_derived_files(run, step, &read);
+        items.extend(self.describe_derived_values(run.steps()?, inputs.parameters));
         if items.is_empty() {
             return Ok(());
         }
 
-        let hashes: HashSet<Digest> = read.iter().map(Data::hash).collect();
-        let outputs = self.derive(run, step, trace, &hashes)?;
-        let is_traced = trace.is_some_and(Trace::is_complete);
-        self.search
-            .add_step(run, Some(step), is_traced, items, outputs);
+        let input_hashes: HashSet<Digest> = read.iter().map(Data::hash).collect();
+        let outputs = self.derive_outputs(run, step, trace, &input_hashes)?;
+        self.search.add_step(run, Some(step), trace, items, outputs);
         Ok(())
     }
 
     /// Describes what a step has read of the searched file and of the content derived from it.
-    fn derived_files(
+    fn describe_derived_files(
         &mut self,
         run: &RecordedRun<'_>,
         step: &NodeRecord,
@@ -156,12 +171,10 @@ impl Forward<'_, '_> {
                 self.add_other_version(run, step, hash);
             }
 
-            let derived = self.derived.get(&hash).filter(|derived| {
-                derived
-                    .path
-                    .as_ref()
-                    .is_none_or(|path| data.kind == Kind::Data || data.is_named_like(path))
-            });
+            let derived = self
+                .derived
+                .get(&hash)
+                .filter(|derived| derived.applies_to(data));
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
                 let mut item = data.to_item(run.credentials());
                 if let Some(derived) = derived {
@@ -173,8 +186,9 @@ impl Forward<'_, '_> {
         items
     }
 
+    /// Reports that a step has read other content at the searched path, once per run and version.
     fn add_other_version(&mut self, run: &RecordedRun<'_>, step: &NodeRecord, hash: Digest) {
-        if !self.versions.insert(hash) {
+        if !self.other_versions.insert(hash) {
             return;
         }
         let versions = &mut self.search.response.other_versions;
@@ -188,14 +202,21 @@ impl Forward<'_, '_> {
     }
 
     /// Describes those parameters of a step that are derived from the searched file.
-    fn derived_values(&self, steps: &Steps, parameters: Vec<Parameter>) -> Vec<v1::LineageItem> {
+    fn describe_derived_values(
+        &self,
+        steps: &Steps,
+        parameters: Vec<Parameter>,
+    ) -> Vec<v1::LineageItem> {
         let mut items = Vec::new();
         for parameter in parameters {
             let Some(provider) = parameter.provider else {
                 continue;
             };
-            let key = (steps[provider].path.to_string(), parameter.name.clone());
-            if let Some(producer) = self.values.get(&key) {
+            let key = ReturnedValue {
+                step_path: steps[provider].path.to_string(),
+                name: parameter.name.clone(),
+            };
+            if let Some(producer) = self.derived_values.get(&key) {
                 let mut item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
                 add_producer(&mut item, producer);
                 items.push(item);
@@ -204,35 +225,51 @@ impl Forward<'_, '_> {
         items
     }
 
-    /// Adds the files of interest that the step has got from these directories.
-    fn with_files(&mut self, run: &RecordedRun<'_>, inputs: Vec<Data>) -> Result<Vec<Data>, Error> {
+    /// Returns the inputs, with each directory followed by the files of interest in it.
+    fn expand_directories(
+        &mut self,
+        run: &RecordedRun<'_>,
+        inputs: Vec<Data>,
+    ) -> Result<Vec<Data>, Error> {
         let mut all = Vec::new();
-        for data in inputs {
-            let mut files = Vec::new();
-            if let LayerContent::Tree(tree) = &data.layer.content {
-                let entries = self.search.reader.tree(tree.root)?;
-                // A derived directory stands for its files, if the step has got all of them.
-                if data.patterns.is_some() || !self.derived.contains_key(&tree.hash) {
-                    let matches = self.matching(tree.root, &entries);
-                    self.search.reader.charge(matches.len());
-                    files.extend(matches.iter().filter_map(|file| data.file(file)));
-                }
-
-                if let Ok(inner) = self.path.strip_prefix(project_path(run, &data))
-                    && let Ok(found) =
-                        entries.binary_search_by(|file| file.path.as_path().cmp(inner))
-                {
-                    files.extend(data.file(&entries[found]));
-                }
-            }
-            all.push(data);
+        for input in inputs {
+            let files = self.files_got_from(run, &input)?;
+            all.push(input);
             all.extend(files);
         }
         Ok(all)
     }
 
-    fn matching(&mut self, key: Digest, files: &[Layer]) -> Rc<[Layer]> {
-        if let Some(matches) = self.matches.get(&key) {
+    /// The files of interest that a step has got from an input, if that is a directory.
+    fn files_got_from(&mut self, run: &RecordedRun<'_>, input: &Data) -> Result<Vec<Data>, Error> {
+        let LayerContent::Tree(tree) = &input.layer.content else {
+            return Ok(Vec::new());
+        };
+        let entries = self.search.reader.tree(tree.root)?;
+        let mut files = Vec::new();
+
+        // If the step has got the whole of a derived directory, the directory is listed instead of
+        // its files.
+        let is_listed_whole = input.patterns.is_none() && self.derived.contains_key(&tree.hash);
+        if !is_listed_whole {
+            let matches = self.files_of_interest(tree.root, &entries);
+            self.search.reader.charge(matches.len());
+            files.extend(matches.iter().filter_map(|file| input.file(file)));
+        }
+
+        // The directory may have another version of the searched file.
+        if let Ok(inner) = self.path.strip_prefix(project_path(run, input))
+            && let Ok(found) = entries.binary_search_by(|file| file.path.as_path().cmp(inner))
+        {
+            files.extend(input.file(&entries[found]));
+        }
+        Ok(files)
+    }
+
+    /// The files that have searched or derived content, or the searched path. `listing` is the blob
+    /// from which `files` were read.
+    fn files_of_interest(&mut self, listing: Digest, files: &[Layer]) -> Rc<[Layer]> {
+        if let Some(matches) = self.cached_matches.get(&listing) {
             return matches.clone();
         }
         self.search.reader.charge(files.len());
@@ -244,54 +281,61 @@ impl Forward<'_, '_> {
         };
 
         let matches: Rc<[Layer]> = files.iter().filter(is_match).cloned().collect();
-        self.matches.insert(key, matches.clone());
+        self.cached_matches.insert(listing, matches.clone());
         matches
     }
 
     /// Marks the outputs of a step as derived, and describes them.
-    fn derive(
+    fn derive_outputs(
         &mut self,
         run: &RecordedRun<'_>,
         step: &NodeRecord,
         trace: Option<&Trace>,
-        read: &HashSet<Digest>,
+        input_hashes: &HashSet<Digest>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
         let producer = Rc::<str>::from(step_reference(run, step));
         let outputs = self.search.reader.outputs(&step.outputs, trace)?;
         for data in &outputs {
-            self.add_derived(data, &producer, read);
+            self.add_derived(data, &producer, input_hashes);
             if let LayerContent::Tree(tree) = &data.layer.content {
                 let entries = self.search.reader.tree(tree.root)?;
                 for file in entries.iter().filter_map(|entry| data.file(entry)) {
-                    self.add_derived(&file, &producer, read);
+                    self.add_derived(&file, &producer, input_hashes);
                 }
             }
         }
 
         // The cached matches were computed before these outputs counted as derived.
         if !outputs.is_empty() {
-            self.matches.clear();
+            self.cached_matches.clear();
         }
-        // A dot path alternates between steps and frames, so every second prefix is this step or a
-        // composite around it.
-        let ends = step
-            .path
-            .match_indices('.')
-            .map(|(end, _)| end)
-            .chain([step.path.len()]);
-        for end in ends.step_by(2) {
-            for (name, _) in &step.outputs {
-                self.values.insert(
-                    (step.path[..end].to_owned(), name.clone()),
-                    producer.clone(),
-                );
-            }
-        }
+        self.add_derived_values(step, &producer);
+
         let files = outputs.iter().map(|data| data.to_item(run.credentials()));
         Ok(returned_items(step).chain(files).collect())
     }
 
-    fn add_derived(&mut self, data: &Data, producer: &Rc<str>, read: &HashSet<Digest>) {
+    /// Marks the values of a step as derived, also at the composites around it, which pass them on.
+    fn add_derived_values(&mut self, step: &NodeRecord, producer: &Rc<str>) {
+        // A dot path alternates between steps and frames. So every second prefix of `a.0.b.1.c` is a
+        // step: `a`, `a.0.b` and `a.0.b.1.c`.
+        let prefix_ends = step
+            .path
+            .match_indices('.')
+            .map(|(end, _)| end)
+            .chain([step.path.len()]);
+        for end in prefix_ends.step_by(2) {
+            for (name, _) in &step.outputs {
+                let value = ReturnedValue {
+                    step_path: step.path[..end].to_owned(),
+                    name: name.clone(),
+                };
+                self.derived_values.insert(value, producer.clone());
+            }
+        }
+    }
+
+    fn add_derived(&mut self, data: &Data, producer: &Rc<str>, input_hashes: &HashSet<Digest>) {
         self.search.reader.charge(1);
         if self.derived.len() >= DERIVED_MAX {
             self.search.response.truncated = true;
@@ -299,21 +343,22 @@ impl Forward<'_, '_> {
         }
 
         let hash = data.hash();
+        let is_copy = input_hashes.contains(&hash);
         // A step that only copies derived content must not replace its real producer.
-        if read.contains(&hash)
+        if is_copy
             && self
                 .derived
                 .get(&hash)
-                .is_some_and(|known| known.path.is_none())
+                .is_some_and(|known| known.required_path.is_none())
         {
             return;
         }
-        let path = (is_empty(hash) || read.contains(&hash)).then(|| data.layer.path.clone());
+        let required_path = (is_empty(hash) || is_copy).then(|| data.layer.path.clone());
         self.derived.insert(
             hash,
             Derived {
                 producer: producer.clone(),
-                path,
+                required_path,
             },
         );
     }
@@ -348,6 +393,13 @@ impl Forward<'_, '_> {
     }
 }
 
+/// Whether an attempt or a trace tells what the step has read. A composite has no trace of its own:
+/// it only repeats the outputs of its steps.
+fn has_recorded_inputs(step: &NodeRecord) -> bool {
+    let has_own_trace = step.frame_count == 0 && Trace::named_in(&step.outputs).is_some();
+    step.deciding_attempt().is_some() || has_own_trace
+}
+
 /// The path of an input in the project. For a `file` or `dir` parameter, this is the path from
 /// which the submitter read it.
 fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
@@ -359,7 +411,8 @@ fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
     let found = origins.find_map(|(name, origin)| {
         let inner = data.layer.path.strip_prefix(directory_name(name)).ok()?;
         let origin = Path::new(origin);
-        // A file has its own name below that of its parameter.
+        // A `file` parameter is at `PARAMETER/NAME`, and its origin already ends with `NAME`. For a
+        // `dir` parameter, `inner` is a path inside the origin.
         Some(if origin.ends_with(inner) {
             origin.to_owned()
         } else {

@@ -34,7 +34,8 @@ const PREFIX_DIGITS_MIN: usize = 6;
 const RUNS_MAX: usize = 1_000;
 const RUNS_PER_PAGE: usize = 200;
 const STEPS_MAX: usize = 1_000;
-/// The limits of the inputs and outputs that are listed. The others are followed, too.
+/// The limits of the inputs and outputs in a response: in one list of a step, and in total. The
+/// search still follows those that are left out.
 const ITEMS_PER_LIST_MAX: usize = 100;
 const ITEMS_MAX: usize = 10_000;
 const PRODUCERS_MAX: usize = 10;
@@ -133,8 +134,8 @@ pub(crate) fn search(
     Ok(search.response)
 }
 
-/// Up to `limit` inputs of the step at a dot path, values first, and the number of the others. Their
-/// producers are looked for among the entries of `run_log`.
+/// Returns up to `limit` inputs of the step at a dot path, and the number of omitted inputs. Values
+/// come before files. Producers are looked for only within this run.
 pub(crate) fn inputs_of(
     source: &dyn BlobSource,
     run_log: RunLog,
@@ -191,11 +192,12 @@ fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, Strin
     }
 }
 
-/// What both directions share.
+/// The state that the forward and the backward search have in common.
 struct Search<'a> {
     service: &'a dyn RunService,
     reader: Reader<'a>,
-    /// Hexadecimal digits, as numbers.
+    /// The start of the searched hash, with one hexadecimal digit (0 to 15) in each element. None if
+    /// only a path is searched.
     prefix: Option<Vec<u8>>,
     response: v1::GetLineageResponse,
     listed_items: usize,
@@ -208,8 +210,9 @@ impl<'a> Search<'a> {
             .is_some_and(|prefix| has_prefix(hash, prefix))
     }
 
-    /// Whether the search has to stop although there is more to look at.
-    fn is_cut_short(&mut self) -> bool {
+    /// If the search has reached a limit, marks the response as truncated and returns true. Call
+    /// this only when there is more to look at.
+    fn stop_if_over_limit(&mut self) -> bool {
         let is_over = self.reader.is_exhausted() || self.response.steps.len() >= STEPS_MAX;
         self.response.truncated |= is_over;
         is_over
@@ -236,16 +239,15 @@ impl<'a> Search<'a> {
         omitted as u64
     }
 
-    /// Adds a step to the response, and returns its index. Without a step, it stands for the
-    /// parameters of the run.
+    /// Adds a step to the response. If `step` is None, the row stands for the parameters of the run.
     fn add_step(
         &mut self,
         run: &RecordedRun<'_>,
         step: Option<&NodeRecord>,
-        traced: bool,
+        trace: Option<&Trace>,
         mut inputs: Vec<v1::LineageItem>,
         mut outputs: Vec<v1::LineageItem>,
-    ) -> usize {
+    ) {
         let mut omitted_item_count = self.truncate_items(&mut outputs);
         omitted_item_count += self.truncate_items(&mut inputs);
         let commit = recorded_inputs::commit(&run.record, step);
@@ -262,7 +264,7 @@ impl<'a> Search<'a> {
             inputs,
             outputs,
             omitted_item_count,
-            traced,
+            traced: trace.is_some_and(Trace::is_complete),
             cached_from,
             snapshot: snapshot.map(|root| root.to_string()).unwrap_or_default(),
             commit: commit
@@ -270,7 +272,6 @@ impl<'a> Search<'a> {
                 .unwrap_or_default(),
             uncommitted_changes: commit.is_some_and(|commit| !commit.dependable),
         });
-        self.response.steps.len() - 1
     }
 }
 

@@ -49,10 +49,11 @@ const VALUE_CHARS_MAX: usize = 200;
 #[derive(Clone)]
 pub(super) struct Data {
     pub kind: Kind,
+    /// Its path and its content.
     pub layer: Layer,
-    /// The `get` that selects from a directory.
+    /// The patterns of the step's `get`, which select files from a directory. None selects all.
     pub patterns: Option<Rc<[PathPattern]>>,
-    /// The step that has returned it.
+    /// The index of the step that has returned it.
     pub provider: Option<usize>,
 }
 
@@ -61,7 +62,7 @@ pub(super) struct Parameter {
     pub name: Arc<str>,
     /// None if the step got only an item of it, and its value is not recorded.
     pub value: Option<Value>,
-    /// The step that has returned it; None for a parameter of the run.
+    /// The index of the step that has returned it; None for a parameter of the run.
     pub provider: Option<usize>,
 }
 
@@ -79,6 +80,16 @@ pub(super) enum Origin {
     Outside,
 }
 
+/// A parameter that a map around a step iterates over.
+struct Collection<'a> {
+    name: &'a str,
+    /// None if neither the step nor the run has recorded the value.
+    value: Option<&'a Value>,
+    /// The dot path of the frame that the step is in, which tells the item that it has got. None if
+    /// the collection is a dimension of a matrix.
+    item_frame: Option<&'a str>,
+}
+
 /// The files and directories in a value.
 #[derive(Default)]
 struct ValueData {
@@ -87,9 +98,12 @@ struct ValueData {
     items: Option<Items>,
 }
 
+/// The files and directories of a collection, grouped by item.
 #[derive(Default)]
 struct Items {
+    /// By the position in a list, as it is written in a path.
     by_index: HashMap<String, Vec<Layer>>,
+    /// By the name of a file in a list, or by its path in a directory.
     by_name: HashMap<String, Vec<Layer>>,
 }
 
@@ -99,12 +113,14 @@ pub(super) struct Reader<'a> {
     pub source: &'a dyn BlobSource,
     finder: DataFinder<'a>,
     work: usize,
-    /// By the root of a tree, or by the blob of shared inputs.
-    files: HashMap<Digest, Rc<[Layer]>>,
+    /// Cached lists of files, by the root of a tree or by the blob of shared inputs.
+    listings: HashMap<Digest, Rc<[Layer]>>,
+    /// The size of `listings`. Each list counts as one more file, which also bounds empty lists.
     cached_files: usize,
-    /// The parameters of the current run, which most of its steps repeat.
-    values: HashMap<(Arc<str>, Value), ValueData>,
-    /// The items of the maps of the current run, by the paths of their frames.
+    /// The data in the parameters of the current run, by name and value. It is cached because most
+    /// steps get the same parameters.
+    parameter_data: HashMap<(Arc<str>, Value), ValueData>,
+    /// The labels of the current run's frames, by dot path. In a map, the label names the item.
     labels: HashMap<Arc<str>, Arc<str>>,
 }
 
@@ -113,7 +129,8 @@ pub(super) fn step_reference(run: &RecordedRun<'_>, step: &NodeRecord) -> String
     format_step_reference(&run.record.run_id, &step.path)
 }
 
-/// The last step before `index` that has returned this value. It may be a composite.
+/// The last step before `index` that has returned `name` with this value, or with any value if
+/// `value` is None. The step may be a composite.
 fn provider_of(steps: &Steps, index: usize, name: &str, value: Option<&Value>) -> Option<usize> {
     let writers = steps.returning(name);
     let earlier = &writers[..writers.partition_point(|writer| *writer < index)];
@@ -129,14 +146,12 @@ fn provider_of(steps: &Steps, index: usize, name: &str, value: Option<&Value>) -
         .find(is_match)
 }
 
-/// Adds the collections of the maps around a step to `values`. An item of a map gets only its own
-/// part of a collection, so this returns the path of the step's frame by the name of each.
-fn add_collections<'a>(
+/// Returns the parameters that the maps around a step iterate over, outermost first.
+fn collections_around<'a>(
     run: &'a RecordedRun<'_>,
     index: usize,
     given: &'a BTreeMap<Arc<str>, GivenValue>,
-    values: &mut BTreeMap<Arc<str>, Option<&'a Value>>,
-) -> Result<HashMap<&'a str, &'a str>, Error> {
+) -> Result<Vec<Collection<'a>>, Error> {
     let steps = run.steps()?;
     let path: &str = &steps[index].path;
     let composites = run.graph.composites_around(path);
@@ -147,7 +162,7 @@ fn add_collections<'a>(
         .step_by(2)
         .map(|(end, _)| &path[..end]);
 
-    let mut frames = HashMap::new();
+    let mut collections = Vec::new();
     for (composite, frame) in composites.into_iter().zip(frame_paths) {
         let Some(items) = composite.items() else {
             continue;
@@ -158,13 +173,15 @@ fn add_collections<'a>(
             if value.is_none() && !is_returned {
                 value = initial_value(&run.record, name);
             }
-            values.insert(name.into(), value);
-            if matches!(items.source, ItemSource::Parameter(_)) {
-                frames.insert(name, frame);
-            }
+            let item_frame = matches!(items.source, ItemSource::Parameter(_)).then_some(frame);
+            collections.push(Collection {
+                name,
+                value,
+                item_frame,
+            });
         }
     }
-    Ok(frames)
+    Ok(collections)
 }
 
 /// The last of these tasks that has put each artifact, by its path and its hash.
@@ -188,6 +205,7 @@ pub(super) fn tasks_behind(steps: &Steps, provider: usize, name: &str) -> Vec<us
     let writers = steps.returning(name);
     let end = writers.partition_point(|writer| *writer <= provider);
     let outer = &steps[provider].path;
+    // In `steps`, a composite directly follows the steps inside it.
     writers[..end]
         .iter()
         .rev()
@@ -197,7 +215,7 @@ pub(super) fn tasks_behind(steps: &Steps, provider: usize, name: &str) -> Vec<us
         .collect()
 }
 
-/// The values that a step may have used, by their names outside of it.
+/// The values that a step may have used, by the names that they had before `with` renamed them.
 fn used_values<'a>(
     given: &'a BTreeMap<Arc<str>, GivenValue>,
     trace: Option<&Trace>,
@@ -342,7 +360,7 @@ fn traced_file(path: &Path, state: &FileState) -> Option<Layer> {
     })
 }
 
-fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
+fn input_file(Input { path, observed }: &Input) -> Option<Layer> {
     match observed {
         Observation::State(state) => traced_file(path.as_path(), state),
         Observation::Module(hash) => traced_file(
@@ -355,6 +373,20 @@ fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
         ),
         Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) | Observation::Listing(_) => None,
     }
+}
+
+fn credential_and_network_items(trace: &Trace) -> Vec<v1::LineageItem> {
+    let mut items = Vec::new();
+    for input in &trace.inputs {
+        if matches!(input.observed, Observation::State(FileState::Credential(_))) {
+            let name = display_path(input.path.as_path());
+            items.push(item(Kind::CredentialFile, name, String::new()));
+        }
+    }
+    for address in trace.connections.iter() {
+        items.push(item(Kind::Network, address.clone(), String::new()));
+    }
+    items
 }
 
 /// Adds the files of a trace, unless the record has them already.
@@ -376,15 +408,13 @@ fn add_traced(data: &mut Vec<Data>, files: impl Iterator<Item = Layer>) {
 impl<'a> Reader<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
         let finder = DataFinder::new(source);
-        let files = HashMap::new();
-        let values = HashMap::new();
         Reader {
             source,
             finder,
             work: 0,
-            files,
+            listings: HashMap::new(),
             cached_files: 0,
-            values,
+            parameter_data: HashMap::new(),
             labels: HashMap::new(),
         }
     }
@@ -399,10 +429,11 @@ impl<'a> Reader<'a> {
 
     /// Makes a run the current one. None if it is too large.
     pub fn load(&mut self, run_log: RunLog) -> Result<Option<RecordedRun<'a>>, Error> {
-        self.values.clear();
+        self.parameter_data.clear();
         self.labels.clear();
         let labels = &mut self.labels;
         let run = RecordedRun::load_if_small(self.source, run_log, &mut |frame| {
+            // One label over the limit is kept, so that the check below sees the overflow.
             if labels.len() <= STEPS_IN_MEMORY_MAX {
                 labels.insert(frame.path, frame.label);
             }
@@ -432,7 +463,7 @@ impl<'a> Reader<'a> {
         Ok(trace)
     }
 
-    /// The files of a tree, relative to it.
+    /// The files of a tree, with paths relative to it, sorted by path.
     pub fn tree(&mut self, root: Digest) -> Result<Rc<[Layer]>, Error> {
         self.cached(root, |source| {
             let tree = Tree::load_root(source, root)?;
@@ -444,12 +475,13 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// The files in a blob of inputs that several traces have in common, such as those of a library.
     pub fn shared_inputs(&mut self, blob: Digest) -> Result<Rc<[Layer]>, Error> {
         self.cached(blob, |source| {
             Ok(SharedInputs::load(source, blob)?
                 .inputs
                 .iter()
-                .filter_map(read_file)
+                .filter_map(input_file)
                 .collect())
         })
     }
@@ -459,22 +491,39 @@ impl<'a> Reader<'a> {
         key: Digest,
         load: impl FnOnce(&dyn BlobSource) -> Result<Rc<[Layer]>, Error>,
     ) -> Result<Rc<[Layer]>, Error> {
-        if let Some(files) = self.files.get(&key) {
+        if let Some(files) = self.listings.get(&key) {
             return Ok(files.clone());
         }
         let files = if_available(load(self.source))?.unwrap_or_default();
         self.charge(WORK_PER_BLOB + files.len() * WORK_PER_ENTRY);
         self.cached_files += files.len() + 1;
         if self.cached_files > CACHED_FILES_MAX {
-            self.files.clear();
+            self.listings.clear();
             self.cached_files = files.len();
         }
-        self.files.insert(key, files.clone());
+        self.listings.insert(key, files.clone());
         Ok(files)
     }
 
     /// The inputs of a step, apart from the shared inputs of its trace.
     pub fn inputs(
+        &mut self,
+        run: &RecordedRun<'_>,
+        index: usize,
+        trace: Option<&Trace>,
+    ) -> Result<Inputs, Error> {
+        let mut inputs = self.inputs_from_parameters(run, index, trace)?;
+        inputs
+            .data
+            .extend(artifacts_got(&run.graph, &run.steps()?[index]));
+        if let Some(trace) = trace {
+            add_traced(&mut inputs.data, trace.inputs.iter().filter_map(input_file));
+        }
+        Ok(inputs)
+    }
+
+    /// The parameters that a step may have used, and the files and directories in them.
+    fn inputs_from_parameters(
         &mut self,
         run: &RecordedRun<'_>,
         index: usize,
@@ -486,19 +535,27 @@ impl<'a> Reader<'a> {
         self.charge(given.len() * WORK_PER_ENTRY);
 
         let mut values = used_values(&given, trace);
-        let frames = add_collections(run, index, &given, &mut values)?;
+        let mut item_frames = HashMap::new();
+        for collection in collections_around(run, index, &given)? {
+            values.insert(collection.name.into(), collection.value);
+            if let Some(frame) = collection.item_frame {
+                item_frames.insert(collection.name, frame);
+            }
+        }
 
         let mut inputs = Inputs::default();
         for (name, value) in values {
             let provider = provider_of(steps, index, &name, value);
-            let frame_path = frames.get(&*name).copied();
-            let label = frame_path.and_then(|path| self.labels.get(path).cloned());
-            let frame = frame_path.map(|path| (path, label.as_deref().unwrap_or_default()));
+            let item_frame = item_frames.get(&*name).copied();
             let layers = match value {
-                Some(value) => self.layers(&name, value, frame)?,
+                Some(value) => self.data_in_parameter(&name, value, item_frame)?,
                 None => Vec::new(),
             };
-            if layers.is_empty() || (provider.is_some() && frame.is_none()) {
+
+            // A parameter with files is normally represented by those files. If another step has
+            // returned it and this step has got all of it, the value connects the two steps as well.
+            let is_whole_returned_value = provider.is_some() && item_frame.is_none();
+            if layers.is_empty() || is_whole_returned_value {
                 inputs.parameters.push(Parameter {
                     name,
                     value: value.cloned(),
@@ -512,15 +569,6 @@ impl<'a> Reader<'a> {
             });
             inputs.data.extend(data);
         }
-
-        inputs.data.extend(artifacts_got(&run.graph, step));
-        add_traced(
-            &mut inputs.data,
-            trace
-                .iter()
-                .flat_map(|trace| &trace.inputs)
-                .filter_map(read_file),
-        );
         Ok(inputs)
     }
 
@@ -540,13 +588,15 @@ impl<'a> Reader<'a> {
         }
         self.charge(data.len());
 
-        // A resident process and its step can both have read a file.
         let mut seen = HashSet::new();
-        data.retain(|data| seen.insert((data.kind, data.layer.path.clone(), data.hash())));
         let mut items = Vec::new();
         let mut packages = BTreeSet::new();
         let mut system_files = 0;
         for data in data {
+            // A resident process and its step can both have read a file.
+            if !seen.insert((data.kind, data.layer.path.clone(), data.hash())) {
+                continue;
+            }
             let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
             match PathOwner::of(&data.layer.path) {
                 PathOwner::Package { name, .. } if is_traced => {
@@ -563,37 +613,36 @@ impl<'a> Reader<'a> {
             let item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
             items.push((item, Origin::Parameter(parameter)));
         }
-        let Some(trace) = trace else { return Ok(items) };
-        let mut add = |kind, name, value| items.push((item(kind, name, value), Origin::Outside));
-        for input in &trace.inputs {
-            if matches!(input.observed, Observation::State(FileState::Credential(_))) {
-                add(
-                    Kind::CredentialFile,
-                    display_path(input.path.as_path()),
-                    String::new(),
-                );
-            }
+        if let Some(trace) = trace {
+            let mut outside = credential_and_network_items(trace);
+            let step = &run.steps()?[index];
+            outside.extend(self.environment_items(step, packages, system_files)?);
+            items.extend(outside.into_iter().map(|item| (item, Origin::Outside)));
         }
+        Ok(items)
+    }
 
-        for address in trace.connections.iter() {
-            add(Kind::Network, address.clone(), String::new());
-        }
-        let environment = environments::of_step(self.source, &run.record, &run.steps()?[index]);
+    /// One item for each package that a step has read, and one for all files of the system.
+    fn environment_items(
+        &self,
+        step: &NodeRecord,
+        packages: BTreeSet<String>,
+        system_files: u64,
+    ) -> Result<Vec<v1::LineageItem>, Error> {
+        let environment = environments::of_step(self.source, step);
         let environment = if_available(environment)?.flatten().unwrap_or_default();
+        let mut items = Vec::new();
         for name in packages {
             let version = environment
                 .python
                 .as_ref()
                 .and_then(|python| python.packages.get(&name).cloned());
-            add(Kind::Package, name, version.unwrap_or_default());
+            items.push(item(Kind::Package, name, version.unwrap_or_default()));
         }
 
         if system_files > 0 {
-            add(
-                Kind::System,
-                environment.os,
-                format_count(system_files, "file"),
-            );
+            let count = format_count(system_files, "file");
+            items.push(item(Kind::System, environment.os, count));
         }
         Ok(items)
     }
@@ -614,7 +663,7 @@ impl<'a> Reader<'a> {
             if !may_hold_data(name, value) {
                 continue;
             }
-            for layer in self.find(name, value)? {
+            for layer in self.find_data(name, value)? {
                 data.push(Data::new(Kind::Data, layer));
             }
         }
@@ -627,7 +676,7 @@ impl<'a> Reader<'a> {
         Ok(data)
     }
 
-    fn find(&mut self, name: &str, value: &Value) -> Result<Vec<Layer>, Error> {
+    fn find_data(&mut self, name: &str, value: &Value) -> Result<Vec<Layer>, Error> {
         let mut layers = Vec::new();
         let mut add = |place: PathBuf, data| layers.push(layer_at(&place, &data));
         if_available(self.finder.visit(directory_name(name), value, &mut add))?;
@@ -635,42 +684,47 @@ impl<'a> Reader<'a> {
         Ok(layers)
     }
 
-    /// The data in a parameter, or in the item of it that has this path and label.
-    fn layers(
+    /// The files and directories in a parameter. With the dot path of a map's frame, only those in
+    /// the item of that frame.
+    fn data_in_parameter(
         &mut self,
         name: &Arc<str>,
         value: &Value,
-        frame: Option<(&str, &str)>,
+        item_frame: Option<&str>,
     ) -> Result<Vec<Layer>, Error> {
         if !may_hold_data(name, value) {
             return Ok(Vec::new());
         }
         let key = (name.clone(), value.clone());
-        let mut data = match self.values.remove(&key) {
+        // The entry leaves the cache while it is completed, because that needs `&mut self`.
+        let mut data = match self.parameter_data.remove(&key) {
             Some(data) => data,
             None => ValueData {
-                layers: self.find(name, value)?,
+                layers: self.find_data(name, value)?,
                 items: None,
             },
         };
 
-        let layers = match frame {
+        let layers = match item_frame {
             None => data.layers.clone(),
-            Some((path, label)) => {
+            Some(frame) => {
                 let items = match data.items.take() {
                     Some(items) => items,
-                    None => self.items(&data.layers)?,
+                    None => self.group_by_item(&data.layers)?,
                 };
-                data.items.insert(items).select(path, label)
+                let label = self.labels.get(frame).map_or("", |label| &**label);
+                let selected = items.select(frame, label);
+                data.items = Some(items);
+                selected
             }
         };
 
         self.charge(layers.len() * WORK_PER_ENTRY);
-        self.values.insert(key, data);
+        self.parameter_data.insert(key, data);
         Ok(layers)
     }
 
-    fn items(&mut self, layers: &[Layer]) -> Result<Items, Error> {
+    fn group_by_item(&mut self, layers: &[Layer]) -> Result<Items, Error> {
         let mut items = Items::default();
         for layer in layers {
             // The path is `PARAMETER` for a directory, and `PARAMETER/INDEX/NAME` in a list.
@@ -703,7 +757,8 @@ impl<'a> Reader<'a> {
 }
 
 impl Items {
-    /// A label has the name of the item's file, or a list of names for a batch.
+    /// The data of the frame with this dot path, which ends with the index of the item. The label
+    /// is the name of the item's file, or a JSON list of names if the frame has a batch of items.
     fn select(&self, frame: &str, label: &str) -> Vec<Layer> {
         let found: Vec<&Vec<Layer>> = match serde_json::from_str::<Vec<String>>(label) {
             Ok(batch) => batch
@@ -723,6 +778,7 @@ impl Items {
     }
 }
 
+/// The artifacts that were available to a step's last attempt and that its `get` may select.
 fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
     let artifacts = step
         .attempts

@@ -49,16 +49,24 @@ pub(super) struct InputAudit<'a> {
     original_writes: HashMap<Digest, Vec<&'a Path>>,
     /// The contents in the original's snapshots that its steps may have written.
     possible_writes: HashSet<(PathBuf, Digest)>,
-    /// The end of the path that stands for `/` around the fresh directory.
+    /// The last components of the private root that mirrors `/` around the fresh directory; see
+    /// `OutsideFiles::install`.
     fresh_root: PathBuf,
     /// The paths that either run wrote.
     results: HashSet<&'a Path>,
-    /// The paths that the steps so far have written.
+    /// The paths that the steps visited so far have written.
     written: HashSet<&'a Path>,
     snapshots: Snapshots<'a>,
+    /// The shared inputs that have been loaded, by their blobs.
     shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
-    /// The shared inputs that have been checked, with those of the original.
-    checked: HashSet<[Option<Digest>; 2]>,
+    checked_shared: HashSet<SharedInputBlobs>,
+}
+
+/// The blobs with the shared inputs of one step in the two runs.
+#[derive(PartialEq, Eq, Hash)]
+struct SharedInputBlobs {
+    old: Option<Digest>,
+    new: Option<Digest>,
 }
 
 /// What the original of one step found.
@@ -66,10 +74,21 @@ struct Baseline<'a> {
     trace: Option<&'a Trace>,
     shared: Rc<SharedInputs>,
     snapshot: Rc<Tree>,
+    /// The edits of project files after the snapshot, which the step may have seen.
     edits: Vec<&'a ProjectEdit>,
     /// Whether the step may have read what an earlier attempt of it has left.
     was_repeated: bool,
+    /// Whether the salted hashes of credentials can be compared between the two runs.
     has_same_salt: bool,
+}
+
+/// How an input compares with the trace of the original.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InputMatch {
+    Same,
+    Different,
+    /// The original has no comparable observation of that path.
+    Unknown,
 }
 
 /// Why an input is reported.
@@ -130,12 +149,13 @@ impl<'a> InputAudit<'a> {
             written: HashSet::new(),
             snapshots: old.snapshots(),
             shared: HashMap::new(),
-            checked: HashSet::new(),
+            checked_shared: HashSet::new(),
         })
     }
 
-    /// Passes a step that kept its result. Its files count as written, since it is reported itself.
-    pub fn skip(&mut self, step: &'a RecordedTask) {
+    /// Lets later steps read the files of this step without a finding. For a replayed step, which
+    /// gets caveats of its own, call this instead of [`Self::check`].
+    pub fn record_writes(&mut self, step: &'a RecordedTask) {
         self.written.extend(step.written());
     }
 
@@ -147,12 +167,12 @@ impl<'a> InputAudit<'a> {
         let mut caveats = Vec::new();
         if let Some(trace) = step.complete_trace() {
             let baseline = self.baseline(original, trace)?;
-            let pair = [
-                baseline.trace.and_then(|trace| trace.shared_inputs),
-                trace.shared_inputs,
-            ];
+            let blobs = SharedInputBlobs {
+                old: baseline.trace.and_then(|trace| trace.shared_inputs),
+                new: trace.shared_inputs,
+            };
             // Many steps have the same shared inputs. Report those only for the first.
-            let shared = if self.checked.insert(pair) {
+            let shared = if self.checked_shared.insert(blobs) {
                 self.shared(Some(trace))?
             } else {
                 Rc::default()
@@ -170,7 +190,7 @@ impl<'a> InputAudit<'a> {
                 caveats.push(Caveat::UnknownInputs);
             }
         }
-        self.skip(step);
+        self.record_writes(step);
         Ok(caveats)
     }
 
@@ -189,7 +209,7 @@ impl<'a> InputAudit<'a> {
                     .or_default()
                     .insert(input.path.clone());
             } else if baseline.trace.is_none()
-                && let Some(path) = self.unlinked(input)
+                && let Some(path) = self.missed_outside_data(input)
             {
                 findings
                     .entry(Finding::NotRecorded)
@@ -218,9 +238,11 @@ impl<'a> InputAudit<'a> {
             return None;
         }
         if let Observation::State(FileState::Credential(_)) = observed {
-            return match baseline.has_observed(input) {
-                Some(true) if baseline.has_same_salt => None,
-                Some(false) if baseline.has_same_salt => Some(Finding::ChangedCredentials),
+            return match baseline.compare(input) {
+                InputMatch::Same if baseline.has_same_salt => None,
+                InputMatch::Different if baseline.has_same_salt => {
+                    Some(Finding::ChangedCredentials)
+                }
                 _ => Some(Finding::UncomparedCredentials),
             };
         }
@@ -235,11 +257,11 @@ impl<'a> InputAudit<'a> {
             return Some(Finding::Missing);
         }
 
-        let is_possible = |hash| {
+        let is_possible_write = |hash| {
             self.possible_writes
                 .contains(&(path.as_path().to_owned(), hash))
         };
-        if !self.with_changes && content_hash(observed).is_some_and(is_possible) {
+        if !self.with_changes && content_hash(observed).is_some_and(is_possible_write) {
             return Some(Finding::Contaminated);
         }
 
@@ -254,7 +276,7 @@ impl<'a> InputAudit<'a> {
         };
 
         let is_expected = self.with_changes && path.is_in_project();
-        let is_changed = !is_expected && baseline.has_observed(input) == Some(false);
+        let is_changed = !is_expected && baseline.compare(input) == InputMatch::Different;
         suspicion.or(is_changed.then_some(Finding::Changed))
     }
 
@@ -265,11 +287,12 @@ impl<'a> InputAudit<'a> {
             && baseline.edits.iter().any(|edit| edit.covers(path))
             && baseline.snapshot.get(path).is_some()
             && !self.results.contains(path)
-            && baseline.has_observed(input) != Some(true)
+            && baseline.compare(input) != InputMatch::Same
     }
 
-    /// The data beside the working tree that a step has looked for beside the fresh directory.
-    fn unlinked(&self, Input { path, observed }: &Input) -> Option<TracedPath> {
+    /// If a step did not find a path such as `../data.csv` from the fresh directory, returns the
+    /// data file that it would have found from the working tree.
+    fn missed_outside_data(&self, Input { path, observed }: &Input) -> Option<TracedPath> {
         if *observed != Observation::State(FileState::Absent) {
             return None;
         }
@@ -281,7 +304,8 @@ impl<'a> InputAudit<'a> {
         (is_data(&self.old.record.context, &meant) && meant.as_path().exists()).then_some(meant)
     }
 
-    /// Without a trace of the original, only the snapshot shows what the step may find.
+    /// Compares a project file with the original's snapshot. This is needed only if the original
+    /// has no reliable trace to compare with.
     fn examine_project(
         &self,
         Input { path, observed }: &Input,
@@ -309,10 +333,12 @@ impl<'a> InputAudit<'a> {
                 (exists && is_input && baseline.snapshot.below(path).is_empty())
                     .then_some(Finding::NotRecorded)
             }
-            // The step had another version, and the file is no result: a retry has changed it.
+            // No step wrote this file, so another version is an edit that came with a retry.
             (_, Some(file)) if !self.results.contains(path) => {
                 (content_hash(observed)? != file.hash).then_some(Finding::Changed)
             }
+            // The file is a result, or the snapshot lacks it. Unless its content is that of the
+            // snapshot, the original may have left it behind.
             (_, file) => {
                 let is_recorded = Some(content_hash(observed)?) == file.map(|file| file.hash);
                 (!is_recorded).then_some(Finding::Contaminated)
@@ -348,24 +374,29 @@ impl<'a> InputAudit<'a> {
             || has_hash(&root.join(relative))
             || is_in_virtual_environment(&root.join(relative));
 
-        // With changes, the working tree is the code that is tried.
-        let is_tried = self.with_changes && in_snapshot.is_some();
-        (!is_harmless && !is_tried).then_some(Finding::UsedWorkingTree)
+        // With `--with-changes`, the user wants the working tree's version of the project files.
+        let is_intended = self.with_changes && in_snapshot.is_some();
+        (!is_harmless && !is_intended).then_some(Finding::UsedWorkingTree)
     }
 
     fn examine_outside(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
         let path = input.path.as_path();
         let hash = content_hash(&input.observed)?;
-        // A relative path is in the original's project, wherever that is.
+        // The original's writes in its project have relative paths. That project may be anywhere,
+        // so they match any path that ends with them.
         let mut writes = self.original_writes.get(&hash).into_iter().flatten();
-        let was_input = baseline.has_observed(input) == Some(true);
+        let was_input = baseline.compare(input) == InputMatch::Same;
         if writes.any(|written| path == *written || (!was_input && path.ends_with(written))) {
             return Some(Finding::Contaminated);
         }
+        self.examine_modification_time(path, baseline)
+    }
 
+    /// Judges an outside file by whether it was last modified before, during or after the original.
+    fn examine_modification_time(&self, path: &Path, baseline: &Baseline<'_>) -> Option<Finding> {
         let record = &self.old.record;
         let root = self.working_tree?;
-        // What is left of the working tree here is the state directory.
+        // Ignore Dagmar's state directory. Other paths in the working tree never get here.
         if path.starts_with(root) {
             return None;
         }
@@ -380,9 +411,10 @@ impl<'a> InputAudit<'a> {
         if modified < clock::system(first_submit_time) {
             None
         } else if modified <= clock::system(record.ended_at?) {
-            // What untraced steps have written shows only in its time.
+            // The time is the only sign that an untraced step has written the file.
             (self.has_untraced && !is_in_virtual_environment(path)).then_some(Finding::Contaminated)
         } else {
+            // If the original has a trace, `examine` compares the contents instead.
             baseline.trace.is_none().then_some(Finding::Changed)
         }
     }
@@ -442,11 +474,17 @@ impl Baseline<'_> {
         observations(own, path).chain(observations(&self.shared.inputs, path))
     }
 
-    /// Whether the original made the same observation; None if it made none of this kind.
-    fn has_observed(&self, Input { path, observed }: &Input) -> Option<bool> {
-        self.observations(path)
-            .filter_map(|recorded| is_same_observation(recorded, observed))
-            .max()
+    /// A path can have several observations, and one that is the same is enough.
+    fn compare(&self, Input { path, observed }: &Input) -> InputMatch {
+        let mut result = InputMatch::Unknown;
+        for recorded in self.observations(path) {
+            match is_same_observation(recorded, observed) {
+                Some(true) => return InputMatch::Same,
+                Some(false) => result = InputMatch::Different,
+                None => {}
+            }
+        }
+        result
     }
 }
 
@@ -501,7 +539,8 @@ pub(super) fn observations<'i>(
         .map(|input| &input.observed)
 }
 
-/// Such an environment is compared by its packages. The original run may have built it.
+/// The files of a Python virtual environment are not suspicious even if the original has built it.
+/// The report compares the versions of its packages instead.
 fn is_in_virtual_environment(path: &Path) -> bool {
     path.ancestors()
         .skip(1)

@@ -29,7 +29,7 @@ pub enum Liveness {
 #[derive(Clone, Copy)]
 pub struct LockHolders<'a> {
     pub of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
-    /// Takes the waiting step, and also returns the pattern that is held.
+    /// Given the path of a step that waits for files, returns their holder and its file pattern.
     pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
 }
 
@@ -50,6 +50,7 @@ pub fn render_reasons(
     holders: LockHolders<'_>,
 ) -> Vec<Explanation> {
     let path: Arc<str> = path.unwrap_or_default().into();
+    // If the run is paused, the state machine lists that reason first.
     let is_paused = matches!(reasons.first(), Some(WaitReason::RunPaused { .. }));
     let render = |reason| {
         let (path, reason) = match reason {
@@ -146,6 +147,7 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
             .take(HOLDERS_MAX)
             .map(|holder| format!("held by {holder}")),
     );
+    // Slots can be in use without a named holder: a lost attempt keeps its slot for a while.
     let others = u64::from(*used).saturating_sub(holders.len().min(HOLDERS_MAX) as u64);
     if others > 0 && holders.len() > HOLDERS_MAX {
         details.push(format!("and {others} more"));
@@ -206,6 +208,8 @@ fn render_reason(
     liveness: Liveness,
     holders: LockHolders<'_>,
 ) -> Explanation {
+    // The state machine knows nothing of the locks that local runs take on files. If the attempt has
+    // not started and waits for such a lock, that is the real reason.
     if let WaitReason::Running {
         attempt,
         has_started: false,
@@ -253,11 +257,12 @@ fn reason_details(
             pool, occupancy, ..
         } if liveness == Liveness::Live => {
             // Each local run has its own coordinator, so only the lock files show all holders.
-            let shared =
-                (holders.of_pool)(pool).filter(|shared| shared.used > 0 || occupancy.is_none());
-            match (&shared, occupancy) {
-                // In a directory, an undefined pool is unlimited.
-                (Some(shared), _) if shared.size.is_none() => Vec::new(),
+            // Prefer them to the `occupancy` in the state, unless they show no use.
+            let in_lock_files =
+                (holders.of_pool)(pool).filter(|locks| locks.used > 0 || occupancy.is_none());
+            match (&in_lock_files, occupancy) {
+                // For local runs, an undefined pool is unlimited, so there is nothing to report.
+                (Some(locks), _) if locks.size.is_none() => Vec::new(),
                 (Some(known), _) | (None, Some(known)) => pool_details(pool, known),
                 (None, None) => Vec::new(),
             }
@@ -297,9 +302,13 @@ fn reason_details(
 fn unschedulable_details(workers: &[(Arc<str>, UnschedulableReason)], now: LogTime) -> Vec<String> {
     let mut details: Vec<String> = workers
         .iter()
-        .map(|(name, obstacle)| format!("{name}: {}", unschedulable_message(obstacle, now)))
+        .map(|(name, obstacle)| format!("{name}: {}", obstacle_message(obstacle, now)))
         .collect();
-    if !workers.is_empty() && workers.iter().all(|(_, obstacle)| is_unfixable(obstacle)) {
+    if !workers.is_empty()
+        && workers
+            .iter()
+            .all(|(_, obstacle)| needs_another_worker(obstacle))
+    {
         details.push(
             "add a suitable worker, or lower the requirements and start a new run".to_owned(),
         );
@@ -309,7 +318,7 @@ fn unschedulable_details(workers: &[(Arc<str>, UnschedulableReason)], now: LogTi
 
 /// Whether the step needs another worker. A missing secret does not count, because its message
 /// already says how to add the secret.
-fn is_unfixable(obstacle: &UnschedulableReason) -> bool {
+fn needs_another_worker(obstacle: &UnschedulableReason) -> bool {
     let lacks_secret = match obstacle {
         UnschedulableReason::LabelMismatch { key, .. } => SecretLocation::from_label(key).is_some(),
         _ => false,
@@ -487,7 +496,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
     }
 }
 
-fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
+fn obstacle_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
     match obstacle {
         UnschedulableReason::Suspended { since } => {
             format!("no contact for {}", format_seconds_between(now, *since))
