@@ -291,7 +291,7 @@ struct SnapshotWriter<'a> {
 }
 
 impl SnapshotWriter<'_> {
-    /// Reads only the files that the memo does not know, and stores only what is new.
+    /// Hashes only the files that the memo does not know, and stores only what is new.
     fn write(&self, sink: &mut dyn BlobSink) -> Result<(StoredTree, Skipped), Error> {
         let mut sink = OnlyMissing {
             sink,
@@ -373,12 +373,19 @@ impl SnapshotWriter<'_> {
     }
 
     fn holds_credentials(&self, path: &Path, metadata: &Metadata, known: Option<Digest>) -> bool {
-        // The memo has only files of earlier snapshots, whose contents have passed this check.
-        if known.is_some() {
-            return has_credential_name(path);
+        let is_credential_file = if known.is_some() {
+            // The memo has only files of earlier snapshots, whose contents have passed this check.
+            has_credential_name(path)
+        } else {
+            is_credential(self.root, path)
+        };
+        if is_credential_file {
+            return true;
         }
+
+        // The memo cannot vouch for this: it is shared by pipelines with different secrets.
         let is_stored = metadata.is_file() && metadata.len() <= self.limits.file_bytes;
-        is_credential(self.root, path) || (is_stored && (self.has_secret)(path))
+        is_stored && (self.has_secret)(path)
     }
 
     fn source_of(

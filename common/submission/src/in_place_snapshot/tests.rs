@@ -11,6 +11,7 @@ struct Fixture {
     project: ProjectDir,
     store: BlobStore,
     limits: SnapshotLimits,
+    has_secret: fn(&Path) -> bool,
     _dir: TempDir,
 }
 
@@ -24,6 +25,7 @@ impl Fixture {
             project,
             store,
             limits: SnapshotLimits::default(),
+            has_secret: |_| false,
             _dir: dir,
         };
         for name in names.split_whitespace() {
@@ -70,7 +72,7 @@ impl Fixture {
             limits,
             listed_at,
             memo,
-            has_secret: &|_| false,
+            has_secret: &self.has_secret,
         };
         let mut written = None;
         let mut write =
@@ -203,4 +205,13 @@ fn collected_blobs_are_stored_again() {
             .iter()
             .all(|blob| fixture.store.contains(*blob))
     );
+}
+
+#[test]
+fn a_file_that_another_pipeline_recorded_is_still_searched_for_secrets() {
+    let mut fixture = Fixture::with("a.py debug.log");
+    assert_eq!(fixture.paths(), "a.py debug.log");
+
+    fixture.has_secret = |path| path == Path::new("debug.log");
+    assert_eq!(fixture.paths(), "a.py");
 }
