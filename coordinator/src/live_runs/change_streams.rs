@@ -287,11 +287,12 @@ impl Watcher {
     /// `Ready` for the next attempt several times. So this also tracks the retries of each node.
     fn admit(&mut self, change: &NodeChange) -> bool {
         let is_restart = self.track_retry_lease(change);
-        if is_restart || !self.matches_detail(change) {
+        if is_restart {
             return false;
         }
+        // Track before filtering: a change that the client does not get can end a wait too.
         let is_reported = self.track_backoff(change);
-        !is_reported
+        !is_reported && self.matches_detail(change)
     }
 
     /// Updates `retry_attempts`. Returns true if a retry was leased, was lost, and is now queued

@@ -68,3 +68,28 @@ fn steps_without_a_process_end_at_the_wall_time_of_the_log() {
         [first("started"), first("a"), first("b"), first("ended")]
     );
 }
+
+#[test]
+fn a_failure_is_reported_once_after_the_first_attempt_has_waited() {
+    let (changes, _receiver) = bounded(1);
+    let run = "r".parse().unwrap();
+    let mut watcher = Watcher::new(serve(), run, RunNo(1), WatchDetail::Steps, changes);
+    for (status, attempt, is_sent) in [
+        (NodeStatus::Waiting, 1, true),
+        (NodeStatus::Ready, 1, false),
+        (NodeStatus::Leased, 1, false),
+        (NodeStatus::Waiting, 2, true),
+        (NodeStatus::Ready, 2, false),
+    ] {
+        let change = NodeChange {
+            section: SectionNo(0),
+            node: NodeNo(0),
+            indices: Vec::new().into(),
+            status,
+            attempt,
+            earlier_attempts: 0,
+            at: WallTime(0),
+        };
+        assert_eq!(watcher.admit(&change), is_sent, "{status:?} {attempt}");
+    }
+}
