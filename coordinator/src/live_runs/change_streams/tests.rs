@@ -72,7 +72,7 @@ fn steps_without_a_process_end_at_the_wall_time_of_the_log() {
 #[test]
 fn a_failure_is_reported_once_after_the_first_attempt_has_waited() {
     let (changes, _receiver) = bounded(1);
-    let run = "r".parse().unwrap();
+    let run = RunId::new("r");
     let mut watcher = Watcher::new(serve(), run, RunNo(1), WatchDetail::Steps, changes);
     for (status, attempt, is_sent) in [
         (NodeStatus::Waiting, 1, true),
