@@ -153,7 +153,7 @@ fn write_archive(
     };
     run_log.entries = with_local_locations(run_log.entries, output);
 
-    let pipeline = run_log.record.context.pipeline_file.clone();
+    let pipeline = run_log.record.context.pipeline().to_owned();
     let extras = ArchiveExtras {
         pipeline: &pipeline,
         logs: Some(&staging),
