@@ -48,7 +48,8 @@ pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Erro
 }
 
 pub fn record(project: &Project, run: &RunId, generation: u32, cluster: &str) -> Result<(), Error> {
-    files::replace(
+    // The cluster keeps the run through a power failure here, so the marker must survive it too.
+    files::replace_durably(
         &marker_path(project, run),
         format!("{generation} {cluster}").as_bytes(),
     )
