@@ -281,8 +281,8 @@ impl DevCluster {
             name: name.to_owned(),
             pid: child.id(),
             address,
-            // With several coordinators, this is only right after the next `record_leader`.
-            leads: true,
+            // A coordinator with peers starts as a follower. Only `record_leader` knows better.
+            leads: !has_peers,
         };
         Ok((process, child))
     }
