@@ -276,7 +276,8 @@ impl DevCluster {
             arguments.extend(["--members", members, "--store", &store]);
         }
         let mut child = self.spawn(name, &arguments)?;
-        let address = self.wait_until_listening(name, &address_file, &mut child)?;
+        let address =
+            self.wait_until_listening(name, &address_file, &mut child, PROCESS_TIMEOUT)?;
         let process = DevProcess {
             name: name.to_owned(),
             pid: child.id(),
@@ -293,6 +294,7 @@ impl DevCluster {
         name: &str,
         address_file: &Path,
         child: &mut Child,
+        timeout: Duration,
     ) -> Result<String, Error> {
         let start = Instant::now();
         loop {
@@ -302,7 +304,10 @@ impl DevCluster {
                 return Ok(address.to_owned());
             }
 
-            if start.elapsed() > PROCESS_TIMEOUT || matches!(child.try_wait(), Ok(Some(_))) {
+            if start.elapsed() >= timeout || matches!(child.try_wait(), Ok(Some(_))) {
+                // The process is not in the manifest yet, so nothing else would ever stop it.
+                let _ = child.kill();
+                let _ = child.wait();
                 return Err(self.start_failure(name));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -661,5 +666,19 @@ mod tests {
                 .processes()
                 .any(|process| cluster.is_running(process))
         );
+    }
+
+    #[test]
+    fn a_coordinator_that_does_not_listen_is_killed() {
+        let directory = TempDir::new().unwrap();
+        let cluster = DevCluster::open(directory.path()).unwrap();
+        let address_file = cluster.path().join(ADDRESS);
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+
+        let listening =
+            cluster.wait_until_listening("stuck", &address_file, &mut child, Duration::ZERO);
+        assert_eq!(listening.unwrap_err().code, Code::Unreachable);
+        // `wait` closes the input, so a surviving `cat` would exit with 0.
+        assert_eq!(child.wait().unwrap().code(), None);
     }
 }
