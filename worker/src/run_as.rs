@@ -268,7 +268,9 @@ impl RunAs {
         let Ok(metadata) = fs::metadata(directory) else {
             return false;
         };
-        let execute_bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
+        let is_in_group =
+            metadata.gid() == self.gid || self.groups.contains(&Gid::from_raw(metadata.gid()));
+        let execute_bit = match (metadata.uid() == self.uid, is_in_group) {
             (true, _) => 0o100,
             (false, true) => 0o010,
             (false, false) => 0o001,
@@ -516,5 +518,17 @@ mod tests {
             RunAs::find("no such"),
             Err(Error::new(Code::Usage, "user `no such` not found"))
         );
+    }
+
+    #[test]
+    fn a_supplementary_group_may_enter_its_directory() {
+        let directory = tempfile::TempDir::new().unwrap();
+        set_mode(directory.path(), 0o750).unwrap();
+        let owner = fs::metadata(directory.path()).unwrap();
+        let mut user = RunAs::new(owner.uid() + 1, owner.gid() + 1, "no such");
+        assert!(!user.may_enter(directory.path()));
+
+        user.groups.push(Gid::from_raw(owner.gid()));
+        assert!(user.may_enter(directory.path()));
     }
 }
