@@ -24,6 +24,12 @@ pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result
     write(others.chain([line(name, schedule, program)]))
 }
 
+/// An unreadable crontab counts as empty, because a user who is denied cron can still use systemd.
+pub(super) fn has_entry(name: &str) -> bool {
+    let lines = read().ok().flatten().unwrap_or_default();
+    lines.iter().any(|line| is_entry_of(name, line))
+}
+
 pub(super) fn remove(name: &str) -> Result<(), Error> {
     let Some(lines) = read()? else { return Ok(()) };
     if !lines.iter().any(|line| is_entry_of(name, line)) {

@@ -155,9 +155,19 @@ pub fn install(
         environment: captured_environment(pipeline),
     };
     let program = current_exe()?;
+
+    // An earlier installation may have chosen the other scheduler. Both would start each run.
+    let uses_systemd = systemd::is_available();
+    if !uses_systemd {
+        systemd::check_no_timer(name)?;
+    }
+
     local.save(name)?;
-    let mut hints = if systemd::is_available() {
+    let mut hints = if uses_systemd {
         systemd::install(name, &local, schedule, &program)?;
+        if crontab::has_entry(name) {
+            crontab::remove(name)?;
+        }
         vec![
             "scheduler  systemd (to run while logged out: loginctl enable-linger)".to_owned(),
             format!("logs       journalctl --user -u dagmar-{name}"),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use dagmar_client::contexts::configuration_home;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::schedule::Schedule;
 use dagmar_storage::files;
 
@@ -51,6 +51,22 @@ pub(super) fn remove(name: &str) -> Result<(), Error> {
         files::remove_if_exists(&path)?;
     }
     systemctl(&["daemon-reload"])
+}
+
+/// For when systemd is unreachable: it may still be running the timer, which cannot be stopped.
+pub(super) fn check_no_timer(name: &str) -> Result<(), Error> {
+    let [timer, _] = units(name);
+    let path = unit_directory()?.join(timer);
+    if !path.exists() {
+        return Ok(());
+    }
+
+    let path = shell_quote(&path.to_string_lossy());
+    let message = format!("{name} has a systemd timer, but systemd is unreachable");
+    Err(Error::new(Code::Usage, message)
+        .with_detail("an entry in cron as well would start each run twice")
+        .with_help("dagmar schedule install FILE    in a login session")
+        .with_help(format!("rm {path}    if systemd no longer runs for you")))
 }
 
 /// The timer and the service.

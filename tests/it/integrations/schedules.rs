@@ -126,6 +126,25 @@ steps: {tell: {command: 'echo $MODEL > told'}}",
 }
 
 #[test]
+fn a_schedule_is_never_in_both_cron_and_systemd() {
+    let pipeline = "on: {schedule: '0 6 * * *'}\nsteps: {a: {type: stub}}\n";
+    let systemctl = ("systemctl", "#!/bin/sh\n[ -s \"$HOME/session\" ]\n");
+    let project = project(pipeline, &[("crontab", CRONTAB), systemctl]);
+    let install = || dagmar(&project, &["schedule", "install"]);
+    assert_eq!(install().code, Some(0));
+    assert!(project.read("tab").contains("schedule start"));
+
+    project.write("session", "open");
+    assert_eq!(install().code, Some(0));
+    assert_eq!(project.read("tab"), "");
+
+    project.write("session", "");
+    let refused = install();
+    assert!(refused.err.contains("has a systemd timer"), "{refused:?}");
+    assert_eq!(project.read("tab"), "");
+}
+
+#[test]
 fn an_invalid_schedule_is_a_pipeline_error() {
     let project = project(
         "on: {schedule: 0 6 * * MO}\nsteps: {a: {type: stub}}\n",
