@@ -305,11 +305,7 @@ impl PipelineSource {
                 .map(|python| with_imports(python, Path::new(&self.recorded_file()), graph)),
             parameters_file: self.recorded_name(self.parameters_file.as_ref()),
             configuration_file: self.recorded_name(self.configuration.files.first()),
-            explicit_parameters: self
-                .explicit_parameters()
-                .into_iter()
-                .map(Into::into)
-                .collect(),
+            explicit_parameters: self.explicit_parameters(graph).into_iter().collect(),
             data_paths: self.data_paths.clone(),
             is_traced: self.is_traced,
             ..configuration.run_context()
@@ -440,23 +436,25 @@ impl PipelineSource {
     }
 
     /// The parameters whose values come neither from a default nor from a file.
-    fn explicit_parameters(&self) -> BTreeSet<&str> {
+    fn explicit_parameters(&self, graph: &Graph) -> BTreeSet<String> {
         let arguments = self
             .arguments
             .iter()
             .filter_map(|argument| argument.split_once('='))
             .map(|(name, _)| name.trim_end_matches(':'));
+        let is_declared = |name: &str| graph.parameters.iter().any(|known| known.name == name);
         let variables = self.environment.iter().filter_map(|(variable, _)| {
             parameter::PREFIXES
                 .iter()
-                .find_map(|prefix| variable.strip_prefix(prefix))
+                .find_map(|prefix| parameter::name_after_prefix(prefix, variable, is_declared))
         });
         let inherited = self.inherited.iter().map(|(name, _)| &**name);
         let values = self.values.keys().map(String::as_str);
         arguments
-            .chain(variables)
             .chain(inherited)
             .chain(values)
+            .map(str::to_owned)
+            .chain(variables)
             .collect()
     }
 }
@@ -533,5 +531,25 @@ fn read_or_report(path: &Path, diagnostics: &mut Diagnostics) -> Option<(String,
             *diagnostics = std::mem::take(diagnostics).merge(found);
             None
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_variable_is_explicit_under_the_name_of_the_parameter_that_it_sets() {
+        let text = "parameters: {x: 1, Y: 1, z: 1}\nsteps:\n  a: {command: echo}\n";
+        let source = PipelineSource {
+            text: Some(text.to_owned()),
+            environment: vec![
+                ("MAGNUS_PRM_X".into(), "2".into()),
+                ("MAGNUS_PRM_Y".into(), "2".into()),
+            ],
+            ..PipelineSource::default()
+        };
+        let compiled = source.compile().unwrap();
+        assert_eq!(compiled.context.explicit_parameters, ["Y", "x"]);
     }
 }
