@@ -9,7 +9,6 @@ mod render;
 pub(crate) mod source_map;
 
 use std::collections::{BTreeMap, HashSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use code::DiagnosticCode;
@@ -22,7 +21,7 @@ use source_map::Origins;
 use crate::configuration::Configuration;
 use crate::nested_pipelines::FileStack;
 use crate::source::{Source, SourceSpan};
-use crate::spec::magnus_requests::ImplicitRequests;
+use crate::spec::magnus_requests::{ImplicitRequests, ScanInputs};
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
 pub const DIAGNOSTICS_MAX: usize = 1_000;
@@ -207,8 +206,8 @@ pub(crate) struct Report<'a> {
     pub nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
     pub nested_files: BTreeMap<String, Digest>,
-    /// The secrets and files that Python modules request, cached by path.
-    pub implicit_requests: BTreeMap<PathBuf, ImplicitRequests>,
+    /// The secrets and files that Python modules request, cached because steps share modules.
+    pub implicit_requests: BTreeMap<ScanInputs, ImplicitRequests>,
     /// Each diagnostic with its offset in the text, by which `finish` sorts them.
     diagnostics: Vec<(u32, Diagnostic)>,
     /// The number of diagnostics beyond [`DIAGNOSTICS_MAX`], indexed by [`Severity`].

@@ -33,6 +33,14 @@ pub(crate) struct ImplicitRequests {
     pub files: BTreeSet<String>,
 }
 
+/// Everything that [`scan`] depends on, and so the key under which its result is cached.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScanInputs {
+    entry: PathBuf,
+    dirs: Vec<PathBuf>,
+    source: SecretSource,
+}
+
 /// Reads the code of a function or a notebook, and the modules of the project that it imports.
 pub(super) fn read(
     function: &Function,
@@ -64,12 +72,17 @@ pub(super) fn read(
     let Some(entry) = entry_file(command, working_dir, &dirs) else {
         return ImplicitRequests::default();
     };
-    if let Some(cached) = report.implicit_requests.get(&entry) {
+    let inputs = ScanInputs {
+        entry,
+        dirs,
+        source: defaults.secrets.clone(),
+    };
+    if let Some(cached) = report.implicit_requests.get(&inputs) {
         return cached.clone();
     }
 
-    let requests = scan(&entry, &dirs, &defaults.secrets);
-    report.implicit_requests.insert(entry, requests.clone());
+    let requests = scan(&inputs);
+    report.implicit_requests.insert(inputs, requests.clone());
     requests
 }
 
@@ -89,10 +102,16 @@ fn entry_file(command: &TaskCommand, working_dir: &Path, dirs: &[PathBuf]) -> Op
 }
 
 /// Collects the requests of a file and of the modules in `dirs` that it imports.
-fn scan(entry: &Path, dirs: &[PathBuf], source: &SecretSource) -> ImplicitRequests {
+fn scan(
+    ScanInputs {
+        entry,
+        dirs,
+        source,
+    }: &ScanInputs,
+) -> ImplicitRequests {
     let mut requests = ImplicitRequests::default();
-    let mut seen = BTreeSet::from([entry.to_owned()]);
-    let mut queue = VecDeque::from([entry.to_owned()]);
+    let mut seen = BTreeSet::from([entry.clone()]);
+    let mut queue = VecDeque::from([entry.clone()]);
     while let Some(path) = queue.pop_front() {
         let Some(text) = read_code(&path) else {
             continue;
@@ -363,5 +382,31 @@ mod tests {
         let text = "import a.b as c, d  # e\nif x:\n    from f import (g,\n  h as i)\n\
                     from . import j\nfrom ..k import l\nx = 'from m'\n";
         assert_eq!(imports(text), ["a.b", "d", "f.g", "f.h", ".j", "..k.l"]);
+    }
+
+    #[test]
+    fn steps_that_share_code_resolve_its_imports_on_their_own_paths() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::write(dir.join("n.ipynb"), r#"{"source": ["import helpers\n"]}"#).unwrap();
+        let mut defaults = Defaults::magnus();
+        defaults.environment.working_dir = Some(dir.display().to_string());
+        let function = Function::Process(TaskCommand::Notebook(Notebook {
+            path: "n.ipynb".to_owned(),
+            import_as: defaults.import_as.clone(),
+            ..Notebook::default()
+        }));
+        let source = Source::new("p.yaml", "");
+        let mut report = Report::new(&source);
+        report.files = Some(FileStack::of("p.yaml", PathBuf::new()));
+
+        for name in ["A", "B"] {
+            let library = dir.join(name);
+            fs::create_dir(&library).unwrap();
+            fs::write(library.join("helpers.py"), format!("get_secret('{name}')")).unwrap();
+            defaults.environment.env = vec![(PYTHON_PATH_VARIABLE.into(), name.into())];
+            let requests = read(&function, &defaults, &mut report);
+            assert_eq!(Vec::from_iter(requests.secrets), [name]);
+        }
     }
 }
