@@ -313,7 +313,10 @@ fn compare_files(
 
 /// Whether a pattern matches the `NAME` in `output NAME`, `metric NAME` or `file NAME`.
 fn matches_any(patterns: &[PathPattern], attribute: &str) -> bool {
-    let name = attribute.split_once(' ').map_or("", |(_kind, name)| name);
+    // `state` is not an output, so not even `*` lets it vary.
+    let Some((_kind, name)) = attribute.split_once(' ') else {
+        return false;
+    };
     patterns.iter().any(|pattern| pattern.matches(name))
 }
 
@@ -465,5 +468,12 @@ mod tests {
         let outputs = &mut right.outputs;
         outputs.extend(kinds.map(|kind| (kind.key(""), Value::text("x"))));
         assert!(differences(&left, &right).is_empty());
+    }
+
+    #[test]
+    fn the_state_of_a_step_never_varies() {
+        let patterns = [PathPattern::new("*").unwrap()];
+        assert!(matches_any(&patterns, "output state"));
+        assert!(!matches_any(&patterns, "state"));
     }
 }
