@@ -44,7 +44,7 @@ pub struct Difference {
 /// A key of a step's definition that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DefinitionChange {
-    /// The [`wildcard_path`] of the step; empty for the pipeline itself.
+    /// The path of the step, with `*` for items and iterations; empty for the pipeline itself.
     pub step: String,
     /// Such as `command`. None if only one pipeline has the step.
     pub key: Option<String>,
@@ -70,6 +70,22 @@ impl DefinitionChange {
             Some(key) if step.is_empty() => key.clone(),
             Some(key) => format!("{key} of {step}"),
         }
+    }
+
+    /// Whether this is a change of the step at `path`, of a composite around it or of the pipeline.
+    pub fn applies_to(&self, path: &str) -> bool {
+        if self.step.is_empty() {
+            return true;
+        }
+
+        // A number in `path` is an index or the name of a branch, so try each part both ways.
+        let wildcards = wildcard_path(path);
+        let mut parts = path.split('.').zip(wildcards.split('.'));
+        self.step.split('.').all(|own| {
+            parts
+                .next()
+                .is_some_and(|(part, wildcard)| own == part || own == wildcard)
+        })
     }
 
     /// Whether the order of steps has changed. It decides which of two outputs with one name wins.
@@ -475,5 +491,19 @@ mod tests {
         let patterns = [PathPattern::new("*").unwrap()];
         assert!(matches_any(&patterns, "output state"));
         assert!(!matches_any(&patterns, "state"));
+    }
+
+    #[test]
+    fn a_change_in_a_numbered_branch_applies_to_that_branch_only() {
+        let change = DefinitionChange {
+            step: "each.*.pick.1".to_owned(),
+            key: None,
+            effect: FieldEffect::Computation,
+            values: [None, None],
+        };
+        assert!(change.applies_to("each.3.pick.1.fit"));
+        assert!(!change.applies_to("each.3.pick.10.fit"));
+        assert!(!change.applies_to("each.reduce.pick.1.fit"));
+        assert!(!change.applies_to("each.3.pick"));
     }
 }

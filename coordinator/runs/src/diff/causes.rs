@@ -14,7 +14,6 @@ use dagmar_common::artifact::PathPattern;
 use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, DataRef, display_path};
 use dagmar_common::error::Error;
-use dagmar_common::graph::is_inside;
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::artifacts::artifacts_in;
@@ -634,11 +633,10 @@ impl<'a> Search<'a> {
         blame: Blame<'_>,
         is_selected: impl Fn(&DefinitionChange) -> bool,
     ) {
-        let path = wildcard_path(blame.step);
         let mut changes: Vec<_> = self
             .definitions
             .iter()
-            .filter(|change| change.step.is_empty() || is_inside(&path, &change.step))
+            .filter(|change| change.applies_to(blame.step))
             .filter(|change| is_selected(change))
             .collect();
         // Innermost first: the step, then the composites around it, then the pipeline.
