@@ -71,10 +71,11 @@ impl Database {
             .create_new(true)
             .mode(0o600)
             .open(path);
-        if let Err(error) = created
-            && !path.exists()
-        {
-            return Err(Error::storage("create", path, &error));
+        match created {
+            // For the same reason, close it before SQLite takes a lock.
+            Ok(file) => drop(file),
+            Err(_) if path.exists() => {}
+            Err(error) => return Err(Error::storage("create", path, &error)),
         }
         Database::with_writer(connect(path), path, sharing, schema)
     }
@@ -293,4 +294,27 @@ fn storage_error(path: &Path, error: &rusqlite::Error) -> Error {
         Code::Storage,
         format!("cannot use {}: {error}", path.display()),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_index_keeps_the_lock_that_protects_its_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().canonicalize().unwrap().join("index");
+        let schema = "CREATE TABLE runs (id)".to_owned();
+        let _database = Database::open(&path, Sharing::Threads, schema).unwrap();
+
+        // Opening the file to probe the lock would release it.
+        let descriptor = std::fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .flatten()
+            .find(|entry| entry.path().read_link().is_ok_and(|target| target == path))
+            .unwrap();
+        let info_path = Path::new("/proc/self/fdinfo").join(descriptor.file_name());
+        let info = std::fs::read_to_string(info_path).unwrap();
+        assert!(info.contains("POSIX"), "{info}");
+    }
 }
