@@ -174,10 +174,13 @@ impl Graph {
             };
 
             let composite = self.composite(composite);
+            // Whatever has been generated so far, a later section can have steps of any name.
+            if composite.is_dynamic() {
+                return true;
+            }
             match self.find_frame(composite, key, parts.peek().copied()) {
                 Some((_, body)) => section = self.section(body),
-                // Steps that are not generated yet can have any name.
-                None => return composite.is_dynamic(),
+                None => return false,
             }
         }
         true

@@ -5,7 +5,7 @@ use dagmar_common::graph::{
     Backoff, CompositeMode, ExecutionGuarantees, Function, ParameterKind, Placement, Resources,
     Shell, TaskCommand,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 
@@ -367,4 +367,19 @@ fn a_description_is_optional_and_bounded() {
         errors[0].ends_with("`description` is longer than 1024 bytes"),
         "{errors:?}"
     );
+}
+
+#[test]
+fn a_generated_section_does_not_limit_the_steps_of_later_ones() {
+    let mut outer = graph("steps: {s: {type: section, from: plan}}");
+    let node = outer.section(SectionNo(0)).find("s").unwrap();
+    let generated = graph("steps: {first: {command: x}}");
+    outer
+        .add_dynamic_section((SectionNo(0), node), Digest::of(b"plan"), generated)
+        .unwrap();
+
+    let (first, _) = outer.steps().next().unwrap();
+    assert!(outer.may_contain(&first));
+    assert!(outer.may_contain(&first.replace("first", "second")));
+    assert!(!outer.may_contain("second"));
 }
