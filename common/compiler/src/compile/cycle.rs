@@ -130,7 +130,7 @@ fn report_cycle(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo], report:
     let name = |node: &NodeNo| sanitize(steps[node.0 as usize].name.value);
     let mut names: Vec<String> = cycle.iter().map(name).collect();
     if names.len() > LISTED_NAMES_MAX {
-        let omitted = names.len() - LISTED_NAMES_MAX + 1;
+        let omitted = names.len() - LISTED_NAMES_MAX;
         let last = names.len() - 1;
         names.splice(LISTED_NAMES_MAX - 1..last, [format!("… {omitted} more …")]);
     }

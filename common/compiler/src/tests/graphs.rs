@@ -317,7 +317,7 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
         "{found:?}"
     );
     assert!(
-        found[0].contains("→ … 3992 more … → s4000 → s0"),
+        found[0].contains("→ … 3991 more … → s4000 → s0"),
         "{found:?}"
     );
 }
