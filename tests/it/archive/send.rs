@@ -223,3 +223,15 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
         assert!(shell.out.contains(script), "{step}: {shell:?}");
     }
 }
+
+#[test]
+fn an_imported_run_keeps_the_name_of_its_pipeline() {
+    let cluster = Cluster::with("name: nightly\nsteps: {a: {type: stub}}\n");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let project = TestProject::new();
+    let imported = project.dagmar(&["import", "r", "--on", &cluster.address]);
+    assert_eq!(imported.code, Some(0), "{imported:?}");
+
+    let listed = project.dagmar(&["ls", "--pipeline", "nightly"]);
+    assert!(listed.out.contains("✓ done"), "{listed:?}");
+}

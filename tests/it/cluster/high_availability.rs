@@ -461,3 +461,29 @@ fn coordinators_support_a_rolling_upgrade() {
         (cluster.dagmar(&["run", "new.yaml"], &first).code == Some(0)).then_some(())
     });
 }
+
+#[test]
+fn a_restarted_follower_is_not_recorded_as_a_leader() {
+    let cluster = DevCluster::with("steps: {a: {type: stub}}");
+    cluster.dev(&["kill", "coordinator-3"]);
+    cluster.dev(&["start", "coordinator-3"]);
+
+    let manifest = cluster.project.read("d/cluster.json");
+    assert_eq!(manifest.matches("\"leads\": true").count(), 1, "{manifest}");
+}
+
+#[test]
+fn a_startup_error_ends_a_coordinator_that_waits_for_its_cluster() {
+let project = TestProject::with(WAITING_PIPELINE);
+let init = project.dagmar(&["coordinator", "init", "--data", "c"]);
+assert_eq!(init.code, Some(0), "{init:?}");
+project.write("c/authority.pem", "malformed");
+fs::create_dir(project.path("store")).expect("the directory is writable");
+let store = format!("file://{}", project.path("store").display());
+let listen = free_address();
+let members = format!("{listen},{},{}", free_address(), free_address());
+
+let arguments = ["coordinator", "--data", "c", "--listen", &listen];
+let mut coordinator = project.start(&[&arguments[..], &["--members", &members, "--store", &store]].concat());
+wait_until("it has ended", || coordinator.has_exited().then_some(()));
+}
