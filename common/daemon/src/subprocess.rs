@@ -16,8 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The default time limit of a helper program.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// A program that prints more on stdout is killed. If it prints more on stderr, that pipe is
-/// closed.
+/// A program that prints more on stdout is killed. Of more on stderr, only the end is kept.
 pub const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The interval of checks whether a program that has closed its pipes has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -107,6 +106,9 @@ fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Re
         }
         stdout.read_available();
         stderr.read_available();
+        // Closing the pipe would kill a verbose program, and the reason for a failure comes last.
+        let excess = stderr.bytes.len().saturating_sub(OUTPUT_BYTES_MAX as usize);
+        stderr.bytes.drain(..excess);
         if stdout.bytes.len() as u64 > OUTPUT_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
@@ -175,13 +177,14 @@ impl Capture {
         }
     }
 
-    /// Reads without blocking. Closes the pipe at its end, after an error, or beyond the limit.
+    /// Reads without blocking. Closes the pipe at its end, or after an error.
     fn read_available(&mut self) {
         let Some(pipe) = &mut self.pipe else { return };
-        // The extra byte shows that the limit was exceeded, and not just reached.
-        let room = OUTPUT_BYTES_MAX + 1 - self.bytes.len() as u64;
-        let result = pipe.take(room).read_to_end(&mut self.bytes);
-        let expects_more = result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        // Bound each call, so that endless output cannot keep the caller from checking its limits.
+        let expects_more = match pipe.take(OUTPUT_BYTES_MAX).read_to_end(&mut self.bytes) {
+            Ok(count) => count as u64 == OUTPUT_BYTES_MAX,
+            Err(error) => error.kind() == io::ErrorKind::WouldBlock,
+        };
         if !expects_more {
             self.pipe = None;
         }
@@ -211,5 +214,12 @@ mod tests {
             let result = shell(script, &vec![0; 500_000], Duration::from_millis(200));
             assert_eq!(result, Err("timed out after 0 s".to_owned()), "{script}");
         }
+    }
+
+    #[test]
+    fn a_program_may_print_any_amount_on_stderr() {
+        let noise = vec![b'\n'; 3 * OUTPUT_BYTES_MAX as usize];
+        let result = shell("cat >&2 && echo reason >&2 && exit 3", &noise, TIMEOUT);
+        assert_eq!(result, Err("failed with exit 3: reason".to_owned()));
     }
 }
