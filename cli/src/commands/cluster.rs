@@ -131,7 +131,7 @@ fn print_members(
 
 /// Waits until the new coordinator is a voter, and returns the text to print.
 fn add(client: &Client, members: &[Coordinator], new: &str) -> Result<String, Error> {
-    let new = find_new_member(members, members.iter().collect(), new)?;
+    let new = find_new_member(members, new)?;
     let new = wait_until_voter(client, new)?
         .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
     Ok(format!(
@@ -197,19 +197,13 @@ fn replace(
         );
     }
 
-    let remaining: Vec<_> = members
-        .iter()
-        .filter(|member| member.replica_id != old.replica_id)
-        .collect();
+    let remaining = members_without(members, old);
     // Resolve `--by` before the removal, which cannot be undone.
-    let named = by
-        .map(|by| find_new_member(members, remaining.clone(), by))
-        .transpose()?;
+    let named = by.map(|by| find_new_member(&remaining, by)).transpose()?;
     client.remove_coordinator(old.replica_id)?;
     let removed = format!("removed {}", old.address);
     let learner = remaining
         .iter()
-        .copied()
         .find(|member| !member.is_voter && member.is_reachable);
     if let Some(new) = named.or(learner) {
         let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
@@ -219,8 +213,17 @@ fn replace(
     Ok(format!("{removed}; {}", describe_remaining(&remaining)))
 }
 
+/// Compares ids, because a replacement may have the address of `old`.
+fn members_without(members: &[Coordinator], old: &Coordinator) -> Vec<Coordinator> {
+    members
+        .iter()
+        .filter(|member| member.replica_id != old.replica_id)
+        .cloned()
+        .collect()
+}
+
 /// Lists the coordinators after a removal, and explains how to add one if one seems to be missing.
-fn describe_remaining(remaining: &[&Coordinator]) -> String {
+fn describe_remaining(remaining: &[Coordinator]) -> String {
     let addresses: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
     let message = format!("remaining coordinators: {}", addresses.join(", "));
     // A cluster normally has an odd number of coordinators. So an even number suggests that the
@@ -238,12 +241,8 @@ fn describe_remaining(remaining: &[&Coordinator]) -> String {
 }
 
 /// Finds the coordinator `new` among `members`. If it has not joined, the error explains how to
-/// start it with `future_peers`, which are the members that stay in the cluster.
-fn find_new_member<'a>(
-    members: &'a [Coordinator],
-    future_peers: Vec<&Coordinator>,
-    new: &str,
-) -> Result<&'a Coordinator, Error> {
+/// start it with them as its peers.
+fn find_new_member<'a>(members: &'a [Coordinator], new: &str) -> Result<&'a Coordinator, Error> {
     match find_member(members, new) {
         Err(error) if error.code == Code::NotFound => {}
         found => return found,
@@ -255,10 +254,7 @@ fn find_new_member<'a>(
             .with_help("dagmar help high-availability"));
     }
 
-    let mut peers: Vec<&str> = future_peers
-        .iter()
-        .map(|member| &*member.peer_address)
-        .collect();
+    let mut peers: Vec<&str> = members.iter().map(|member| &*member.peer_address).collect();
     peers.push(new);
     let help = format!(
         "dagmar coordinator --members {} …    on {new}, with only the cluster's certificate \
@@ -409,5 +405,28 @@ mod tests {
 
         let several = found("c2").expect_err("there are two").report();
         assert!(several.contains("00020000, 00030000"), "{several}");
+    }
+
+    #[test]
+    fn a_coordinator_is_not_its_own_replacement() {
+        let member = |address: &str, replica_id| Coordinator {
+            address: address.to_owned(),
+            replica_id,
+            ..Coordinator::default()
+        };
+        let replacement = |members: &[Coordinator]| {
+            let remaining = members_without(members, &members[0]);
+            find_new_member(&remaining, "c1")
+                .map(|new| new.replica_id)
+                .map_err(|error| error.code)
+        };
+
+        let members = [
+            member("c1:7420", 1),
+            member("c2:7420", 2),
+            member("c1:7420", 3),
+        ];
+        assert_eq!(replacement(&members[..2]), Err(Code::NotFound));
+        assert_eq!(replacement(&members), Ok(3));
     }
 }
