@@ -124,7 +124,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     Ok(Exit::Success)
 }
 
-fn is_pipeline(target: &str) -> bool {
+pub(super) fn is_pipeline(target: &str) -> bool {
     target == source::STDIN || source::is_file(Path::new(target))
 }
 

@@ -419,11 +419,7 @@ impl Command {
         match self {
             // Drawing a pipeline file needs no cluster.
             Graph(graph)
-                if !graph.timeline
-                    && graph
-                        .target
-                        .as_ref()
-                        .is_none_or(|target| crate::source::is_file(Path::new(target))) =>
+                if !graph.timeline && graph.target.as_deref().is_none_or(graph::is_pipeline) =>
             {
                 CommandScope::Directory
             }
@@ -561,5 +557,12 @@ mod tests {
             let parsed = CommandLine::try_parse_from(line.split_whitespace()).unwrap();
             assert_eq!(parsed.reports_json_errors, expected, "{line}");
         }
+    }
+
+    #[test]
+    fn drawing_a_pipeline_from_stdin_needs_no_cluster() {
+        let scope = |line| parse(line).unwrap().command.unwrap().scope();
+        assert!(matches!(scope("graph -"), CommandScope::Directory));
+        assert!(matches!(scope("graph some-run"), CommandScope::Either));
     }
 }
