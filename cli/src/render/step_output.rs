@@ -189,7 +189,12 @@ impl<W: Write> OutputPrinter<W> {
             for part in text.split_inclusive(|byte| *byte == b'\n') {
                 partial.line.extend_from_slice(part);
                 if part.ends_with(b"\n") || part.len() > LINE_BYTES_MAX {
+                    // A character that the end of the fragment cuts belongs to the continuation.
+                    let last_chunk = part.utf8_chunks().last();
+                    let cut_bytes = last_chunk.map_or(0, |chunk| chunk.invalid().len());
+                    let rest = partial.line.split_off(partial.line.len() - cut_bytes);
                     self.print_line(name, &mut partial)?;
+                    partial.line.extend(rest);
                     partial.at = at.or(partial.at);
                 }
             }
@@ -219,7 +224,10 @@ impl<W: Write> OutputPrinter<W> {
 
         self.print_prefix(name, partial.at, separator)?;
         if self.style.is_terminal {
-            let (text, _) = escaped_for_terminal(&partial.line);
+            let (mut text, incomplete) = escaped_for_terminal(&partial.line);
+            if !incomplete.is_empty() {
+                text.push(char::REPLACEMENT_CHARACTER);
+            }
             self.out.write_all(text.as_bytes())?;
         } else {
             self.out.write_all(&partial.line)?;
@@ -515,5 +523,26 @@ mod tests {
             printer.print(&fragment, &mut |_| {}).unwrap();
         }
         assert_eq!(printer.out, "aß".as_bytes());
+    }
+
+    #[test]
+    fn a_long_line_is_split_between_characters() {
+        let long = "x".repeat(LINE_BYTES_MAX);
+        let line = format!("{long}ß\n");
+        for is_terminal in [false, true] {
+            let style = OutputStyle {
+                is_terminal,
+                ..OutputStyle::default()
+            };
+            let mut printer = OutputPrinter::new(Vec::new(), style);
+            for bytes in line.as_bytes().chunks(LINE_BYTES_MAX + 1) {
+                printer
+                    .append_and_print("a", LogStream::Stdout, None, |partial| {
+                        partial.line.extend_from_slice(bytes)
+                    })
+                    .unwrap();
+            }
+            assert_eq!(printer.out, format!("a | {long}\na + ß\n").as_bytes());
+        }
     }
 }
