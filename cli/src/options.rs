@@ -148,6 +148,11 @@ pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
 }
 
 pub fn parse_duration(text: &str) -> Result<Span, InvalidValue> {
+    // Accept whatever a pipeline file does. jiff adds forms such as `1h30m`, but refuses days.
+    if let Some(span) = Span::parse(text) {
+        return Ok(span);
+    }
+
     let signed: jiff::SignedDuration = text.parse().map_err(|_| InvalidValue::Duration)?;
     let duration = std::time::Duration::try_from(signed).map_err(|_| InvalidValue::Duration)?;
     Ok(Span::from(duration))
@@ -185,5 +190,12 @@ mod tests {
         assert_eq!(at("2026-12-24T08:00[+02:00]"), at("2026-12-24T06:00:00Z"));
         assert_eq!(at("2026-12-24T00:01").0 - at("2026-12-24").0, 60_000_000);
         assert!(parse_since("2026-12-24T08:00[No/Where]").is_err());
+    }
+
+    #[test]
+    fn durations_of_pipeline_files_are_accepted() {
+        for (text, seconds) in [("1d", 86_400), ("30", 30), ("1h30m", 5_400)] {
+            assert_eq!(parse_duration(text), Ok(Span::from_secs(seconds)));
+        }
     }
 }
