@@ -168,11 +168,19 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
         let Some(text) = Field { key, value }.text(report) else {
             continue;
         };
-        if !is_resource_name(key.value) || !graph::is_label_value(text.value) {
+        if !is_resource_name(key.value) {
             let message = format!("invalid label name `{}`", sanitize(key.value));
             report
                 .error(DiagnosticCode::UnknownKey, key.span, message)
                 .help(RESOURCE_NAME_RULE);
+            continue;
+        }
+        if !graph::is_label_value(text.value) {
+            let message = format!("invalid value for label `{}`", sanitize(key.value));
+            let help = "a value has at most 255 bytes and no control characters, and is not `*`";
+            report
+                .error(DiagnosticCode::WrongType, text.span, message)
+                .help(help);
             continue;
         }
 

@@ -383,3 +383,12 @@ fn a_generated_section_does_not_limit_the_steps_of_later_ones() {
     assert!(outer.may_contain(&first.replace("first", "second")));
     assert!(!outer.may_contain("second"));
 }
+
+#[test]
+fn an_invalid_label_value_is_not_blamed_on_the_name() {
+    let found = messages("steps: {a: {command: x, requires: {zone: '*'}}}");
+    assert!(
+        found[0].contains("E0104 invalid value for label `zone`"),
+        "{found:?}"
+    );
+}
