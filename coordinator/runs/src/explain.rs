@@ -31,14 +31,17 @@ pub fn why(
         reasons.push(Explanation::new("", message));
     }
 
-    let mut last_frame = None;
-    let mut omitted = 0_u64;
+    // The last frame and those around it, outermost first.
+    let mut frames: Vec<FrameRecord> = Vec::new();
+    let mut omitted_failures = 0_u64;
+    let mut omitted_marks = 0_u64;
     for entry in entries {
         unfold(entry?, &mut |entry| {
             let node = match entry {
                 RunLogEntry::Node(node) => node,
                 RunLogEntry::Frame(frame) => {
-                    last_frame = Some(frame);
+                    frames.retain(|outer| is_inside(&frame.path, &outer.path));
+                    frames.push(frame);
                     return Ok(());
                 }
                 RunLogEntry::Repeated(_) => return Ok(()),
@@ -55,19 +58,28 @@ pub fn why(
 
             if reasons.len() < REASONS_MAX {
                 // In the run log, a frame precedes the steps in it.
-                let item = last_frame
-                    .as_ref()
-                    .filter(|frame| is_inside(&node.path, &frame.path));
+                let item = frames
+                    .iter()
+                    .rfind(|frame| !frame.label.is_empty() && is_inside(&node.path, &frame.path));
                 reasons.push(explain_node(&node, item));
-            } else {
-                omitted += 1;
+            } else if has_failed {
+                omitted_failures += 1;
+            } else if is_marked_successful(&node) {
+                omitted_marks += 1;
             }
             Ok::<(), Error>(())
         })?;
     }
 
-    if omitted > 0 {
-        reasons.push(Explanation::new("", format!("{omitted} more steps failed")));
+    if omitted_failures > 0 {
+        reasons.push(Explanation::new(
+            "",
+            format!("{omitted_failures} more steps failed"),
+        ));
+    }
+    if omitted_marks > 0 {
+        let message = format!("{omitted_marks} more steps were marked successful");
+        reasons.push(Explanation::new("", message));
     }
     Ok(reasons)
 }
@@ -103,7 +115,6 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     let mut details = Vec::new();
     if let Some(item) = item
         && node.status == NodeStatus::Failed
-        && !item.label.is_empty()
     {
         details.push(format!("item value: {}", item.label));
     }

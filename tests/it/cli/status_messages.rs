@@ -197,6 +197,32 @@ steps:
 }
 
 #[test]
+fn a_failure_after_a_nested_map_names_its_own_item() {
+    let project = TestProject::with(
+        "
+parameters: {files: [south.csv], parts: [head]}
+steps:
+  load:
+    type: map
+    iterate_on: files
+    iterate_as: file
+    branch:
+      steps:
+        fetch:
+          type: map
+          iterate_on: parts
+          iterate_as: part
+          branch: {steps: {get: {command: 'true'}}}
+        parse: {needs: [fetch], command: 'false'}
+",
+    );
+    project.dagmar(&["run", "--run-id", "r"]);
+
+    let why = project.dagmar(&["why", "r/load[0].parse"]);
+    assert!(why.out.contains("item value: south.csv"), "{why:?}");
+}
+
+#[test]
 fn a_step_that_is_not_found_suggests_one_with_the_same_name() {
     let project = TestProject::with(
         "parameters: {items: [a]}
