@@ -63,6 +63,7 @@ pub(super) enum Caveat {
 pub(super) enum Evidence {
     SameLog,
     DifferentLog,
+    UnreadableLog,
     UsedNetwork,
 }
 
@@ -146,6 +147,9 @@ impl fmt::Display for Caveat {
             }
             Caveat::NoOutputs(Evidence::DifferentLog) => {
                 f.write_str("has no outputs to compare, and its stdout differs")
+            }
+            Caveat::NoOutputs(Evidence::UnreadableLog) => {
+                f.write_str("has no outputs to compare, and the logs could not be read")
             }
             Caveat::NoOutputs(Evidence::UsedNetwork) => {
                 f.write_str("has no outputs to compare, and used the network")

@@ -114,6 +114,19 @@ enum StdoutRole {
     OnlyEvidence,
 }
 
+impl StdoutRole {
+    /// `is_same` is None if the logs of either run cannot be read.
+    fn caveat(&self, is_same: Option<bool>) -> Option<Caveat> {
+        Some(match (self, is_same) {
+            (StdoutRole::Informational, Some(false)) => Caveat::OtherStdout,
+            (StdoutRole::Informational, _) => return None,
+            (StdoutRole::OnlyEvidence, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
+            (StdoutRole::OnlyEvidence, Some(false)) => Caveat::NoOutputs(Evidence::DifferentLog),
+            (StdoutRole::OnlyEvidence, None) => Caveat::NoOutputs(Evidence::UnreadableLog),
+        })
+    }
+}
+
 /// A step that kept its result instead of running.
 struct ReplayedStep<'a> {
     step: &'a RecordedTask,
@@ -219,17 +232,12 @@ impl<'a> Comparison<'a> {
         let [before, after] = [self.old, self.new].map(|side| stdout_checksums(runs, side, &steps));
         let checksums = before.ok().zip(after.ok());
         for (path, role) in &steps {
-            // None if the logs of either run cannot be read.
             let is_same = checksums
                 .as_ref()
                 .map(|(old, new)| old.get(path) == new.get(path));
-            let caveat = match (role, is_same) {
-                (StdoutRole::Informational, Some(false)) => Caveat::OtherStdout,
-                (StdoutRole::Informational, _) => continue,
-                (StdoutRole::OnlyEvidence, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
-                (StdoutRole::OnlyEvidence, _) => Caveat::NoOutputs(Evidence::DifferentLog),
-            };
-            self.add(path, caveat);
+            if let Some(caveat) = role.caveat(is_same) {
+                self.add(path, caveat);
+            }
         }
     }
 
@@ -746,4 +754,19 @@ fn stdout_checksums(
         }
     }
     Ok(checksums)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::StdoutRole;
+
+    #[test]
+    fn unreadable_logs_are_neither_equal_nor_different() {
+        let caveat = StdoutRole::OnlyEvidence
+            .caveat(None)
+            .expect("nothing was compared");
+        assert!(caveat.prevents_verification());
+        assert!(caveat.to_string().contains("could not be read"), "{caveat}");
+        assert!(StdoutRole::Informational.caveat(None).is_none());
+    }
 }
