@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -82,6 +83,8 @@ pub struct Coordinator {
     handle: DriverHandle,
     exit: Arc<DriverExit>,
     thread: Option<JoinHandle<()>>,
+    /// Ends the wait for a cluster, during which the driver does not listen to `handle`.
+    stop_joining: Option<Arc<AtomicBool>>,
 }
 
 impl Coordinator {
@@ -92,6 +95,11 @@ impl Coordinator {
         (handle, inputs): (DriverHandle, Receiver<DriverInput>),
         transport: L,
     ) -> io::Result<Coordinator> {
+        let stop_joining = match &config.initial_log {
+            InitialLog::Open(_) => None,
+            InitialLog::Joining(joining) => Some(joining.is_stopping.clone()),
+        };
+
         let exit: Arc<DriverExit> = Arc::default();
         let exit_slot = exit.clone();
         let own_handle = handle.clone();
@@ -108,6 +116,7 @@ impl Coordinator {
             handle,
             exit,
             thread: Some(thread),
+            stop_joining,
         })
     }
 
@@ -141,6 +150,9 @@ impl Coordinator {
 
     /// Stops the driver and disk threads, and waits for both.
     pub fn stop(&mut self) {
+        if let Some(stop_joining) = &self.stop_joining {
+            stop_joining.store(true, Ordering::Relaxed);
+        }
         self.handle.stop();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()

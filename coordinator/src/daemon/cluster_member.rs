@@ -3,7 +3,6 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -39,7 +38,6 @@ pub struct ClusterMember {
     pub roster: Arc<Roster>,
     pub network: Arc<PeerNetwork>,
     log_dir: PathBuf,
-    is_stopping: Arc<AtomicBool>,
 }
 
 impl ClusterMember {
@@ -92,7 +90,6 @@ impl ClusterMember {
             move || authority.peer_certificate(clock::wall()),
             runtime.handle().clone(),
         ));
-        let is_stopping = Arc::new(AtomicBool::new(false));
         let CoordinatorArguments {
             members: addresses,
             level,
@@ -112,7 +109,7 @@ impl ClusterMember {
                 roster: roster.clone(),
                 network: network.clone(),
                 store,
-                is_stopping: is_stopping.clone(),
+                is_stopping: Arc::default(),
             };
             (roster, InitialLog::Joining(joining))
         } else {
@@ -139,7 +136,6 @@ impl ClusterMember {
                 roster,
                 network,
                 log_dir,
-                is_stopping,
             },
             initial_log,
         ))
@@ -169,11 +165,6 @@ impl ClusterMember {
             network: self.network.clone(),
         }
         .wrap(routes)
-    }
-
-    /// Cancels an empty coordinator's search for its cluster.
-    pub fn cancel_joining(&self) {
-        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Transfers leadership to another member, so that the cluster need not wait for a timeout.

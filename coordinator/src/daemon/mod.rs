@@ -488,17 +488,13 @@ async fn serve(
                 .await;
         }
     };
-    let served = tokio::select! {
+    tokio::select! {
         result = server().add_routes(routes).serve_with_incoming(accepted) => {
             result.map_err(|error| Error::new(Code::Internal, error.to_string()))
         }
         () = shutdown => Ok(()),
         () = driver_exit(coordinator) => Ok(()),
-    };
-    if let Some(cluster_member) = cluster_member {
-        cluster_member.cancel_joining();
     }
-    served
 }
 
 fn driver_failure_error(reason: String) -> Error {

@@ -474,16 +474,17 @@ fn a_restarted_follower_is_not_recorded_as_a_leader() {
 
 #[test]
 fn a_startup_error_ends_a_coordinator_that_waits_for_its_cluster() {
-let project = TestProject::with(WAITING_PIPELINE);
-let init = project.dagmar(&["coordinator", "init", "--data", "c"]);
-assert_eq!(init.code, Some(0), "{init:?}");
-project.write("c/authority.pem", "malformed");
-fs::create_dir(project.path("store")).expect("the directory is writable");
-let store = format!("file://{}", project.path("store").display());
-let listen = free_address();
-let members = format!("{listen},{},{}", free_address(), free_address());
+    let project = TestProject::with(WAITING_PIPELINE);
+    let init = project.dagmar(&["coordinator", "init", "--data", "c"]);
+    assert_eq!(init.code, Some(0), "{init:?}");
+    project.write("c/authority.pem", "malformed");
+    fs::create_dir(project.path("store")).expect("the directory is writable");
+    let store = format!("file://{}", project.path("store").display());
+    let listen = free_address();
+    let members = format!("{listen},{},{}", free_address(), free_address());
 
-let arguments = ["coordinator", "--data", "c", "--listen", &listen];
-let mut coordinator = project.start(&[&arguments[..], &["--members", &members, "--store", &store]].concat());
-wait_until("it has ended", || coordinator.has_exited().then_some(()));
+    let arguments = ["coordinator", "--data", "c", "--listen", &listen];
+    let mut coordinator =
+        project.start(&[&arguments[..], &["--members", &members, "--store", &store]].concat());
+    wait_until("it has ended", || coordinator.has_exited().then_some(()));
 }
