@@ -188,6 +188,22 @@ fn a_named_map_and_the_dependents_of_a_named_step_start_from_scratch() {
 }
 
 #[test]
+fn the_second_finalizer_keeps_its_checkpoint_if_it_alone_failed() {
+    let project = TestProject::with(
+        r#"
+steps:
+  work: {command: 'true'}
+  first: {when: always(), command: 'true'}
+  second:
+    when: always()
+    command: 'cd "$DAGMAR_CHECKPOINT"; echo saved >> n; [ $(wc -l < n) = 2 ]'
+"#,
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_success(project.dagmar(&["retry", "r"]));
+}
+
+#[test]
 fn a_retry_that_is_refused_after_planning_discards_nothing() {
     let project = failed_training();
     let child_run = TRAINS.replace("command: echo first", "type: run, pipeline: other");

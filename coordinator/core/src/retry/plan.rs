@@ -147,8 +147,10 @@ impl RerunSearch<'_> {
             .iter()
             .filter(|condition| condition.section == number && condition.ends_section)
             .map(|condition| condition.node);
+        // Finalizers do not follow each other, so those that the loop adds must not count.
+        let initial_sources = sources.clone();
         for finalizer in finalizers {
-            let is_only_source = sources == [finalizer];
+            let is_only_source = initial_sources == [finalizer];
             if !is_only_source {
                 downstream.insert(finalizer);
             }
