@@ -549,6 +549,9 @@ fn obstacle_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
         UnschedulableReason::Terminating { remaining } => {
             format!("shuts down in {}", display::format_span_short(*remaining))
         }
+        UnschedulableReason::Isolation => {
+            "busy, and a step must run alone after repeated crashes".to_owned()
+        }
         UnschedulableReason::Reserved => "reserved for a step that has waited longer".to_owned(),
         UnschedulableReason::Schedulable => "about to start the step".to_owned(),
     }

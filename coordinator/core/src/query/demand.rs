@@ -179,6 +179,7 @@ impl State {
                 UnschedulableReason::LabelMismatch { .. } => &mut unavailable.unlabeled,
                 UnschedulableReason::Busy { .. }
                 | UnschedulableReason::ResourceInUse { .. }
+                | UnschedulableReason::Isolation
                 | UnschedulableReason::Reserved
                 | UnschedulableReason::Avoided { .. }
                 | UnschedulableReason::Schedulable => &mut unavailable.busy,

@@ -194,6 +194,8 @@ pub enum UnschedulableReason {
     InsufficientCpu {
         cpu_millis: u32,
     },
+    /// The worker has a lease, and either that trial or the waiting one must run alone.
+    Isolation,
     Busy {
         free: u64,
     },
@@ -688,6 +690,8 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Terminating {
             remaining: Span(end.0.saturating_sub(now.0)),
         }
+    } else if !state.is_compatible(worker, class) {
+        UnschedulableReason::Isolation
     } else if worker.is_reserved_against(class_no, class) {
         UnschedulableReason::Reserved
     } else if let Some((name, _)) = class

@@ -7,6 +7,7 @@ use dagmar_common::record::RunStatus;
 use super::builder::{graph, task};
 use super::harness::Harness;
 use crate::command::Command;
+use crate::query::{UnschedulableReason, WaitReason};
 
 /// Runs a crashing step next to an innocent one until both end; returns the number of crashes.
 fn count_crashes(harness: &mut Harness, crash: impl Fn(&mut Harness)) -> u8 {
@@ -113,6 +114,22 @@ fn an_isolated_trial_shares_its_worker_with_no_other() {
     assert_eq!(harness.running_paths(), ["kills"]);
     harness.succeed("kills", &[]);
     assert_eq!(harness.running_paths().len(), 2);
+}
+
+#[test]
+fn a_worker_with_an_isolated_trial_is_not_reported_as_schedulable() {
+    let mut harness = Harness::new(4);
+    harness.submit(&graph(&[task("kills")]), &[]);
+    for _ in 0..ISOLATE_AFTER_CRASHES {
+        harness.kill_supervisor();
+    }
+    let run = harness.submit(&graph(&[task("other")]), &[]);
+
+    let reasons = harness.wait_reasons(run, Some("other"));
+    let Some(WaitReason::Unschedulable { workers, .. }) = reasons.first() else {
+        panic!("{reasons:?}");
+    };
+    assert_eq!(workers[0].1, UnschedulableReason::Isolation);
 }
 
 #[test]
