@@ -135,12 +135,9 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
         };
-        let Some(process) = &mut task.process else {
+        let Some(process) = &task.process else {
             return;
         };
-        if let Some(guard) = process.guard.take() {
-            guard.release();
-        }
 
         // A status is missing only if another thread reaped the process, and none does.
         let reaped = reap(&process.pidfd, process.fork.as_ref()).unwrap_or(Reaped {
@@ -160,6 +157,9 @@ impl Supervisor {
         let Some(mut process) = task.process else {
             return;
         };
+        if let Some(guard) = process.guard.take() {
+            guard.release();
+        }
 
         // A resident process may die just as it is handed a task. If it never read the task, no
         // user code ran, so the task is reported as not started instead of failed.

@@ -545,6 +545,24 @@ pub fn a_new_supervisor_inherits_the_deadline() {
     fixture.executor().shut_down();
 }
 
+pub fn a_short_exclusive_task_leaves_no_guard() {
+    let supervisor = SupervisorFixture::new(TIMEOUT);
+    let mut fixture = Fixture::with(|config| config.on_disconnect = supervisor.on_disconnect());
+    let deadline = BootTime(clock::boot_us() + 600 * SECOND_US);
+    fixture.executor().set_deadline(deadline);
+    let outcome = fixture.script(1, "echo $PPID");
+    let pid: u32 = fixture.log(&outcome)[0].trim().parse().unwrap();
+
+    // Several, because only some exit while their spawn thread still waits.
+    for fence in 2..20 {
+        fixture.run(&[exclusive(script(fence, "true"))]);
+        fixture.outcome(fence);
+    }
+    let mut processes = procfs::all_pids().filter_map(procfs::stat);
+    assert!(processes.all(|stat| stat.parent != pid));
+    fixture.executor().shut_down();
+}
+
 fn exclusive(mut start: StartTrial) -> StartTrial {
     let care = ExecutionGuarantees {
         exclusive: true,
