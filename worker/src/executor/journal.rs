@@ -23,7 +23,7 @@ use tracing::warn;
 /// The name of the file in a worker's directory.
 pub const FILE: &str = "running";
 const VERSION: u16 = 1;
-/// A larger file is compacted to the trials that are still running.
+/// A larger file is compacted to the trials that are not acknowledged yet.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// A requested trial, and the first log segment that can hold its output.

@@ -260,11 +260,8 @@ impl Trials {
             .release(running.scope_key, &mut self.pending_requests);
         self.records.process_gone(fence);
         self.gpus.release(fence);
-        // If this daemon dies before the trial's files are stored, the next one needs the journal's
-        // entry to store them. `TrialRunner::acknowledge` removes that entry.
-        if !running.may_store_files {
-            self.journal.remove(fence);
-        }
+        // The journal keeps its entry until `TrialRunner::acknowledge`. Until then the supervisor
+        // would replay the exit to the next daemon, which needs the entry to conclude the trial.
         Some(running)
     }
 
@@ -279,7 +276,7 @@ impl Trials {
         }
     }
 
-    /// Drops ended trials from the parameter files, the records and the journal.
+    /// Drops unused parameter files, and acknowledged trials from the records and the journal.
     pub(super) fn compact(&mut self, is_idle: bool) -> io::Result<()> {
         let is_idle = is_idle && self.running.is_empty() && self.ended.is_empty();
         self.environments

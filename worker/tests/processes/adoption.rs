@@ -563,6 +563,19 @@ pub fn a_short_exclusive_task_leaves_no_guard() {
     fixture.executor().shut_down();
 }
 
+pub fn the_journal_keeps_a_trial_until_it_is_acknowledged() {
+    let mut fixture = Fixture::new();
+    let outcome = fixture.script(1, "true");
+    let compacted_journal = || {
+        fixture.executor().compact(false).unwrap();
+        std::fs::read(fixture.root.join("running")).unwrap()
+    };
+
+    assert!(!compacted_journal().is_empty());
+    fixture.executor().acknowledge(&[outcome.fence]);
+    assert!(compacted_journal().is_empty());
+}
+
 fn exclusive(mut start: StartTrial) -> StartTrial {
     let care = ExecutionGuarantees {
         exclusive: true,

@@ -88,6 +88,7 @@ fn main() -> ExitCode {
         adoption::the_supervisor_exits_if_no_daemon_reconnects,
         adoption::an_exclusive_task_runs_only_before_its_deadline,
         adoption::an_exclusive_trial_is_returned_at_its_deadline,
+        adoption::the_journal_keeps_a_trial_until_it_is_acknowledged,
         adoption::a_short_exclusive_task_leaves_no_guard,
         adoption::a_new_supervisor_inherits_the_deadline,
         adoption::the_guard_kills_an_exclusive_task_if_daemon_and_supervisor_die,
