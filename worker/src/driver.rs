@@ -53,7 +53,7 @@ use crate::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
 use crate::logs::segments::LogStore;
 use crate::preemption::Preemption;
 use crate::run_as::StepRights;
-use crate::stages::{Stages, ended_trial};
+use crate::stages::Stages;
 
 /// How long the tenants may take to end, which includes the grace period of their steps.
 const EXIT_TIMEOUT: Span = Span(2 * TERMINATION_GRACE_PERIOD.0);
@@ -537,7 +537,7 @@ impl WorkerDriver {
 
     /// Passes an event of a tenant's trial to the agent. A trial ends only once.
     fn forward(&mut self, id: &TenantId, input: AgentInput) {
-        if let Some(fence) = ended_trial(&input) {
+        if let Some(fence) = input.ended_trial() {
             let Some(tenant) = self.tenants.get_mut(id) else {
                 return;
             };

@@ -136,20 +136,13 @@ impl PathLocks {
 
     /// Marks a trial's lock when its process starts, and releases it when the trial ends.
     pub fn observe(&mut self, input: &AgentInput) {
-        let fence = match input {
-            AgentInput::ProcessStarted { fence, .. } => {
-                if let Some(lock) = self.held.get(fence) {
-                    lock.mark_started();
-                }
-                return;
-            }
-            AgentInput::ProcessEnded(outcome) => outcome.fence,
-            AgentInput::ProcessNotStarted { fence } | AgentInput::ProcessStopped { fence } => {
-                *fence
-            }
-            _ => return,
-        };
-        self.held.remove(&fence);
+        if let Some(fence) = input.ended_trial() {
+            self.held.remove(&fence);
+        } else if let AgentInput::ProcessStarted { fence, .. } = input
+            && let Some(lock) = self.held.get(fence)
+        {
+            lock.mark_started();
+        }
     }
 
     fn send(&self, command: LockCommand) {
@@ -347,4 +340,30 @@ fn deadlock_error(step: &str, holder: &str) -> Error {
             "{holder} cannot finish until the step that started this run finishes"
         ))
         .with_help("listing the nested run's paths in the `catalog` of the step that starts it")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_staging_failure_releases_the_paths() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let project = directory.path();
+        let directories = LockDirectories {
+            project: project.to_owned(),
+            claims: project.join("claims"),
+            mutexes: project.join("mutexes"),
+        };
+        let files = [(project, "data.csv")].into_iter();
+        let lock = lock_files(&directories, &RunId::new("calm-run"), files, |_| ()).unwrap();
+        let mut locks = PathLocks::new(directories, project.join("worker"), Blockers::default());
+        locks.hold(Fence(1), lock);
+
+        locks.observe(&AgentInput::StagingFailed {
+            fence: Fence(1),
+            reason: "the disk is full".to_owned(),
+        });
+        assert!(locks.take(Fence(1)).is_none());
+    }
 }

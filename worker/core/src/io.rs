@@ -52,6 +52,19 @@ pub enum AgentInput {
     Drain,
 }
 
+impl AgentInput {
+    /// The trial that this input ends, with or without an outcome.
+    pub fn ended_trial(&self) -> Option<Fence> {
+        match self {
+            AgentInput::ProcessEnded(Outcome { fence, .. })
+            | AgentInput::ProcessNotStarted { fence }
+            | AgentInput::ProcessStopped { fence }
+            | AgentInput::StagingFailed { fence, .. } => Some(*fence),
+            _ => None,
+        }
+    }
+}
+
 /// An action that the driver carries out for its agent, in order.
 #[derive(Debug)]
 #[expect(

@@ -33,7 +33,7 @@ use crate::executor::resident_assignment::{Assignment, Residents};
 use crate::logs::segments::LogStore;
 use crate::preemption::Preemption;
 use crate::run_as::StepRights;
-use crate::stages::{ExecutorLink, StagedTrial, Stages, ended_trial, is_staging_failure};
+use crate::stages::{ExecutorLink, StagedTrial, Stages, is_staging_failure};
 use crate::task::homes::HOME_IDLE_TIME;
 use crate::task::start_failure::spawn_failure_outcome;
 
@@ -421,7 +421,7 @@ impl Tenant {
             self.stages.observe(input)?;
         }
 
-        for fence in inputs.iter().filter_map(ended_trial) {
+        for fence in inputs.iter().filter_map(AgentInput::ended_trial) {
             self.runner.release_outputs(fence);
             if let Some(assignment) = self.runner.end_resident_trial(fence, &self.stages) {
                 self.begin_in_resident(assignment)?;
@@ -442,7 +442,7 @@ impl Tenant {
                 && let Some(task) = self.runner.running_task(fence)
             {
                 weight.add(fence, task.resources.cpu_millis);
-            } else if let Some(fence) = ended_trial(input) {
+            } else if let Some(fence) = input.ended_trial() {
                 weight.remove(fence);
             }
         }

@@ -222,7 +222,7 @@ impl Stages {
     /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
     /// because this host could not provide its arguments becomes a staging failure.
     pub fn observe(&mut self, input: &mut AgentInput) -> io::Result<()> {
-        let Some(fence) = ended_trial(input) else {
+        let Some(fence) = input.ended_trial() else {
             return Ok(());
         };
         if let AgentInput::ProcessEnded(Outcome {
@@ -579,17 +579,6 @@ impl Drop for Workspace {
         };
         // Sending fails only if the worker has ended. The next worker then removes the directory.
         let _ = self.jobs.send(job);
-    }
-}
-
-/// The trial that leaves the executor with this input for the agent.
-pub fn ended_trial(input: &AgentInput) -> Option<Fence> {
-    match input {
-        AgentInput::ProcessEnded(Outcome { fence, .. })
-        | AgentInput::ProcessNotStarted { fence }
-        | AgentInput::ProcessStopped { fence }
-        | AgentInput::StagingFailed { fence, .. } => Some(*fence),
-        _ => None,
     }
 }
 
