@@ -127,6 +127,9 @@ struct SharedEnvironment {
     _task: Option<Arc<Task>>,
     /// For a handler or a finalizer: the steps before it, whose failures are next to `file`.
     preceding: Option<Arc<PrecedingResults>>,
+    /// Damaged environments with the same key. Trials may still use them, and `references` counts
+    /// those too, so they are removed together with this one.
+    replaced: Vec<SharedEnvironment>,
 }
 
 /// An environment that a new one extends.
@@ -313,26 +316,29 @@ impl Environments {
             return Ok(key);
         }
 
-        let references = self.remove_damaged(&key);
         let map = match parameters::map_scope(&start.scope, &start.name.maps) {
             Some(scope) => Some(self.define_for_map(start, scope, batch)?),
             None => None,
         };
-        let mut shared = self.define_for_steps(start, map, extra_variables, batch)?;
-        shared.references = references;
+        let shared = self.define_for_steps(start, map, extra_variables, batch)?;
         if !shared.inheritable_values.is_empty() {
             self.latest = Some(key);
         }
-        self.by_key.insert(key, shared);
+        self.insert(key, shared);
         Ok(key)
     }
 
-    /// Forgets an environment that is not intact, if there is one, and returns its reference count.
-    /// The replacement must start with that count, because the holders will release the same key.
-    fn remove_damaged(&mut self, key: &ScopeKey) -> u32 {
-        self.by_key
-            .remove(key)
-            .map_or(0, |damaged| damaged.references)
+    /// An environment that replaces a damaged one takes over its references, because their holders
+    /// will release the same key.
+    fn insert(&mut self, key: ScopeKey, mut shared: SharedEnvironment) {
+        if let Some(mut damaged) = self.by_key.remove(&key) {
+            shared.references = damaged.references;
+            shared.replaced = std::mem::take(&mut damaged.replaced);
+            // Nothing extends it any more.
+            damaged.inheritable_values.clear();
+            shared.replaced.push(damaged);
+        }
+        self.by_key.insert(key, shared);
     }
 
     /// Takes a reference to the shared environment `key`, and adds the variables of one trial.
@@ -398,8 +404,11 @@ impl Environments {
     /// them.
     fn is_intact(&self, key: &ScopeKey) -> bool {
         self.by_key.get(key).is_some_and(|shared| {
+            // If the map's environment is newer, this one names the damaged file that it replaced.
+            let is_current =
+                |map: ScopeKey| self.is_intact(&map) && self.by_key[&map].id < shared.id;
             FileStamp::of(&shared.file).is_ok_and(|now| now == shared.file_stamp)
-                && shared.map.is_none_or(|map| self.is_intact(&map))
+                && shared.map.is_none_or(is_current)
         })
     }
 
@@ -485,6 +494,7 @@ impl Environments {
             scope: start.scope.clone(),
             _task: Some(start.task.clone()),
             preceding: start.preceding_steps.clone(),
+            replaced: Vec::new(),
         })
     }
 
@@ -619,7 +629,6 @@ impl Environments {
             return Ok(key);
         }
 
-        let references = self.remove_damaged(&key);
         let lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
@@ -631,7 +640,7 @@ impl Environments {
         let id = self.define(BASE_ID, &entries, batch);
         let shared = SharedEnvironment {
             id,
-            references,
+            references: 0,
             map: None,
             file,
             file_stamp,
@@ -642,8 +651,9 @@ impl Environments {
             scope: map_scope,
             _task: None,
             preceding: None,
+            replaced: Vec::new(),
         };
-        self.by_key.insert(key, shared);
+        self.insert(key, shared);
         Ok(key)
     }
 
@@ -817,21 +827,28 @@ impl Environments {
             .map(|(key, _)| *key)
             .collect();
         for key in idle {
-            let Some(shared) = self.by_key.remove(&key) else {
+            let Some(mut shared) = self.by_key.remove(&key) else {
                 continue;
             };
-            batch.push(&Request::RemoveEnvironment { id: shared.id });
-            if let Some(map) = shared.map {
-                self.unreference(map);
+            for damaged in std::mem::take(&mut shared.replaced) {
+                self.discard(damaged, batch);
             }
-
-            let failures = shared.preceding.map(|_| failures_path(&shared.file));
-            for file in [Some(shared.file), failures].into_iter().flatten() {
-                if let Err(error) = fs::remove_file(&file) {
-                    tracing::warn!("cannot remove {}: {error}", file.display());
-                }
-            }
+            self.discard(shared, batch);
             self.remove_directory_if_unused(key.run);
+        }
+    }
+
+    fn discard(&mut self, shared: SharedEnvironment, batch: &mut RequestBatch) {
+        batch.push(&Request::RemoveEnvironment { id: shared.id });
+        if let Some(map) = shared.map {
+            self.unreference(map);
+        }
+
+        let failures = shared.preceding.map(|_| failures_path(&shared.file));
+        for file in [Some(shared.file), failures].into_iter().flatten() {
+            if let Err(error) = fs::remove_file(&file) {
+                tracing::warn!("cannot remove {}: {error}", file.display());
+            }
         }
     }
 

@@ -142,6 +142,38 @@ fn a_parameters_file_that_a_step_replaced_is_rewritten() {
     );
 }
 
+#[test]
+fn damaged_environments_are_replaced_and_removed_after_their_trials() {
+    let directory = TempDir::new().unwrap();
+    let mut batch = RequestBatch::default();
+    let mut environments =
+        Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
+    let map = Arc::new(scope("x", 1));
+    let mut prepare =
+        |trial: &StartTrial| environments.prepare(trial, false, &[], &mut batch).unwrap();
+
+    let mut trial = in_map(1, &map, ("y", "1"));
+    let first = prepare(&trial);
+    let files = directory.path().join("7/parameters");
+    fs::remove_file(files.join("1.lists.json")).unwrap();
+    let other_item = prepare(&in_map(2, &map, ("y", "2")));
+    trial.fence = Fence(3);
+    let second = prepare(&trial);
+    assert_ne!(second.id, first.id, "the first names the lost file");
+
+    environments.release(other_item.key, &mut batch);
+    environments.release(second.key, &mut batch);
+    environments.remove_idle(&mut batch);
+    assert!(files.join("1.json").exists(), "the first trial still runs");
+
+    environments.release(first.key, &mut batch);
+    // The map becomes idle only when its items are removed.
+    environments.remove_idle(&mut batch);
+    environments.remove_idle(&mut batch);
+    assert!(!files.exists());
+    assert!(drain_kinds(&mut batch).contains(&format!("forget {}", first.id)));
+}
+
 /// The scope of step `fence` in an item of a map over `names`.
 fn in_map(fence: u64, map: &Arc<Scope>, own: (&str, &str)) -> StartTrial {
     let item = ValueView::default().with(&"name".into(), 0, Value::text(&format!("n{fence}")));
