@@ -145,7 +145,7 @@ impl VirtualEnvironment {
             format,
             script,
             local,
-        } = Requirements::read(path, &settings, directory, &base, is_copy).map_err(|error| {
+        } = Requirements::read(path, packages, directory, &base, is_copy).map_err(|error| {
             ResolveError::Requirements {
                 name: name.clone(),
                 error: Arc::new(error),
@@ -320,4 +320,24 @@ fn read_text(file: &Path) -> io::Result<String> {
     untrusted_files::read(file, LIST_BYTES_MAX)
         .and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other))
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_named_like_the_python_version_is_not_a_package() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let project = directory.path();
+        std::fs::create_dir(project.join("3.12")).unwrap();
+        let requested = PythonEnvironment {
+            version: "3.12".to_owned(),
+            ..PythonEnvironment::default()
+        };
+
+        let inspected =
+            VirtualEnvironment::inspect(&Task::default(), &requested, project, false, project);
+        assert!(inspected.unwrap().copied.is_empty());
+    }
 }

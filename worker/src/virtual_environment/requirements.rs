@@ -28,11 +28,11 @@ pub struct Requirements {
 }
 
 impl Requirements {
-    /// `settings` has a line for each package that the task itself lists. Paths of packages are
+    /// `packages` are those that the task itself lists. Paths of packages are
     /// relative to `base`. `is_copy` means that `project` is removed with the trial.
     pub fn read(
         file: Option<PathBuf>,
-        settings: &str,
+        packages: &[String],
         project: &Path,
         base: &Path,
         is_copy: bool,
@@ -49,8 +49,9 @@ impl Requirements {
         }
 
         let project_copy = is_copy.then_some(project);
-        let local = settings
-            .lines()
+        let local = packages
+            .iter()
+            .flat_map(|package| package.lines())
             .chain(list.text.lines())
             .filter_map(|line| LocalPackage::from_requirement(line, base, project_copy))
             .collect();
