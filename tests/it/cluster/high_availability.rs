@@ -477,7 +477,7 @@ fn a_startup_error_ends_a_coordinator_that_waits_for_its_cluster() {
     let project = TestProject::with(WAITING_PIPELINE);
     let init = project.dagmar(&["coordinator", "init", "--data", "c"]);
     assert_eq!(init.code, Some(0), "{init:?}");
-    project.write("c/authority.pem", "malformed");
+    project.write("c/certificate.pem", "malformed");
     fs::create_dir(project.path("store")).expect("the directory is writable");
     let store = format!("file://{}", project.path("store").display());
     let listen = free_address();
