@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::MemberCertificate;
+use dagmar_client::connection::{MemberCertificate, SignedPem};
 use dagmar_common::member::{Role, TokenId};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::auth::authority::CertificateAuthority;
@@ -152,7 +152,14 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
     let signed = signed.expect("the authority signs");
     let addresses = current.addresses.clone().expect("the file has it");
     current
-        .replace(&path, &addresses, [&signed, authority.pem()])
+        .replace(
+            &path,
+            &addresses,
+            SignedPem {
+                certificate: &signed,
+                authority: authority.pem(),
+            },
+        )
         .expect("the file is writable");
     path
 }

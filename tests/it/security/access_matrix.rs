@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::path::PathBuf;
 
 use dagmar_client::connection::{
-    self, AddressList, Connection, Credentials, JoinToken, MemberCertificate, MemberKey,
+    self, AddressList, Connection, Credentials, JoinToken, MemberCertificate, MemberKey, SignedPem,
 };
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::namespace::NAMESPACE_HEADER;
@@ -89,8 +89,15 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
     let signed = authority
         .sign(&last.signing_request().unwrap(), &peer, clock::wall())
         .unwrap();
-    last.replace(&path, &addresses, [&signed, authority.pem()])
-        .unwrap();
+    last.replace(
+        &path,
+        &addresses,
+        SignedPem {
+            certificate: &signed,
+            authority: authority.pem(),
+        },
+    )
+    .unwrap();
     callers.push(('P', connect(&path)));
     callers
 }

@@ -46,7 +46,7 @@ pub struct CertificateClaims {
 
 /// A coordinator's answer to a signing request: the member's certificate, and that of the CA.
 #[derive(Clone, Copy)]
-pub(super) struct SignedPem<'a> {
+pub struct SignedPem<'a> {
     pub certificate: &'a str,
     pub authority: &'a str,
 }
@@ -120,7 +120,7 @@ impl MemberCertificate {
     }
 
     /// Replaces the file with a renewed certificate for the same key.
-    pub(super) fn replace(
+    pub fn replace(
         &self,
         path: &Path,
         addresses: &AddressList,

@@ -8,7 +8,7 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 
 use super::{ClassNo, WaitingClasses};
-use crate::effect::{ApplyOutput, Effect};
+use crate::effect::ApplyOutput;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::worker::WorkerRow;
