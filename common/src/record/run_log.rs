@@ -233,13 +233,13 @@ impl FrameFolder {
     }
 
     fn close_frame(&mut self, out: &mut Vec<RunLogEntry>) {
-        let Some(mut open) = self.open_frame.take() else {
+        let Some(open) = self.open_frame.take() else {
             return;
         };
         // A shortcut for most frames of a large map. `fold` and `append` below would give the same
         // result, but copy every node.
         if let Some(repeated) = &mut self.repeated
-            && continues_fold(repeated, &open.frame, &mut open.nodes)
+            && continues_fold(repeated, &open.frame, &open.nodes)
         {
             repeated.count += 1;
             repeated.labels.push(open.frame.label);
@@ -276,13 +276,8 @@ impl FrameFolder {
     }
 }
 
-/// Whether a frame continues a folded entry. `nodes` are mutable only so that they can be compared
-/// without a copy, and are left unchanged.
-fn continues_fold(
-    repeated: &RepeatedFrames,
-    frame: &FrameRecord,
-    nodes: &mut [NodeRecord],
-) -> bool {
+/// Whether a frame continues a folded entry.
+fn continues_fold(repeated: &RepeatedFrames, frame: &FrameRecord, nodes: &[NodeRecord]) -> bool {
     let Some((composite, index)) = composite_and_index(frame) else {
         return false;
     };
@@ -296,18 +291,36 @@ fn continues_fold(
         && repeated.status == frame.status
         && repeated.nodes.len() == nodes.len()
         && nodes
-            .iter_mut()
+            .iter()
             .zip(&repeated.nodes)
             .all(|(node, folded)| is_foldable(node) && matches_folded_node(node, frame, folded))
 }
 
-/// Whether a node of `frame` equals a folded node, whose path is relative. Leaves `node` unchanged.
-fn matches_folded_node(node: &mut NodeRecord, frame: &FrameRecord, folded: &NodeRecord) -> bool {
-    // Swapping the path out lets `==` compare all other fields without a copy of the node.
-    let path = std::mem::replace(&mut node.path, folded.path.clone());
-    let is_same = node == folded && relative_path(&path, frame) == &*folded.path;
-    node.path = path;
-    is_same
+/// Whether a node of `frame` equals a folded node, whose path is relative.
+fn matches_folded_node(node: &NodeRecord, frame: &FrameRecord, folded: &NodeRecord) -> bool {
+    // Every field is named, so that a new one cannot be left out of the comparison.
+    let NodeRecord {
+        path,
+        status,
+        reason,
+        attempts,
+        end_index,
+        outputs,
+        exported,
+        frame_count,
+        approval,
+        wait_ended_at,
+    } = node;
+    *status == folded.status
+        && *reason == folded.reason
+        && *attempts == folded.attempts
+        && *end_index == folded.end_index
+        && *outputs == folded.outputs
+        && *exported == folded.exported
+        && *frame_count == folded.frame_count
+        && *approval == folded.approval
+        && *wait_ended_at == folded.wait_ended_at
+        && relative_path(path, frame) == &*folded.path
 }
 
 /// Turns a folded entry of one frame back into that frame.

@@ -39,7 +39,7 @@ mod recorded_inputs;
 pub mod recorded_run;
 pub mod remove;
 mod reproduce;
-mod resolve;
+mod resolve_reference;
 mod retention;
 pub mod retry;
 mod run_log_json;

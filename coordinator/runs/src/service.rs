@@ -26,8 +26,8 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
-    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, listing, remove, reproduce, resolve,
-    retry, run_log_json, step_details,
+    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, listing, remove, reproduce,
+    resolve_reference, retry, run_log_json, step_details,
 };
 
 /// The runs of a cluster or of a directory.
@@ -77,7 +77,7 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
-        resolve::resolve(&self.0, reference)
+        resolve_reference::resolve(&self.0, reference)
     }
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {

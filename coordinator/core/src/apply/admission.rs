@@ -24,7 +24,7 @@ use crate::state::run_quota::RunQuotaStatus;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 
-/// Whether a new run has a slot in its deployed pipeline, or waits for one.
+/// Whether a new run fits within the `max_runs` of its deployed pipeline, or has to wait.
 enum Admission {
     Active,
     Queued,
@@ -347,7 +347,7 @@ fn add_to_pipeline(
     pipeline.record(&admitted, pipeline_run(run));
 
     // `check_ticket` has made sure that a due run may start. Any other run queues, and
-    // `settle_pipelines` admits it when there is a slot.
+    // `settle_pipelines` admits it when there is room.
     if due.is_some() {
         pipeline.active.insert(run.number, admitted);
         Admission::Active

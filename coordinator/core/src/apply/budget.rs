@@ -1,4 +1,11 @@
 //! The limits of a namespace: what it refuses before it acknowledges it, and the runs that it stops.
+//!
+//! The *state limit* bounds the memory of a namespace. Each `Threshold` is a fraction of it, so
+//! that new runs are refused well before the runs in progress have to be stopped.
+//!
+//! Two more limits count runs. A *queued* run exists, but waits for its pipeline's `max_runs` or
+//! its namespace's quota. A *due* run has been triggered, for example by a schedule, but the leader
+//! has yet to submit it. That submission quotes the number of the due run, its *ticket*.
 
 use dagmar_common::context::RunContext;
 use dagmar_common::namespace::Namespace;
@@ -36,32 +43,35 @@ impl State {
         Ok(())
     }
 
+    /// The error for `needed` bytes that do not fit: `Size` if they would not even fit into an
+    /// empty namespace, and otherwise `State`.
     pub(super) fn lack_of_room(
         &self,
         namespace: &Namespace,
         needed: u64,
         threshold: Threshold,
     ) -> LimitExceeded {
-        let allowed = threshold.bytes(&self.ruleset);
-        let limit = self.ruleset.state_limit();
-        let exceeded = if needed > allowed {
+        let threshold_bytes = threshold.bytes(&self.ruleset);
+        let state_limit = self.ruleset.state_limit();
+        let exceeded = if needed > threshold_bytes {
             NamespaceLimit::Size {
                 needed,
-                allowed,
-                limit,
+                allowed: threshold_bytes,
+                limit: state_limit,
             }
         } else {
             NamespaceLimit::State {
                 needed,
                 used: self.footprint(namespace),
-                allowed,
-                limit,
+                allowed: threshold_bytes,
+                limit: state_limit,
             }
         };
         LimitExceeded::new(namespace, exceeded)
     }
 
     /// Refuses a run that would have to wait in a full queue. One that can start is not affected.
+    /// A child is a run that a step of another run, its parent, starts and waits for.
     pub(super) fn check_queue(
         &self,
         namespace: &Namespace,
@@ -69,12 +79,12 @@ impl State {
         is_child: bool,
     ) -> Result<(), Refusal> {
         let deployments = &self.deployments[namespace];
-        let limit = self.ruleset.queued_runs;
-        if self.runs.queued_for_quota(namespace) + deployments.queued_runs() < limit as usize {
+        let max_queued = self.ruleset.queued_runs;
+        if self.runs.queued_for_quota(namespace) + deployments.queued_runs() < max_queued as usize {
             return Ok(());
         }
 
-        // A run with a ticket has its slot in the pipeline already.
+        // A ticket is accepted only if the pipeline has room, so such a run never queues there.
         let deployment = context
             .deployment
             .as_ref()
@@ -95,7 +105,9 @@ impl State {
                 return Err(Refusal::Pipeline(PipelineRefusal::NotDue));
             }
         } else if busy_pipeline.is_some() || self.is_run_quota_exhausted(namespace) {
-            return Err(LimitExceeded::new(namespace, NamespaceLimit::QueuedRuns(limit)).into());
+            return Err(
+                LimitExceeded::new(namespace, NamespaceLimit::QueuedRuns(max_queued)).into(),
+            );
         }
         Ok(())
     }
@@ -125,17 +137,18 @@ impl State {
     /// Stops the runs that have grown beyond the state limit. The rules only note such runs in
     /// `out.oversized`, because a run cannot be stopped in the middle of a rule.
     pub(super) fn stop_oversized_runs(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
-        while let Some(slot) = out.oversized.pop_first() {
-            // The run may have left the state in this entry, and a queued one may have its slot.
+        while let Some(run_index) = out.oversized.pop_first() {
+            // The run may have left the state in this entry, and a queued one may have taken its
+            // index in the run table.
             if self
                 .runs
                 .slots
-                .get(slot)
+                .get(run_index)
                 .as_ref()
                 .is_some_and(|run| !run.awaits_admission)
             {
-                self.turn(slot, entry, out).stop_if_oversized();
-                self.enqueue_run(slot);
+                self.turn(run_index, entry, out).stop_if_oversized();
+                self.enqueue_run(run_index);
             }
         }
     }

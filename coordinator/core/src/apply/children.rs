@@ -43,10 +43,9 @@ impl State {
         };
         let slot = self.runs.slot(RunNo(parent.run_number)).filter(|slot| {
             let run = self.runs.get(*slot);
-            // While a node waits for the leader, `at` holds the ticket of its request.
             run.namespace == *namespace
                 && run.needs_child(parent.row)
-                && run.nodes.get(parent.row).at == parent.ticket
+                && run.nodes.get(parent.row).decision_ticket() == parent.ticket
         });
         let slot = slot.ok_or(Refusal::Pipeline(PipelineRefusal::NotDue))?;
         Ok(Some(ParentStep {
@@ -108,7 +107,7 @@ impl State {
     /// have lost its parent, and a step may wait for a child that will never report its end.
     pub(super) fn resume_waits(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         let mut slots_with_waits = Vec::new();
-        for (slot, run) in self.runs.live() {
+        for (slot, run) in self.runs.unarchived() {
             let parent = parent_of(&run.context.fields, run.generation);
             if parent.is_some_and(|parent| self.runs.slot(RunNo(parent.run_number)).is_none()) {
                 out.orphans.push(run.number);
@@ -131,7 +130,7 @@ impl State {
     /// The steps that wait for a child that is archived already, each with the child's status.
     fn steps_with_archived_child(&self) -> Vec<(ParentStep, RunStatus)> {
         let mut steps = Vec::new();
-        for (slot, run) in self.runs.live() {
+        for (slot, run) in self.runs.unarchived() {
             for (row, wait) in &run.waits {
                 let Some((_, id)) = &wait.child else {
                     continue;

@@ -57,8 +57,8 @@ impl State {
     ) -> Reply {
         let pending_slot = self.runs.slot(run).filter(|slot| {
             let run = self.runs.get(*slot);
-            // While a node waits for a decision, `at` holds the ticket of its request.
-            run.deciding.contains(&row) && run.nodes.get(row).at == ticket
+            // The ticket numbers the request, so a late answer cannot decide a newer one.
+            run.deciding.contains(&row) && run.nodes.get(row).decision_ticket() == ticket
         });
         let Some(slot) = pending_slot else {
             self.discard_staged_content(run, &decision);

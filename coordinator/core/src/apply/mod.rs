@@ -4,6 +4,8 @@
 //! therefore limited in *units* rather than in time. What does not fit stays on the *agenda* of its
 //! run, and the leader proposes `Continue` entries until that is done. A parameter
 //! `units: &mut u32` counts the units that the entry has spent so far.
+//!
+//! A `slot` is the index of a run in the run table.
 
 mod admission;
 mod alerts;
@@ -77,10 +79,8 @@ impl State {
         // 4. Fire the timers that are due.
         self.fire_timers(entry, &mut units, out);
 
-        // 5. Work on the agendas with the units that are left. They get at least a quarter of an
-        // entry's units, so that a stream of commands cannot starve them.
-        let entry_units = self.ruleset.entry_units;
-        let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
+        // 5. Work on the agendas with the units that are left.
+        let remaining = self.units_for_next_phase(units);
         self.run_agendas(entry, remaining, out);
         self.after_runs_ended(entry, out);
         self.stop_oversized_runs(entry, out);
@@ -91,6 +91,18 @@ impl State {
 
         // 6. Grant leases for the trials that are ready now.
         self.schedule(entry, out);
+    }
+
+    /// The units that the timers and the agendas each get even in a full entry, so that a stream of
+    /// commands cannot starve them.
+    fn guaranteed_units(&self) -> u32 {
+        self.ruleset.entry_units / 4
+    }
+
+    /// What the timers or the agendas may spend, after the entry has `spent` units on earlier work.
+    fn units_for_next_phase(&self, spent: u32) -> u32 {
+        let left = self.ruleset.entry_units.saturating_sub(spent);
+        left.max(self.guaranteed_units())
     }
 
     fn forget_expired(&mut self, entry: EntryContext) {
@@ -298,16 +310,14 @@ impl State {
         }
     }
 
-    /// Fires due timers with the units that the commands have left, or with a quarter of an entry's
-    /// units if that is more. Timers that do not fit stay due, and fire in a later entry.
+    /// Fires due timers. Those for which no units are left stay due, and fire in a later entry.
     pub(super) fn fire_timers(
         &mut self,
         entry: EntryContext,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) {
-        let entry_units = self.ruleset.entry_units;
-        let limit = entry_units.max(*units + entry_units / 4);
+        let limit = *units + self.units_for_next_phase(*units);
         while *units < limit {
             let Some(event) = self.timers.pop(entry.now) else {
                 return;
@@ -318,6 +328,8 @@ impl State {
                     let Some(slot) = self.runs.slot(run) else {
                         continue;
                     };
+                    // The node goes on to wait for a worker. Unlike the timers below, this cannot
+                    // end it, so the agenda gets no work and `enqueue_run` is not needed.
                     self.turn(slot, entry, out).on_backoff_expired(node);
                 }
                 TimerEvent::Wait { run, node } => {
@@ -353,7 +365,7 @@ impl State {
     pub(super) fn run_agendas(&mut self, entry: EntryContext, budget: u32, out: &mut ApplyOutput) {
         // The outcomes of other runs have to wait until this entry is applied, so keep it short.
         let budget = if self.others_are_active() {
-            budget.min(self.ruleset.entry_units / 4)
+            budget.min(self.guaranteed_units())
         } else {
             budget
         };

@@ -92,7 +92,7 @@ impl State {
     /// that are or may contain such a step.
     pub fn pending_non_idempotent_steps(&self) -> Vec<(Namespace, RunId, Vec<String>)> {
         let mut pending = Vec::new();
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             if !run.is_live() || run.stop.is_some() {
                 continue;
             }

@@ -49,8 +49,8 @@ impl State {
         self.admit_counted(admitted, entry);
     }
 
-    /// The runs that must start in spite of the quota, to avoid a deadlock. Each holds one of the
-    /// pipeline's `max_runs` slots and waits for the quota, while a child waits for such a slot.
+    /// The runs that must start in spite of the quota, to avoid a deadlock. Each counts towards the
+    /// pipeline's `max_runs` and waits for the quota, while `max_runs` holds back a child.
     /// The child's parent may be the very run that fills the quota.
     pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
         let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));

@@ -59,10 +59,10 @@ impl State {
             since: entry.now,
         };
         self.resume_waits(entry, out);
-        let ended = self.runs.live().filter(|(_, run)| !run.is_live());
+        let ended = self.runs.unarchived().filter(|(_, run)| !run.is_live());
         out.effects
             .extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
-        let decisions = self.runs.live().flat_map(|(_, run)| {
+        let decisions = self.runs.unarchived().flat_map(|(_, run)| {
             run.deciding.iter().map(|node| Effect::Decide {
                 run: run.number,
                 node: *node,

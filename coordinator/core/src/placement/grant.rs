@@ -424,7 +424,7 @@ impl State {
         let head = class.waiting.first().map(|head| {
             let run = self.runs.get(head.slot);
             let first_row = run.ready_rows(class_no).next();
-            let ready_sequence = first_row.map(|row| run.nodes.get(row).at);
+            let ready_sequence = first_row.map(|row| run.nodes.get(row).ready_sequence());
             (head.leases, head.run, ready_sequence)
         });
         (Reverse(class.placement.priority), head)

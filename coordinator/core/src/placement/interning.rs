@@ -129,7 +129,7 @@ impl State {
         let scheduler = &self.scheduler;
         let queues = self
             .runs
-            .live()
+            .unarchived()
             .flat_map(|(_, run)| &run.queues)
             .map(|queue| queue.class);
         let claims = scheduler.claims.iter().map(|claim| claim.class);

@@ -78,7 +78,7 @@ pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
             path: row.path(*node).into(),
             run,
             node: *node,
-            ticket: row.nodes.get(*node).at,
+            ticket: row.nodes.get(*node).decision_ticket(),
             // A local run has only one user.
             approvers: if state.is_local() {
                 Approvers::default()

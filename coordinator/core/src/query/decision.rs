@@ -74,7 +74,7 @@ impl State {
             return false;
         };
         let row = self.runs.get(slot);
-        row.deciding.contains(&node) && row.nodes.get(node).at == ticket
+        row.deciding.contains(&node) && row.nodes.get(node).decision_ticket() == ticket
     }
 
     /// The decision request of the node at this row; None if it is no longer pending.
@@ -96,7 +96,7 @@ impl State {
         Some(DecisionRequest {
             run,
             node,
-            ticket: row.nodes.get(node).at,
+            ticket: row.nodes.get(node).decision_ticket(),
             kind,
         })
     }

@@ -129,7 +129,7 @@ impl State {
         let mut leasable = BTreeMap::new();
         let mut free_slots_by_pool = BTreeMap::new();
         let mut planned_by_namespace: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
-        for (run_slot, run) in self.runs.live() {
+        for (run_slot, run) in self.runs.unarchived() {
             for (index, queue) in run.queues.iter().enumerate() {
                 // A queue has no key if it is empty, or if its run may not start steps.
                 if queue.key.is_none() {

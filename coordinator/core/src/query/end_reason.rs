@@ -12,7 +12,7 @@ use dagmar_common::record::{ApprovalDecision, NodeStatus};
 
 use super::records::FrameLocation;
 use crate::state::composite::GroupRow;
-use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
 
 impl RunRow {
@@ -27,8 +27,11 @@ impl RunRow {
         indices: &[u32],
     ) -> String {
         let steps = self.graph.graph.section(section);
-        let name = |cause: u32| steps.name(NodeNo(cause));
-        let group = || (summary.group != NONE).then(|| self.groups.get(summary.group));
+        let cause = || match summary.skip_cause() {
+            Some(cause) => cause,
+            None => unreachable!("a step that is skipped because of another one has a cause"),
+        };
+        let group = || summary.group().map(|group| self.groups.get(group));
         let error = || {
             let path = self.graph.graph.path(section, no, indices);
             self.decision_errors.get(&*path).map_or("", |error| error)
@@ -44,16 +47,16 @@ impl RunRow {
 
         match summary.end_reason {
             EndReason::Normal => String::new(),
-            EndReason::UpstreamFailed => format!("upstream failed: {}", name(summary.cause)),
+            EndReason::UpstreamFailed => format!("upstream failed: {}", steps.name(cause())),
             EndReason::Blocked | EndReason::BlockedBeforeFail => format!(
                 "upstream failed: {} (`when` does not name `upstream_failed`)",
-                name(summary.cause)
+                steps.name(cause())
             ),
             EndReason::UpstreamSkipped => {
-                let is_cancelled = self.node_summary(location, NodeNo(summary.cause)).status
-                    == NodeStatus::Cancelled;
+                let is_cancelled =
+                    self.node_summary(location, cause()).status == NodeStatus::Cancelled;
                 let verb = if is_cancelled { "cancelled" } else { "skipped" };
-                format!("upstream {verb}: {}", name(summary.cause))
+                format!("upstream {verb}: {}", steps.name(cause()))
             }
             EndReason::NotReached => "not reached".into(),
             EndReason::CrashLimit => "crash limit".into(),

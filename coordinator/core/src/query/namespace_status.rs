@@ -40,7 +40,7 @@ impl State {
             };
             all.insert(namespace, status);
         }
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             let Some(status) = all.get_mut(&run.namespace) else {
                 continue;
             };

@@ -124,8 +124,10 @@ impl FailureCollector<'_> {
 
         let kind = run.graph.graph.section(section).kind(no);
         let count_before = self.entries.len();
-        if matches!(kind, NodeKind::Composite(_)) && summary.group != NONE {
-            self.visit_group(summary.group);
+        if matches!(kind, NodeKind::Composite(_))
+            && let Some(group) = summary.group()
+        {
+            self.visit_group(group);
         }
 
         // A composite itself is reported only if nothing in it failed.
@@ -228,10 +230,7 @@ impl RunRow {
         let (parent, node) = self.graph.graph.section(section).parent()?;
         let group = self
             .node_summary(self.locate_frame(parent, outer_indices)?, node)
-            .group;
-        if group == NONE {
-            return None;
-        }
+            .group()?;
 
         let row = self.groups.get(group);
         if self.composite(row).is_map() {

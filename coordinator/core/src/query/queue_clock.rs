@@ -8,7 +8,6 @@ use dagmar_common::time::{Span, WallTime};
 
 use crate::effect::{Effect, RunEvent};
 use crate::state::State;
-use crate::state::node::NONE;
 
 /// Beyond this number, neighbouring marks are merged.
 const MARKS_MAX: usize = 4_096;
@@ -50,8 +49,8 @@ impl QueueClock {
         for effect in effects {
             if let Effect::Start { fence, .. } = effect
                 && let Some(lease) = state.leases.live(*fence)
-                && let Some(ready) =
-                    self.time_of(state.runs.get(lease.slot).nodes.get(lease.node).at)
+                && let node = state.runs.get(lease.slot).nodes.get(lease.node)
+                && let Some(ready) = self.time_of(node.ready_sequence())
             {
                 report(now.since(ready));
             }
@@ -62,8 +61,8 @@ impl QueueClock {
     pub fn waiting_since(&self, state: &State) -> Option<WallTime> {
         let heads = state.waiting_trials().into_keys().filter_map(|queue| {
             let run = state.runs.get(queue.run_slot);
-            let head = run.queues[queue.index].head;
-            (head != NONE).then(|| run.nodes.get(head).at)
+            let head = run.queues[queue.index].first_row()?;
+            Some(run.nodes.get(head).ready_sequence())
         });
         self.time_of(heads.min()?)
     }

@@ -161,8 +161,9 @@ impl Iterator for NodeRecords<'_> {
                     }
 
                     let record = self.run.node_record(self.state, cursor, no);
-                    let group = self.run.node_summary(cursor.location, no).group;
-                    if group != NONE && matches!(kind, NodeKind::Composite(_)) {
+                    if let Some(group) = self.run.node_summary(cursor.location, no).group()
+                        && matches!(kind, NodeKind::Composite(_))
+                    {
                         let view = &self.run.groups.get(group).view;
                         let enclosing = cursor.enclosing.iter().chain([view]).cloned().collect();
                         self.stack.push(Level::Composite(CompositeCursor::new(
@@ -389,10 +390,7 @@ impl RunRow {
         let (parent, composite) = self.graph.graph.section(section).parent()?;
         let group = self
             .node_summary(self.locate_frame(parent, outer_indices)?, composite)
-            .group;
-        if group == NONE {
-            return None;
-        }
+            .group()?;
 
         let group = self.groups.get(group);
         // Ranges are indexed only by their first item, so search backwards for the nearest.
@@ -458,12 +456,14 @@ impl RunRow {
         summary: &NodeSummary,
     ) -> Option<&GroupRow> {
         let kind = self.graph.graph.section(section).kind(no);
-        let is_group = matches!(kind, NodeKind::Composite(_)) && summary.group != NONE;
-        is_group.then(|| self.groups.get(summary.group))
+        match kind {
+            NodeKind::Composite(_) => Some(self.groups.get(summary.group()?)),
+            _ => None,
+        }
     }
 
     pub(super) fn last_trial(&self, summary: &NodeSummary) -> Option<&TrialRow> {
-        (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial))
+        summary.last_trial().map(|trial| self.trials.get(trial))
     }
 
     fn node_record(&self, state: &State, cursor: &mut FrameCursor, no: NodeNo) -> NodeRecord {
@@ -586,11 +586,11 @@ impl RunRow {
         let task = self.graph.graph.task(task);
 
         let mut trials = Vec::new();
-        let mut number = summary.last_trial;
-        while number != NONE {
+        let mut next = summary.last_trial();
+        while let Some(number) = next {
             let trial = self.trials.get(number);
             trials.push(trial);
-            number = trial.previous;
+            next = trial.previous();
         }
 
         let mut attempts = Vec::new();
@@ -706,9 +706,9 @@ impl RunRow {
                 let mut cursor = FrameCursor::new(location, frame.section, frame.indices.clone());
                 cursor.enclosing = self.enclosing_views(node.frame);
                 let record = self.node_record(state, &mut cursor, frame.node(row));
-                let has_frames =
-                    matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
-                let items = has_frames.then(|| Level::Composite(self.composite_cursor(node.link)));
+                let items = self
+                    .started_group(row)
+                    .map(|group| Level::Composite(self.composite_cursor(group)));
                 (Some(RunLogEntry::Node(record)), items)
             }
             RestartTarget::Item { group, item } => {

@@ -13,7 +13,6 @@ use dagmar_common::limits::RESIDENT_SEARCH_ROWS_MAX;
 
 use crate::state::State;
 use crate::state::composite::GroupRow;
-use crate::state::node::NONE;
 use crate::state::run::RunRow;
 
 /// Where a graph calls its resident functions.
@@ -123,12 +122,12 @@ impl RunRow {
             return true;
         }
 
-        // The node is a composite, which links to its group of frames once it has started.
-        if node.link == NONE {
+        // The node is a composite, which has a group of frames once it has started.
+        let Some(group) = node.group() else {
             return true;
-        }
+        };
         // `may_call` visits the open frames anyway, so only the future ones matter here.
-        self.future_sections(self.groups.get(node.link))
+        self.future_sections(self.groups.get(group))
             .any(|section| index.nodes(function, section).next().is_some())
     }
 

@@ -48,7 +48,7 @@ impl State {
 
     /// The runs of all namespaces, oldest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
-        self.runs.live().map(|(_, run)| RunView {
+        self.runs.unarchived().map(|(_, run)| RunView {
             state: self,
             run,
             running: None,

@@ -40,8 +40,7 @@ impl State {
         is_exempt: impl Fn(&Namespace, &RunId) -> bool,
     ) -> ArchiveBacklog {
         let mut backlog = ArchiveBacklog::default();
-        // `runs.live()` yields every run that is not archived, including those that have ended.
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             if run.status == RunStatus::Running || is_exempt(&run.namespace, &run.id) {
                 continue;
             }
@@ -53,7 +52,7 @@ impl State {
 
     pub fn totals(&self) -> StateTotals {
         let mut totals = StateTotals::default();
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             if run.status != RunStatus::Running {
                 continue;
             }

@@ -24,17 +24,16 @@ impl RunView<'_> {
                     continue;
                 }
 
-                let has_started = row.status == NodeStatus::Leased;
-                match section.kind(node) {
-                    NodeKind::Task(_) if !has_started => {
+                match (section.kind(node), row.group()) {
+                    (NodeKind::Task(_), _) if row.status != NodeStatus::Leased => {
                         tasks.insert((frame.section, node));
                     }
-                    NodeKind::Composite(composite) if !has_started => {
+                    // A composite gets its group of frames when it starts.
+                    (NodeKind::Composite(composite), None) => {
                         unopened.extend(graph.composite(composite).sections());
                     }
-                    NodeKind::Composite(composite) => {
-                        // A composite that has started links to its group of frames.
-                        let group = run.groups.get(row.link);
+                    (NodeKind::Composite(composite), Some(group)) => {
+                        let group = run.groups.get(group);
                         unopened.extend(run.future_sections(group));
                         if !group.is_reducing {
                             unopened.extend(graph.composite(composite).reducer());

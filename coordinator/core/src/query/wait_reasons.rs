@@ -16,7 +16,7 @@ use super::RunningTrials;
 use crate::placement::quota::QuotaUsage;
 use crate::placement::{ClassNo, SchedulingClass};
 use crate::state::State;
-use crate::state::node::{NONE, NodeFlags};
+use crate::state::node::NodeFlags;
 use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::worker::WorkerRow;
@@ -405,18 +405,18 @@ fn add_node_reasons(
         NodeStatus::Waiting => {
             if let Some(description) = run.describe_wait(row) {
                 reasons.push(described_reason(run, row, description.into()));
-            } else if node.flags.has(NodeFlags::BACKOFF) {
-                reasons.push(backoff_reason(state, run, row, attempt));
+            } else if let Some(timer) = node.backoff_timer() {
+                reasons.push(backoff_reason(state, run, row, timer, attempt));
             } else {
                 add_upstream_reasons(running, run, row, reasons);
             }
         }
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
-        NodeStatus::Leased if run.task_of(row).is_some() => {
-            reasons.extend(lease_reason(state, running, run, row, attempt));
-        }
-        // A running composite is `Leased` too, and links to its group of frames.
-        NodeStatus::Leased => add_composite_reasons(state, run, node.link, reasons),
+        // A running composite is `Leased` too.
+        NodeStatus::Leased => match node.group() {
+            Some(group) => add_composite_reasons(state, run, group, reasons),
+            None => reasons.extend(lease_reason(state, running, run, row, attempt)),
+        },
         status => reasons.push(WaitReason::Ended { status }),
     }
 
@@ -444,8 +444,7 @@ fn described_reason(run: &RunRow, row: u32, description: Arc<str>) -> WaitReason
 }
 
 /// What delays the next attempt of a step: its backoff or a lost process, whichever ends later.
-fn backoff_reason(state: &State, run: &RunRow, row: u32, attempt: u32) -> WaitReason {
-    let timer = run.nodes.get(row).link;
+fn backoff_reason(state: &State, run: &RunRow, row: u32, timer: u32, attempt: u32) -> WaitReason {
     let until = state.timers.rows.get(timer).deadline;
     match state.lost_processes.deadline(run, row) {
         Some(deadline) if deadline >= until => WaitReason::LostProcess {
@@ -657,10 +656,10 @@ fn shares_workers(state: &State, namespace: &Namespace, class: &SchedulingClass)
 /// The number of steps before this one in its ready queue.
 fn steps_ahead(run: &RunRow, row: u32) -> u32 {
     let mut count = 0;
-    let mut previous = run.nodes.get(row).back_link;
-    while previous != NONE {
+    let mut previous = run.nodes.get(row).previous_in_queue();
+    while let Some(ahead) = previous {
         count += 1;
-        previous = run.nodes.get(previous).back_link;
+        previous = run.nodes.get(ahead).previous_in_queue();
     }
     count
 }
@@ -839,15 +838,14 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
     let mut section = SectionNo(0);
     loop {
         let no = run.graph.graph.section(section).find(segments.next()?)?;
-        // `group` is meaningful only for a composite, and is `NONE` until that has started.
         let (group, status) = match rows {
             FrameRows::Open(first) => {
                 let node = run.nodes.get(first + no.0);
-                (node.link, node.status)
+                (node.group(), node.status)
             }
             FrameRows::Ended(block) => {
                 let node = run.ended_nodes.get(block + no.0);
-                (node.group, node.status)
+                (node.group(), node.status)
             }
         };
 
@@ -862,9 +860,8 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
             return None;
         };
         let composite = run.graph.graph.composite(composite);
-        if group == NONE {
-            return None;
-        }
+        // A composite that has not started has no group, and so no frames.
+        let group = group?;
 
         let row = run.groups.get(group);
         // A composite runs only one of the sections that were generated for it.

@@ -10,7 +10,7 @@ use dagmar_common::value::Value;
 
 use super::decision::DecisionKind;
 use super::scope;
-use crate::state::node::{NONE, NodeFlags};
+use crate::state::node::NodeFlags;
 use crate::state::run::RunRow;
 
 /// The run that a step of `type: run` needs.
@@ -71,7 +71,7 @@ impl RunRow {
                         depth: self.depth() + 1,
                         run_number: self.number.0,
                         row,
-                        ticket: self.nodes.get(row).at,
+                        ticket: self.nodes.get(row).decision_ticket(),
                     },
                     submitter: context.owner().cloned(),
                     initiators: self.initiators().into_iter().collect(),
@@ -109,7 +109,7 @@ impl RunRow {
         }
 
         let next = self.waits.get(&row)?.next_poll?.rfc3339_seconds();
-        let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
+        let last = node.last_trial().map(|trial| self.trials.get(trial));
         let exit = last
             .and_then(|trial| trial.reason)
             .map(display::exit_reason)

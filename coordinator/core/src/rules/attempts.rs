@@ -6,7 +6,7 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::time::Span;
 
 use crate::rules::RunTurn;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NodeFlags};
 use crate::state::run::MemoryIncrease;
 use crate::state::timer::TimerEvent;
 
@@ -104,16 +104,13 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = NodeStatus::Waiting;
-        node.flags.set(NodeFlags::BACKOFF);
-        node.link = timer;
+        node.start_backoff(timer);
         self.report_status(row, old_status, NodeStatus::Waiting);
     }
 
     /// Makes the node ready again; its timer has fired and is gone.
     pub fn on_backoff_expired(&mut self, row: u32) {
-        let node = self.run.nodes.get_mut(row);
-        node.flags.clear(NodeFlags::BACKOFF);
-        node.link = NONE;
+        self.run.nodes.get_mut(row).end_backoff();
         self.make_ready(row);
     }
 }

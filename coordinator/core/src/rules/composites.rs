@@ -98,7 +98,7 @@ impl RunTurn<'_> {
         let group = self.run.groups.push(group_row);
         self.update_counts(parent, |counts| counts.waiting += steps);
         let node = self.run.nodes.get_mut(row);
-        node.link = group;
+        node.set_group(group);
         node.status = NodeStatus::Leased;
         self.report_status(row, old_status, NodeStatus::Leased);
         match frames.failure {

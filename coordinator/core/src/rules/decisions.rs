@@ -63,7 +63,7 @@ impl RunTurn<'_> {
         *self.ready_sequence += 1;
         let node = self.run.nodes.get_mut(row);
         node.flags.set(NodeFlags::DECIDING);
-        node.at = *self.ready_sequence;
+        node.set_decision_ticket(*self.ready_sequence);
         self.run.deciding.insert(row);
         self.out.effects.push(Effect::Decide {
             run: self.run.number,
@@ -117,7 +117,7 @@ impl RunTurn<'_> {
     fn skip_for_false_condition(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         let follows_failure = node.flags.has(NodeFlags::UPSTREAM_FAILED);
-        let cause = node.back_link;
+        let cause = node.skip_cause();
         if self.is_bypassed_when_false(row) {
             self.end_node(row, NodeStatus::Skipped, EndReason::Bypassed);
         } else if follows_failure && self.run.finalizer(row).is_none() {
@@ -143,7 +143,7 @@ impl RunTurn<'_> {
         } else {
             EndReason::Blocked
         };
-        let cause = node.back_link;
+        let cause = node.skip_cause();
         self.end_node_with_cause(row, NodeStatus::Skipped, reason, cause);
     }
 
@@ -185,6 +185,6 @@ impl RunTurn<'_> {
         self.run.awaiting_approval.remove(&row);
         let node = self.run.nodes.get_mut(row);
         node.flags.clear(NodeFlags::DECIDING);
-        node.at = 0;
+        node.clear_decision_ticket();
     }
 }

@@ -4,6 +4,9 @@
 //!
 //! Failure handlers are exempt once their chain has started, so that a cleanup is never
 //! interrupted. The composite ends when its last trial has ended.
+//!
+//! A *frame* is one instance of a section, such as a map item, and a *group* tracks the frames of
+//! one composite node, such as a map. The *agenda* is the run's stack of pending work.
 
 use dagmar_common::record::NodeStatus;
 
@@ -169,12 +172,14 @@ impl RunTurn<'_> {
     fn halt_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         match node.status {
-            // A running composite also has the status `Leased`, and links to its group.
-            NodeStatus::Leased if self.run.task_of(row).is_none() => self.halt_group(node.link),
-            NodeStatus::Leased => self.cancel_trial(row),
+            // A running composite is `Leased` too.
+            NodeStatus::Leased => match node.group() {
+                Some(group) => self.halt_group(group),
+                None => self.cancel_trial(row),
+            },
             // A node counts as skipped only if it cannot have run. Any earlier lease may have run,
             // even a prefetched one that left no attempt.
-            _ if node.was_ever_leased() || node.last_trial != NONE => {
+            _ if node.was_ever_leased() || node.last_trial().is_some() => {
                 self.end_waiting(row, NodeStatus::Cancelled, EndReason::FailFast);
             }
             _ => self.end_waiting(row, NodeStatus::Skipped, EndReason::FailFast),

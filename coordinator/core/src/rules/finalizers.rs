@@ -1,6 +1,9 @@
 //! Finalizers: `when: failure()` and `when: always()`, at the end of a section.
 //!
 //! Finalizers run after a stop, too, with one attempt and a time limit of their own.
+//!
+//! A *frame* is one instance of a section, such as a map item, and a *group* tracks the frames of
+//! one composite node, such as a map. The *agenda* is the run's stack of pending work.
 
 use dagmar_common::graph::{EdgeKind, FinalizerKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
@@ -9,7 +12,7 @@ use dagmar_common::record::NodeStatus;
 use crate::rules::RunTurn;
 use crate::state::footprint;
 use crate::state::frame::FrameFlags;
-use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
+use crate::state::node::{EndReason, NodeFlags, NodeRow};
 use crate::state::run::{AgendaItem, RunRow, StopReason};
 use crate::state::timer::TimerEvent;
 
@@ -191,7 +194,7 @@ impl RunTurn<'_> {
             let kind = section.kind(node);
             let node = self.run.nodes.get(row.row(node));
             let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-            let has_frames = matches!(kind, NodeKind::Composite(_)) && node.link != NONE;
+            let has_frames = matches!(kind, NodeKind::Composite(_)) && node.group().is_some();
             !kind.is_terminal() && (has_run || has_frames || node.was_ever_leased())
         };
         section.nodes().any(started)
@@ -219,10 +222,13 @@ impl RunTurn<'_> {
     /// running.
     pub fn on_finalizer_timeout(&mut self, row: u32) {
         self.run.finalizer_timers.remove(&row);
-        match self.run.nodes.get(row).status {
-            NodeStatus::Leased if self.run.task_of(row).is_some() => self.cancel_trial(row),
-            // The finalizer is a running composite, which links to its group.
-            NodeStatus::Leased => self.halt_group(self.run.nodes.get(row).link),
+        let node = self.run.nodes.get(row);
+        match node.status {
+            // A running composite is `Leased` too.
+            NodeStatus::Leased => match node.group() {
+                Some(group) => self.halt_group(group),
+                None => self.cancel_trial(row),
+            },
             status if status.has_ended() => {}
             _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::FinalizerTimeout),
         }

@@ -15,7 +15,7 @@ use dagmar_common::scope::ValueView;
 use dagmar_common::time::Span;
 
 use crate::rules::RunTurn;
-use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
+use crate::state::node::{EndReason, NodeFlags, NodeRow};
 use crate::state::run::AgendaItem;
 
 /// An ended node, as its successors see it.
@@ -23,7 +23,7 @@ struct EndedNode {
     no: NodeNo,
     state: StepState,
     /// In the state `UpstreamFailed`: the node that has failed.
-    cause: NodeNo,
+    cause: Option<NodeNo>,
     view: ValueView,
     /// Whether the node was skipped by its own condition, in which case `next` is still taken.
     is_bypassed: bool,
@@ -36,10 +36,10 @@ pub(super) enum JoinResult {
     Run,
     /// The node is skipped, because no edge into it was taken.
     NotReached,
-    /// The node is skipped because of the node whose number in the section is `cause`.
+    /// The node is skipped because of the node `cause` in the same section.
     Skip {
         reason: EndReason,
-        cause: u32,
+        cause: Option<NodeNo>,
     },
 }
 
@@ -105,7 +105,7 @@ impl RunTurn<'_> {
         EndedNode {
             no: self.run.frames.get(node.frame).node(row),
             state: node.step_state(),
-            cause: NodeNo(node.back_link),
+            cause: node.skip_cause(),
             view: node.view.clone(),
             is_bypassed: node.end_reason.is_bypassed(),
             handler_edge: self.handler_edge(row),
@@ -263,7 +263,7 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = NodeStatus::Ready;
-        node.at = *self.ready_sequence;
+        node.set_ready_sequence(*self.ready_sequence);
         self.report_status(row, old_status, NodeStatus::Ready);
         self.touch();
     }
@@ -283,14 +283,17 @@ impl EndedNode {
 }
 
 impl NodeRow {
-    /// Records how the source of one incoming edge ended. While a node waits for edges, its
-    /// `back_link` is the node to name as the cause if it is skipped, or `NONE`.
+    /// Records how the source of one incoming edge ended, and which node to blame for a skip.
     fn record_edge(&mut self, kind: EdgeKind, source: &EndedNode) {
         match (kind, source.state) {
             (EdgeKind::Next | EdgeKind::Needs, StepState::Succeeded)
             | (EdgeKind::OnFailure, StepState::Failed) => self.flags.set(NodeFlags::EDGE_TAKEN),
             (_, StepState::Failed) => self.record_upstream_failure(source.no),
-            (_, StepState::UpstreamFailed) => self.record_upstream_failure(source.cause),
+            (_, StepState::UpstreamFailed) => {
+                if let Some(failed) = source.cause {
+                    self.record_upstream_failure(failed);
+                }
+            }
             _ => {}
         }
 
@@ -302,16 +305,17 @@ impl NodeRow {
     /// Keeps the unmet need that was declared first, unless a failure is already the cause.
     fn record_unmet_need(&mut self, needed: NodeNo) {
         self.flags.set(NodeFlags::NEEDS_UNMET);
-        let is_first = self.back_link == NONE || needed.0 < self.back_link;
+        let is_first = self.skip_cause().is_none_or(|cause| needed < cause);
         if is_first && !self.flags.has(NodeFlags::UPSTREAM_FAILED) {
-            self.back_link = needed.0;
+            self.set_skip_cause(Some(needed));
         }
     }
 
     /// Keeps the failed node that was declared first, regardless of which ended first.
     fn record_upstream_failure(&mut self, failed: NodeNo) {
-        if !self.flags.has(NodeFlags::UPSTREAM_FAILED) || failed.0 < self.back_link {
-            self.back_link = failed.0;
+        let is_first = self.skip_cause().is_none_or(|cause| failed < cause);
+        if !self.flags.has(NodeFlags::UPSTREAM_FAILED) || is_first {
+            self.set_skip_cause(Some(failed));
         }
         self.flags.set(NodeFlags::UPSTREAM_FAILED);
     }
@@ -323,12 +327,12 @@ impl NodeRow {
         } else if self.flags.has(NodeFlags::UPSTREAM_FAILED) {
             JoinResult::Skip {
                 reason: EndReason::UpstreamFailed,
-                cause: self.back_link,
+                cause: self.skip_cause(),
             }
         } else if has_unmet_needs {
             JoinResult::Skip {
                 reason: EndReason::UpstreamSkipped,
-                cause: self.back_link,
+                cause: self.skip_cause(),
             }
         } else {
             JoinResult::NotReached

@@ -196,16 +196,16 @@ impl RunTurn<'_> {
 
     /// Whether the newest `lost_attempts` trials of the node are all losses of attempt `number`.
     fn has_max_lost_attempts(&self, row: u32, number: u8) -> bool {
-        let mut index = self.run.nodes.get(row).last_trial;
+        let mut next = self.run.nodes.get(row).last_trial();
         for _ in 0..self.ruleset.lost_attempts {
-            if index == NONE {
+            let Some(index) = next else {
                 return false;
-            }
+            };
             let trial = self.run.trials.get(index);
             if trial.number != number || trial.status != AttemptStatus::Lost {
                 return false;
             }
-            index = trial.previous;
+            next = trial.previous();
         }
         true
     }

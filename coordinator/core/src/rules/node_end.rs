@@ -3,12 +3,16 @@
 //! A frame is the instance of a section that contains the node; it ends with its last node. Outputs
 //! go into the node's *view*, the values that its successors inherit. If two nodes write the same
 //! name, their *rank* in the graph decides, not the order in which they happened to end.
+//!
+//! A *trial* is one execution of a task on a worker, and its *outcome* is the worker's report: a
+//! status, outputs and a log. An *attempt* is what `max_attempts` counts. It can take several
+//! trials, because one that is lost with its worker is repeated under the same attempt number.
 
 use std::sync::Arc;
 
 use dagmar_common::graph::Task;
-use dagmar_common::ids::{Fence, WorkerNo};
-use dagmar_common::lease::{ExitReason, Outcome, OutputSource, OutputValue, TrialStatus};
+use dagmar_common::ids::{Fence, NodeNo, WorkerNo};
+use dagmar_common::lease::{Outcome, OutputSource, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::scope::{Rank, ValueView};
@@ -22,37 +26,38 @@ use crate::state::run::{AgendaItem, MemoryIncrease};
 use crate::state::trial::{TrialDetails, TrialRow};
 
 impl RunTurn<'_> {
-    /// Ends the node. The consequences go on the agenda.
+    /// Ends the node. The consequences go on the agenda, the run's stack of pending work.
     pub fn end_node(&mut self, row: u32, status: NodeStatus, reason: EndReason) {
-        self.end_node_with_cause(row, status, reason, NONE);
+        self.end_node_with_cause(row, status, reason, None);
     }
 
-    /// Like [`RunTurn::end_node`]. `cause` is the number of the node in the same section because of
-    /// which this one is skipped, or `NONE`.
+    /// Like [`RunTurn::end_node`]. `cause` is the node in the same section because of which this
+    /// one is skipped.
     pub(super) fn end_node_with_cause(
         &mut self,
         row: u32,
         status: NodeStatus,
         reason: EndReason,
-        cause: u32,
+        cause: Option<NodeNo>,
     ) {
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = status;
         node.end_reason = reason;
-        node.back_link = cause;
-        node.at = self.entry.index.0;
+        node.set_skip_cause(cause);
+        node.set_ended_at(self.entry.index);
         node.flags.clear(NodeFlags::BACKOFF);
         node.flags.clear(NodeFlags::CANCELLING);
-        // Frames that end alike share one record, which cannot hold trials, nested frames (to
-        // which a composite links) or the text of a reason.
-        let needs_own_record = node.last_trial != NONE || node.link != NONE || reason.has_text();
+        // Frames that end alike share one record, which cannot hold trials, a composite's group of
+        // nested frames, or the text of a reason.
+        let needs_own_record =
+            node.last_trial().is_some() || node.group().is_some() || reason.has_text();
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);
         frame.remaining_nodes -= 1;
         let remaining = frame.remaining_nodes;
         let no = frame.node(row);
-        let section = frame.section;
+        let section_no = frame.section;
         if needs_own_record {
             frame.flags.set(FrameFlags::DISTINCT);
         }
@@ -60,7 +65,7 @@ impl RunTurn<'_> {
             frame.flags.set(FrameFlags::CANCELLED);
         }
 
-        let has_handler = self.run.graph.graph.section(section).has_on_failure(no);
+        let has_handler = self.run.graph.graph.section(section_no).has_on_failure(no);
         if status == NodeStatus::Failed && !has_handler {
             self.mark_failing(frame_no);
         }
@@ -69,7 +74,7 @@ impl RunTurn<'_> {
         self.release_wait(row);
         self.run.memory_increases.remove(&row);
         self.run.avoidances.remove(&row);
-        let section = self.run.graph.graph.section(section);
+        let section = self.run.graph.graph.section(section_no);
         if remaining == 0 {
             self.run
                 .agenda
@@ -101,48 +106,35 @@ impl RunTurn<'_> {
             self.stop_waiting(row);
         }
 
-        let number = self.run.nodes.get(row).failed_attempts + 1;
-        let view = self.charged_attempt_view(row);
+        let attempt = self.run.nodes.get(row).failed_attempts + 1;
+        let input_view = self.charged_attempt_view(row);
         let memory_increase = match memory_increase {
             Some(increase) if self.may_retry(row) => Some(increase),
             _ => None,
         };
 
-        let ending = outcome.status;
+        let trial_status = outcome.status;
         let outputs = &outcome.outputs;
-        let is_unanswered = self.is_unanswered_poll(row, ending);
-        if ending == TrialStatus::Succeeded && !outputs.is_empty() {
+        // A task with `poll` exits with an error to say "not yet". That spends no attempt.
+        let is_unanswered = self.is_unanswered_poll(row, trial_status);
+        if trial_status == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);
             self.publish_outputs(row, output_view);
-        } else if let TrialStatus::Failed(reason) = ending
+        } else if let TrialStatus::Failed(reason) = trial_status
             && !outputs.is_empty()
             && !is_unanswered
         {
             // Only the last attempt publishes its files: a further attempt must see the same inputs
             // as this one.
-            if self.is_last_attempt(row, u32::from(number), reason) && memory_increase.is_none() {
+            if self.is_last_attempt(row, u32::from(attempt), reason) && memory_increase.is_none() {
                 self.publish_files(row, outputs);
             }
         }
 
-        let (status, reason) = attempt_status(ending);
-        let trial = TrialRow {
-            previous: NONE,
-            worker,
-            number,
-            status,
-            reason,
-            started_at: outcome.started_at,
-            duration: outcome.duration,
-            granted_at: lease.granted_at,
-            recorded_at: self.entry.index.0,
-            view,
-            usage: outcome.usage.map(Box::new),
-            details: self.trial_details(outcome),
-        };
+        let trial = self.trial_row(lease, worker, attempt, input_view, outcome);
         self.add_trial(row, trial);
 
-        match ending {
+        match trial_status {
             _ if is_unanswered => self.poll_again(row),
             TrialStatus::Succeeded => self.end_node(row, NodeStatus::Succeeded, EndReason::Normal),
             TrialStatus::Cancelled => self.end_node(row, NodeStatus::Cancelled, EndReason::Normal),
@@ -150,6 +142,37 @@ impl RunTurn<'_> {
                 Some(memory_increase) => self.retry_with_more_memory(row, memory_increase, worker),
                 None => self.on_attempt_failed(row, reason, worker),
             },
+        }
+    }
+
+    /// Converts an outcome to its form in the run log, which shows each trial as an attempt.
+    fn trial_row(
+        &self,
+        lease: &LeaseRow,
+        worker: WorkerNo,
+        attempt: u8,
+        input_view: ValueView,
+        outcome: Outcome,
+    ) -> TrialRow {
+        let (status, reason) = match outcome.status {
+            TrialStatus::Succeeded => (AttemptStatus::Succeeded, None),
+            TrialStatus::Failed(reason) => (AttemptStatus::Failed, Some(reason)),
+            TrialStatus::Cancelled => (AttemptStatus::Cancelled, None),
+        };
+        TrialRow {
+            // Set by `add_trial`.
+            previous: NONE,
+            worker,
+            number: attempt,
+            status,
+            reason,
+            started_at: outcome.started_at,
+            duration: outcome.duration,
+            granted_at: lease.granted_at,
+            recorded_at: self.entry.index.0,
+            view: input_view,
+            usage: outcome.usage.map(Box::new),
+            details: self.trial_details(outcome),
         }
     }
 
@@ -190,22 +213,19 @@ impl RunTurn<'_> {
 
     /// Each poll replaces the one before, so that the state does not grow while a step waits.
     pub(super) fn replaces_last_trial(&self, row: u32) -> bool {
-        self.run.nodes.get(row).last_trial != NONE && self.run.waits.contains_key(&row)
+        self.run.nodes.get(row).last_trial().is_some() && self.run.waits.contains_key(&row)
     }
 
     /// Stops one node of a stopping run: ends it if it waits, notifies its worker if it
     /// runs.
     pub fn stop_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
-        match node.status {
-            // A `Leased` node with a link is a running composite. In a retry, its unopened items may
-            // have results to reuse, so they are still opened.
-            NodeStatus::Leased if node.link != NONE && self.run.may_reuse_results() => {}
-            NodeStatus::Leased if node.link != NONE => {
-                let group = node.link;
-                self.cancel_unopened(group);
-            }
-            NodeStatus::Leased => self.cancel_trial(row),
+        match (node.status, node.group()) {
+            // A running composite is `Leased` too. In a retry, its unopened items may have results
+            // to reuse, so they are still opened.
+            (NodeStatus::Leased, Some(_)) if self.run.may_reuse_results() => {}
+            (NodeStatus::Leased, Some(group)) => self.cancel_unopened(group),
+            (NodeStatus::Leased, None) => self.cancel_trial(row),
             // A composite whose condition is pending may also have results to reuse.
             _ if self.may_open(row) => {}
             _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::RunStopped),
@@ -236,9 +256,8 @@ impl RunTurn<'_> {
                 self.run.dequeue(queue, row);
                 self.touch();
             }
-        } else if node.flags.has(NodeFlags::BACKOFF) {
-            node.flags.clear(NodeFlags::BACKOFF);
-            let timer = std::mem::replace(&mut node.link, NONE);
+        } else if let Some(timer) = node.backoff_timer() {
+            node.end_backoff();
             self.timers.remove(timer);
         } else if node.flags.has(NodeFlags::DECIDING) {
             self.clear_decision_request(row);
@@ -306,13 +325,5 @@ pub(crate) fn output_source_of(rank: Rank) -> OutputSource {
         OutputSource::File
     } else {
         OutputSource::Variable
-    }
-}
-
-fn attempt_status(status: TrialStatus) -> (AttemptStatus, Option<ExitReason>) {
-    match status {
-        TrialStatus::Succeeded => (AttemptStatus::Succeeded, None),
-        TrialStatus::Failed(reason) => (AttemptStatus::Failed, Some(reason)),
-        TrialStatus::Cancelled => (AttemptStatus::Cancelled, None),
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! This is possible as long as nothing has run because of that end. Earlier attempts and reused
 //! results come from the imported records, as in the next generation of an ended run.
+//!
+//! A *frame* is one instance of a section, such as a map item, and a *group* tracks the frames of
+//! one composite node, such as a map.
 
 use std::collections::BTreeSet;
 
@@ -103,9 +106,11 @@ impl RunRow {
     }
 
     /// The group of the node at `row`, if it is a composite that has started.
-    fn started_group(&self, row: u32) -> Option<u32> {
-        let link = self.nodes.get(row).link;
-        (matches!(self.kind(row), NodeKind::Composite(_)) && link != NONE).then_some(link)
+    pub fn started_group(&self, row: u32) -> Option<u32> {
+        match self.kind(row) {
+            NodeKind::Composite(_) => self.nodes.get(row).group(),
+            _ => None,
+        }
     }
 
     /// Checks that a part with at most `max_steps` steps can be restarted.
@@ -245,8 +250,10 @@ impl RunRow {
             }
             let node = self.ended_nodes.get(range.block + no.0);
             counts.add(node.status, 1);
-            if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {
-                counts += self.groups.get(node.group).counts;
+            if matches!(section.kind(no), NodeKind::Composite(_))
+                && let Some(inner) = node.group()
+            {
+                counts += self.groups.get(inner).counts;
             }
         }
         counts

@@ -238,10 +238,11 @@ impl RunTurn<'_> {
             return;
         };
         wait.child = Some(child);
-        // A decision must quote the ticket in `at`. A new ticket invalidates any further answer to
-        // the request for a child.
+        // A decision must quote the ticket (number) of its request. A new ticket invalidates any
+        // further answer to the request for a child.
         *self.ready_sequence += 1;
-        self.run.nodes.get_mut(row).at = *self.ready_sequence;
+        let node = self.run.nodes.get_mut(row);
+        node.set_decision_ticket(*self.ready_sequence);
         self.report_wait(row);
     }
 
@@ -273,7 +274,7 @@ impl RunTurn<'_> {
 
         for row in self.run.waits.keys().copied().collect::<Vec<_>>() {
             let node = self.run.nodes.get(row);
-            let backoff_timer = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
+            let backoff_timer = node.backoff_timer();
             let is_wall_time = matches!(self.run.wait_at(row), Some(Wait::Time(_)));
             if let Some(wait) = self.run.waits.get_mut(&row)
                 && !is_wall_time

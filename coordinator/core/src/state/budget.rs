@@ -1,4 +1,7 @@
 //! What the runs of each namespace hold, and how that compares with its limits.
+//!
+//! A *footprint* is an estimate of memory in bytes, on which all replicas agree. *Open steps* are
+//! the steps of the map items in progress.
 
 use dagmar_common::namespace::Namespace;
 
@@ -67,7 +70,7 @@ impl RunTable {
     /// Derives the sums from the rows.
     pub fn count_usage(&self) -> PerNamespace<NamespaceUsage> {
         let mut usage = PerNamespace::<NamespaceUsage>::default();
-        for (_, run) in self.live() {
+        for (_, run) in self.unarchived() {
             usage[&run.namespace].add(run);
         }
         usage

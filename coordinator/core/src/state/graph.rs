@@ -1,4 +1,8 @@
 //! The graph of a run with what is derived from it, and its extension by generated sections.
+//!
+//! A *section* is a set of steps with their edges: the pipeline itself, or the body of a
+//! *composite* such as a map. A step can generate such a body at run time. That is compiled to a
+//! graph of its own, whose sections are then appended to the graph of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -23,13 +27,15 @@ pub(crate) struct SharedGraph {
     pub digest: Digest,
     /// What generated sections have added; 0 for a graph as it was submitted.
     pub generated_bytes: u64,
-    /// The footprint of the [`DecodedGraph`]. Only meaningful for a graph as it was submitted.
+    /// The memory charged for the [`DecodedGraph`]. Only meaningful for a graph as submitted.
     pub footprint: u64,
     pub tasks: Vec<Arc<Task>>,
     /// Declared types of parameters.
     pub parameter_kinds: Arc<ParameterKinds>,
     /// Steps in one frame of each section.
     pub step_counts: Vec<u64>,
+    /// The sum of `step_counts`.
+    total_steps: u64,
     frame_costs: Vec<FrameCosts>,
     /// Whether any section or composite has `fail_fast`.
     pub has_fail_fast: bool,
@@ -42,7 +48,7 @@ pub(crate) struct SharedGraph {
     pub calls: OnceLock<CallIndex>,
 }
 
-/// The finalizers of a section.
+/// The finalizers of a section: its steps with `when: failure()` or `when: always()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SectionFinalizers {
     /// The number of steps that are not finalizers.
@@ -116,6 +122,7 @@ impl SharedGraph {
             tasks: graph.tasks.iter().cloned().map(Arc::new).collect(),
             parameter_kinds: Arc::new(ParameterKinds::of(&graph)),
             step_counts: Vec::new(),
+            total_steps: 0,
             frame_costs: Vec::new(),
             has_fail_fast: has_fail_fast(&graph),
             list_outputs: BTreeMap::new(),
@@ -136,35 +143,37 @@ impl SharedGraph {
         self.generated_bytes > 0
     }
 
-    /// Adds the section that the composite at `node` runs for the value `source`. A map can add
-    /// thousands, so the cost must not grow with the graph. After an error, nothing has changed.
+    /// Adds `generated` as the body that the composite at `node` runs for the value with the digest
+    /// `source`. After an error, nothing has changed.
+    ///
+    /// A map can call this thousands of times, so the derived tables are extended, not rebuilt.
     pub fn extend(
         &mut self,
         node: (SectionNo, NodeNo),
         source: Digest,
-        section: DecodedGraph,
+        generated: DecodedGraph,
         ruleset: &Ruleset,
     ) -> Result<(), ExtendError> {
         let DecodedGraph {
-            graph: section,
+            graph: subgraph,
             digest,
             bytes,
             ..
-        } = section;
-        let steps = self.step_counts.iter().sum::<u64>() + section.step_count() as u64;
+        } = generated;
+        let steps = self.total_steps + subgraph.step_count() as u64;
         if steps > u64::from(ruleset.generated_steps) {
             return Err(ExtendError::TooManySteps {
                 limit: ruleset.generated_steps,
             });
         }
 
-        // Each task lists all secrets of the graph, to mask them in its output. So if the section
+        // Each task lists all secrets of the graph, to mask them in its output. So if the subgraph
         // declares a new secret, the existing tasks change too.
         let mut secrets = self.secrets.clone();
-        let has_new_secrets = secrets.add(&section.tasks);
+        let has_new_secrets = secrets.add(&subgraph.tasks);
         let first_changed = if has_new_secrets { 0 } else { self.tasks.len() };
 
-        let changed_tasks = self.tasks.len() + section.tasks.len() - first_changed;
+        let changed_tasks = self.tasks.len() + subgraph.tasks.len() - first_changed;
         let generated_bytes =
             self.generated_bytes + bytes + changed_tasks as u64 * secrets.bytes() as u64;
         if generated_bytes > u64::from(ruleset.generated_kib) << 10 {
@@ -172,12 +181,12 @@ impl SharedGraph {
                 limit_mib: ruleset.generated_kib >> 10,
             });
         }
-        let kinds = ParameterKinds::of(&section);
-        let fails_fast = has_fail_fast(&section);
+        let kinds = ParameterKinds::of(&subgraph);
+        let fails_fast = has_fail_fast(&subgraph);
 
         // Nothing has been changed up to here, and nothing can fail after `add_dynamic_section`.
         let graph = Arc::make_mut(&mut self.graph);
-        graph.add_dynamic_section(node, source, section)?;
+        graph.add_dynamic_section(node, source, subgraph)?;
         secrets.propagate(&mut graph.tasks[first_changed..]);
         self.tasks.truncate(first_changed);
         self.tasks
@@ -207,7 +216,9 @@ impl SharedGraph {
         let first = self.step_counts.len();
         let numbers = (first as u32..).map(SectionNo);
         for (number, section) in numbers.zip(&graph.sections[first..]) {
-            self.step_counts.push(section.step_count() as u64);
+            let steps = section.step_count() as u64;
+            self.step_counts.push(steps);
+            self.total_steps += steps;
             let names = returned_names(graph, number);
             if !names.is_empty() {
                 for map in enclosing_maps(graph, number) {
@@ -234,16 +245,16 @@ impl SharedGraph {
             }
             // The count starts with all steps of the section, and each finalizer subtracts itself.
             let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
-            let section = self
-                .finalizers
-                .entry(condition.section)
-                .or_insert(SectionFinalizers {
-                    regular_steps,
-                    nodes: Vec::new(),
-                });
-            section.regular_steps -= 1;
+            let finalizers =
+                self.finalizers
+                    .entry(condition.section)
+                    .or_insert(SectionFinalizers {
+                        regular_steps,
+                        nodes: Vec::new(),
+                    });
+            finalizers.regular_steps -= 1;
             if condition.ends_section {
-                section.nodes.push(condition.node);
+                finalizers.nodes.push(condition.node);
             }
         }
     }

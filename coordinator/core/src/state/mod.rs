@@ -86,7 +86,7 @@ pub struct State {
     pub(crate) deployments: PerNamespace<Deployments>,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
-    /// Runs with an agenda; the next turn belongs to the first.
+    /// The slots of the runs with an agenda (pending work); the next turn belongs to the first.
     pub(crate) run_queue: VecDeque<u32>,
     /// Runs whose queues or leases changed in this entry; empty between entries.
     pub(crate) touched: Vec<u32>,
@@ -117,7 +117,7 @@ const RUNS_DROPPED_PER_ENTRY: usize = 64;
 /// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunLocation {
-    /// Its slot in the run table.
+    /// Its slot in the run table, which it keeps after its end until it is archived.
     Live(u32),
     /// The row of its summary in the [`RecentArchives`] of its namespace.
     Archived(u64),
@@ -164,8 +164,10 @@ impl State {
         &self.audit
     }
 
-    /// Whether this is the state of a run in a directory. Such a state is recognised by leaving
-    /// pools to its worker, which a cluster never does.
+    /// Whether this state belongs to a local run in a project directory, rather than to a cluster.
+    ///
+    /// No field records that, so it is inferred from who enforces pool limits. In a cluster,
+    /// the scheduler does. Local runs have separate states, so their workers use shared locks.
     pub(crate) fn is_local(&self) -> bool {
         self.scheduler.pools.are_external
     }
@@ -364,9 +366,8 @@ impl RunTable {
         }
     }
 
-    /// All runs that have a slot, with that slot. This includes ended runs that await their archive,
-    /// for which [`RunRow::is_live`] is false.
-    pub fn live(&self) -> impl DoubleEndedIterator<Item = (u32, &RunRow)> {
+    /// The live runs and the ended ones that await their archive, each with its slot.
+    pub fn unarchived(&self) -> impl DoubleEndedIterator<Item = (u32, &RunRow)> {
         self.by_number.values().map(|slot| (*slot, self.get(*slot)))
     }
 

@@ -1,5 +1,9 @@
 //! The row of a node in an open frame: its status in 48 bytes, and the values it sees.
+//!
+//! A *frame* is one instance of a section, such as a map item. A *composite* is a node that runs
+//! frames, such as a map, and its *group* is the row that tracks them.
 
+use dagmar_common::ids::{LogIndex, NodeNo};
 use dagmar_common::record::{NodeStatus, StepState};
 use dagmar_common::scope::ValueView;
 
@@ -9,8 +13,18 @@ use super::lease::NO_FENCE;
 /// The empty link: no row.
 pub(crate) const NONE: u32 = u32::MAX;
 
+/// The number in a stored link, which takes half the space of an `Option`.
+pub(super) fn from_link(link: u32) -> Option<u32> {
+    (link != NONE).then_some(link)
+}
+
+pub(super) fn to_link(number: Option<u32>) -> u32 {
+    number.unwrap_or(NONE)
+}
+
 /// One node of an open frame. A run can have millions, so to keep the row small, `link`,
-/// `back_link` and `at` each serve several phases of the node's life.
+/// `back_link` and `at` each serve several phases of the node's life. Only snapshots use these
+/// three fields directly; other code uses the accessors for each meaning.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRow {
     /// A running composite is `Leased` too, although it has no lease.
@@ -25,23 +39,15 @@ pub(crate) struct NodeRow {
     /// Incoming edges that have ended.
     pub ended_edges: u32,
     pub frame: u32,
-    /// - While the node is ready: the row of the next node in its queue.
-    /// - During a backoff: its timer.
-    /// - For a composite that has started or ended: its group.
-    /// - Otherwise [`NONE`].
+    /// Holds [`Self::next_in_queue`], [`Self::backoff_timer`] or [`Self::group`].
     pub link: u32,
-    /// - While the node is ready: the row of the previous node in its queue.
-    /// - While it waits for edges, and once it is skipped: the cause of the skip, as the number of a
-    ///   node in its section.
-    /// - [`NONE`] if there is no such node.
+    /// Holds [`Self::previous_in_queue`] or [`Self::skip_cause`].
     pub back_link: u32,
     /// The row of its latest ended trial, or [`NONE`].
     pub last_trial: u32,
-    /// The fence of its latest lease, live or expired, or [`NO_FENCE`].
+    /// The fence (number) of its latest lease, live or expired, or [`NO_FENCE`].
     pub fence: u64,
-    /// - While the node is ready: its position in the order in which nodes became ready.
-    /// - While it waits for a decision: the ticket that the decision must quote.
-    /// - Once it has ended: the index of the log entry that ended it.
+    /// Holds [`Self::ready_sequence`], [`Self::decision_ticket`] or [`NodeSummary::ended_at`].
     pub at: u64,
     /// Values written by its ancestors and, once it has succeeded, by itself.
     pub view: ValueView,
@@ -182,6 +188,95 @@ impl NodeRow {
         }
     }
 
+    /// For a ready node: the row of the node behind it in its queue.
+    pub fn next_in_queue(&self) -> Option<u32> {
+        from_link(self.link)
+    }
+
+    pub fn set_next_in_queue(&mut self, row: Option<u32>) {
+        self.link = to_link(row);
+    }
+
+    /// For a ready node: the row of the node ahead of it in its queue.
+    pub fn previous_in_queue(&self) -> Option<u32> {
+        from_link(self.back_link)
+    }
+
+    pub fn set_previous_in_queue(&mut self, row: Option<u32>) {
+        self.back_link = to_link(row);
+    }
+
+    /// The timer that will make the node ready again, if it is in a backoff.
+    pub fn backoff_timer(&self) -> Option<u32> {
+        self.flags.has(NodeFlags::BACKOFF).then_some(self.link)
+    }
+
+    pub fn start_backoff(&mut self, timer: u32) {
+        self.flags.set(NodeFlags::BACKOFF);
+        self.link = timer;
+    }
+
+    pub fn end_backoff(&mut self) {
+        self.flags.clear(NodeFlags::BACKOFF);
+        self.link = NONE;
+    }
+
+    /// The node's group, if it is a composite that has started. It keeps the group when it ends.
+    pub fn group(&self) -> Option<u32> {
+        // Only tasks are ever queued or in a backoff, and their link is empty at all other times.
+        if self.status == NodeStatus::Ready || self.flags.has(NodeFlags::BACKOFF) {
+            return None;
+        }
+        from_link(self.link)
+    }
+
+    pub fn set_group(&mut self, group: u32) {
+        self.link = group;
+    }
+
+    /// The node in the same section because of which this one was skipped. For a node that has not
+    /// started, this is the cause that a skip would have, given the edges that have ended so far.
+    pub fn skip_cause(&self) -> Option<NodeNo> {
+        if self.status == NodeStatus::Ready {
+            return None;
+        }
+        from_link(self.back_link).map(NodeNo)
+    }
+
+    pub fn set_skip_cause(&mut self, cause: Option<NodeNo>) {
+        self.back_link = to_link(cause.map(|node| node.0));
+    }
+
+    /// For a ready or leased task: its position in the order in which nodes became ready.
+    pub fn ready_sequence(&self) -> u64 {
+        self.at
+    }
+
+    pub fn set_ready_sequence(&mut self, sequence: u64) {
+        self.at = sequence;
+    }
+
+    /// For a node that waits for a decision: the number of its request, which the answer quotes.
+    pub fn decision_ticket(&self) -> u64 {
+        self.at
+    }
+
+    pub fn set_decision_ticket(&mut self, ticket: u64) {
+        self.at = ticket;
+    }
+
+    pub fn clear_decision_ticket(&mut self) {
+        self.at = 0;
+    }
+
+    pub fn set_ended_at(&mut self, entry: LogIndex) {
+        self.at = entry.0;
+    }
+
+    pub fn last_trial(&self) -> Option<u32> {
+        from_link(self.last_trial)
+    }
+
     /// Whether the node no longer waits for its predecessors, and has not ended.
     pub fn is_in_progress(&self) -> bool {
         match self.status {
@@ -214,7 +309,7 @@ impl NodeRow {
 impl Freeze for NodeRow {}
 
 /// A node of an ended frame whose rows were freed. Frames that ended identically and have no trials
-/// share these rows.
+/// share these rows. `cause`, `last_trial` and `group` can be [`NONE`]; see their accessors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSummary {
     pub status: NodeStatus,
@@ -222,6 +317,7 @@ pub(crate) struct NodeSummary {
     pub cause: u32,
     pub last_trial: u32,
     pub group: u32,
+    /// The index of the log entry that ended the node.
     pub ended_at: u64,
 }
 
@@ -230,16 +326,30 @@ impl NodeSummary {
         NodeSummary {
             status: row.status,
             end_reason: row.end_reason,
-            cause: row.back_link,
+            cause: to_link(row.skip_cause().map(|node| node.0)),
             last_trial: row.last_trial,
-            group: row.link,
+            group: to_link(row.group()),
             ended_at: row.at,
         }
     }
 
+    /// The node in the same section because of which this one was skipped.
+    pub fn skip_cause(&self) -> Option<NodeNo> {
+        from_link(self.cause).map(NodeNo)
+    }
+
+    pub fn last_trial(&self) -> Option<u32> {
+        from_link(self.last_trial)
+    }
+
+    /// The node's group, if it is a composite that has started.
+    pub fn group(&self) -> Option<u32> {
+        from_link(self.group)
+    }
+
     /// Whether it has neither trials nor frames.
     pub fn is_trivial(&self) -> bool {
-        self.last_trial == NONE && self.group == NONE
+        self.last_trial().is_none() && self.group().is_none()
     }
 
     /// Whether both are trivial and equal, ignoring their end time.

@@ -23,7 +23,7 @@ use super::cow_table::{Column, Freeze};
 use super::frame::FrameRow;
 use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
-use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
+use super::node::{NONE, NodeFlags, NodeRow, NodeSummary, from_link, to_link};
 use super::run_quota::RunQuotaStatus;
 use super::trial::TrialRow;
 use crate::placement::ClassNo;
@@ -43,7 +43,7 @@ pub(crate) struct RunRow {
     pub id: RunId,
     pub tag: Arc<str>,
     pub graph: Arc<SharedGraph>,
-    /// One queue for each scheduling class of its tasks.
+    /// One queue for each scheduling class, which is a set of tasks with equal requirements.
     pub queues: Vec<ReadyQueue>,
     /// For each task of the graph, the index of its usual queue in `queues`.
     pub queue_of: Arc<[u32]>,
@@ -105,7 +105,7 @@ pub(crate) struct RunRow {
     pub free_frames: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
-    /// Whether the agenda waits until the run's deployed pipeline and its namespace have a slot.
+    /// Whether the agenda waits until the run's deployed pipeline and its namespace have room.
     pub awaits_admission: bool,
     pub quota_status: RunQuotaStatus,
     /// Whether the run is in the state's round-robin queue.
@@ -269,6 +269,14 @@ impl ReadyQueue {
             isolated: None,
         }
     }
+
+    pub fn first_row(&self) -> Option<u32> {
+        from_link(self.head)
+    }
+
+    pub fn last_row(&self) -> Option<u32> {
+        from_link(self.tail)
+    }
 }
 
 impl RunRow {
@@ -366,25 +374,20 @@ impl RunRow {
 
     /// The ready nodes of a class, in the order of their queue.
     pub fn ready_rows(&self, class: ClassNo) -> impl Iterator<Item = u32> {
-        let is_row = |row: &u32| *row != NONE;
-        let first = self
-            .queues
-            .iter()
-            .find(|queue| queue.class == class)
-            .map(|queue| queue.head);
-        let next = move |row: &u32| Some(self.nodes.get(*row).link).filter(is_row);
-        std::iter::successors(first.filter(is_row), next)
+        let queue = self.queues.iter().find(|queue| queue.class == class);
+        let first = queue.and_then(ReadyQueue::first_row);
+        std::iter::successors(first, move |row| self.nodes.get(*row).next_in_queue())
     }
 
     /// Appends a ready node to its queue.
     pub fn enqueue(&mut self, queue: usize, row: u32) {
-        let tail = self.queues[queue].tail;
+        let last = self.queues[queue].last_row();
         let node = self.nodes.get_mut(row);
-        node.link = NONE;
-        node.back_link = tail;
-        match tail {
-            NONE => self.queues[queue].head = row,
-            tail => self.nodes.get_mut(tail).link = row,
+        node.set_next_in_queue(None);
+        node.set_previous_in_queue(last);
+        match last {
+            None => self.queues[queue].head = row,
+            Some(last) => self.nodes.get_mut(last).set_next_in_queue(Some(row)),
         }
         let queue = &mut self.queues[queue];
         queue.tail = row;
@@ -394,18 +397,18 @@ impl RunRow {
     /// Removes a ready node from its queue, at any position.
     pub fn dequeue(&mut self, queue: usize, row: u32) {
         let node = self.nodes.get_mut(row);
-        let previous = node.back_link;
-        let next = node.link;
-        node.back_link = NONE;
-        node.link = NONE;
+        let previous = node.previous_in_queue();
+        let next = node.next_in_queue();
+        node.set_previous_in_queue(None);
+        node.set_next_in_queue(None);
         match previous {
-            NONE => self.queues[queue].head = next,
-            previous => self.nodes.get_mut(previous).link = next,
+            None => self.queues[queue].head = to_link(next),
+            Some(previous) => self.nodes.get_mut(previous).set_next_in_queue(next),
         }
 
         match next {
-            NONE => self.queues[queue].tail = previous,
-            next => self.nodes.get_mut(next).back_link = previous,
+            None => self.queues[queue].tail = to_link(previous),
+            Some(next) => self.nodes.get_mut(next).set_previous_in_queue(previous),
         }
         self.queues[queue].len -= 1;
     }

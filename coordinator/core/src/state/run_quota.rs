@@ -37,7 +37,7 @@ impl RunTable {
     /// Derives the index from the rows.
     pub fn count_quotas(&self) -> RunQuotas {
         let mut quotas = RunQuotas::new();
-        for (_, run) in self.live() {
+        for (_, run) in self.unarchived() {
             update_index(&mut quotas, &run.namespace, run.number, run.quota_status);
         }
         quotas

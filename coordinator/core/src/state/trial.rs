@@ -10,6 +10,7 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_common::usage::ResourceUsage;
 
 use super::cow_table::Freeze;
+use super::node::from_link;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TrialRow {
@@ -38,6 +39,12 @@ pub(crate) struct TrialDetails {
     pub outputs: Vec<OutputValue>,
     pub log: Option<LogRange>,
     pub last_lines: Arc<str>,
+}
+
+impl TrialRow {
+    pub fn previous(&self) -> Option<u32> {
+        from_link(self.previous)
+    }
 }
 
 impl Freeze for TrialRow {}

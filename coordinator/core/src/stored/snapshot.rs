@@ -156,7 +156,7 @@ impl State {
     /// Lists each run in the scheduling classes in which it was waiting. A queue has a `key` exactly
     /// while its class lists the run, and the key is the number of leases in that listing.
     fn rebuild_waiting_runs(&mut self) {
-        for (slot, run) in self.runs.live() {
+        for (slot, run) in self.runs.unarchived() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
                     let class = &mut self.scheduler.classes[queue.class];

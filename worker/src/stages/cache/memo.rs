@@ -1,6 +1,10 @@
 //! What a worker remembers about a run and its steps, so that the items of a map share their work.
 //!
 //! Everything here can be computed again.
+//!
+//! A *trace* records the files that one attempt has read and written. Inputs that many attempts
+//! have in common, such as libraries, are *shared inputs*. They are listed in a separate blob, so
+//! that one comparison with the disk serves all traces that refer to it.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
@@ -44,38 +48,47 @@ pub struct RunMemo {
     pub snapshot: OnceLock<Tree>,
     /// The project files that traced steps have written, or that their cache hits have restored.
     pub written: Mutex<HashSet<TracedPath>>,
-    /// The project paths on which a [`Verdict`] depends. Restoring one counts as a host change.
+    /// The shared inputs that are in the project. If a cache hit restores one of these files, each
+    /// [`Verdict`] may be outdated, so [`Memos::note_host_change`] must be called.
     pub shared_paths: Mutex<HashSet<TracedPath>>,
-    /// The files that traces of the run have stored, by hash.
+    /// The files stored with the traces of this run, by hash, so that none is stored twice.
     pub stored: Mutex<HashMap<Digest, FileContent>>,
-    /// The packed files of the whole catalog, by hash.
+    /// The files that the catalog stores in packs (blobs with several files), by hash. Building
+    /// this index reads every listing in the catalog, so it is done only on demand.
     pub packed: OnceLock<HashMap<Digest, FileContent>>,
-    /// Blobs whose retention has been restarted for this run.
+    /// A cache hit restarts the retention period of its blobs, to protect them from garbage
+    /// collection. These are the blobs for which the run has done so already.
     pub renewed: Mutex<HashSet<Digest>>,
 }
 
+/// What the attempts of one step share, across all items of the maps around it.
 #[derive(Default)]
 pub struct StepMemo {
+    /// The parts of the cache key that are known before the step runs.
     pub fixed_key: Mutex<Option<Fresh<Arc<FixedKey>>>>,
     pub selectors: Mutex<Option<Fresh<Selectors>>>,
-    /// The last value of each name, with its hash.
+    /// For each parameter name, the value that was hashed last, and its hash. A large value that
+    /// all items receive is thus hashed only once.
     pub values: Mutex<HashMap<Arc<str>, (Value, Digest)>>,
-    /// The hashes of values whose data this worker may read.
+    /// A value can refer to stored data, which this worker must be allowed to read. These are the
+    /// hashes of the values that have passed that check.
     pub allowed_values: Mutex<HashSet<Digest>>,
-    /// By the blob that lists the shared inputs.
+    /// The latest verdict on each list of shared inputs, by the digest of the list's blob.
     pub verdicts: Mutex<HashMap<Digest, Fresh<Verdict>>>,
-    /// The shared inputs of the last trace.
+    /// The shared inputs of the step's last trace, which help to choose those of its next one.
     pub shared_inputs: Mutex<Option<Arc<SharedInputs>>>,
-    /// The total size of the input files that were stored with traces.
+    /// How much the step has used of its budget for storing copies of the files that it read.
     pub input_bytes: AtomicU64,
-    /// The total size of the written files that were stored although no hit needs them.
+    /// How much the step has used of its budget for storing copies of the files that it wrote.
+    /// Published files, and those that a cache hit would restore, do not count.
     pub written_bytes: AtomicU64,
 }
 
-/// The selectors of a command, with the key of their entry.
+/// The key of a cache entry, and the selectors that were read from it. A selector lists the further
+/// parts of the cache key that an earlier attempt turned out to need, such as parameters it read.
 type Selectors = (Digest, Arc<[Selector]>);
 
-/// The inputs that many traces share, such as libraries, and whether they have changed on disk.
+/// A list of shared inputs, and whether they have changed on disk.
 #[derive(Clone)]
 pub struct Verdict {
     pub shared: Arc<SharedInputs>,

@@ -16,7 +16,7 @@ impl State {
             );
         }
 
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             run.check_budgets()
                 .map_err(|violation| format!("run {}: {violation}", run.number))?;
         }

@@ -39,7 +39,7 @@ impl State {
     /// A run that awaits admission is queued for its pipeline or for the run quota, and runs nothing.
     fn check_runs_awaiting_admission(&self, namespace: &Namespace) -> Result<(), String> {
         let pipelines = &self.deployments[namespace];
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             if !run.awaits_admission || run.namespace != *namespace {
                 continue;
             }

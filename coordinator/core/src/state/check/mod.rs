@@ -218,7 +218,7 @@ impl State {
 
         self.check_recorded_outcomes()?;
 
-        for (slot, run) in self.runs.live() {
+        for (slot, run) in self.runs.unarchived() {
             let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
             holds!(
                 run.leases == leases,
@@ -372,7 +372,7 @@ impl State {
 
     fn check_schedule(&self) -> Result<(), String> {
         let mut waiting: BTreeMap<ClassNo, BTreeSet<WaitingRun>> = BTreeMap::new();
-        for (slot, run) in self.runs.live() {
+        for (slot, run) in self.runs.unarchived() {
             holds!(!run.is_touched, "run {} is touched", run.number);
             let may_run = run.is_live() && run.may_start();
             for queue in &run.queues {

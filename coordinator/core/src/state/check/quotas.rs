@@ -67,7 +67,7 @@ impl State {
             self.runs.quotas == self.runs.count_quotas(),
             "the index of run quotas is wrong"
         );
-        for (_, run) in self.runs.live() {
+        for (_, run) in self.runs.unarchived() {
             let is_consistent = match run.quota_status {
                 RunQuotaStatus::Uncounted => true,
                 RunQuotaStatus::Queued => run.is_live() && run.awaits_admission,

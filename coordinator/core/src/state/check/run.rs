@@ -155,25 +155,31 @@ impl RunRow {
     fn check_queues(&self, ready: u32) -> Result<(), String> {
         let mut queued = 0;
         for queue in &self.queues {
-            let mut row = queue.head;
-            let mut previous = NONE;
+            let mut next = queue.first_row();
+            let mut previous = None;
             let mut sequence = 0;
             let mut length = 0;
-            while row != NONE {
+            while let Some(row) = next {
                 let node = self.nodes.get(row);
                 holds!(
                     node.status == NodeStatus::Ready,
                     "row {row} is queued and not ready"
                 );
-                holds!(node.back_link == previous, "row {row} is linked wrongly");
-                holds!(node.at > sequence, "row {row} is queued out of order");
-                sequence = node.at;
-                previous = row;
-                row = node.link;
+                holds!(
+                    node.previous_in_queue() == previous,
+                    "row {row} is linked wrongly"
+                );
+                holds!(
+                    node.ready_sequence() > sequence,
+                    "row {row} is queued out of order"
+                );
+                sequence = node.ready_sequence();
+                previous = Some(row);
+                next = node.next_in_queue();
                 length += 1;
             }
 
-            holds!(queue.tail == previous, "the tail of a queue is wrong");
+            holds!(queue.last_row() == previous, "the tail of a queue is wrong");
             holds!(
                 queue.len == length,
                 "a queue of {length} has length {}",
@@ -244,8 +250,10 @@ impl RunRow {
                     if node.status.has_ended() {
                         sum.add(node.status, u64::from(range.count));
                     }
-                    if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {
-                        sum += sums[node.group as usize];
+                    if matches!(section.kind(no), NodeKind::Composite(_))
+                        && let Some(inner) = node.group()
+                    {
+                        sum += sums[inner as usize];
                     }
                 }
             }
@@ -288,7 +296,7 @@ impl RunRow {
     /// around it, whose rows a later frame may reuse.
     fn is_group_of(&self, row: u32, group: u32) -> bool {
         let node = self.nodes.get(row);
-        node.link == group && matches!(self.kind(row), NodeKind::Composite(_))
+        node.group() == Some(group) && matches!(self.kind(row), NodeKind::Composite(_))
     }
 }
 

@@ -41,21 +41,23 @@ pub(super) struct InputAudit<'a> {
     old: &'a RecordedRun<'a>,
     /// Canonical. None on a cluster, whose coordinator cannot see the files of its workers.
     working_tree: Option<&'a Path>,
+    /// Whether the steps run in a project directory, not in workspaces made from a snapshot.
     is_in_place: bool,
+    /// `--with-changes`: the reproduction uses today's project files instead of the recorded ones.
     with_changes: bool,
     /// Whether the original has a step without a complete trace.
     has_untraced: bool,
     /// The paths that the original wrote, by the hashes that they got.
-    original_writes: HashMap<Digest, Vec<&'a Path>>,
-    /// The contents in the original's snapshots that its steps may have written.
-    possible_writes: HashSet<(PathBuf, Digest)>,
+    original_writes_by_hash: HashMap<Digest, Vec<&'a Path>>,
+    /// If the original was retried or resumed, its later snapshots can contain files that its own
+    /// steps had written. These are the paths and hashes of the files for which that is possible.
+    snapshot_leftovers: HashSet<(PathBuf, Digest)>,
     /// The last components of the private root that mirrors `/` around the fresh directory; see
     /// `OutsideFiles::install`.
     fresh_root: PathBuf,
-    /// The paths that either run wrote.
-    results: HashSet<&'a Path>,
-    /// The paths that the steps visited so far have written.
-    written: HashSet<&'a Path>,
+    written_by_either_run: HashSet<&'a Path>,
+    /// The paths that the reproduction's steps visited so far have written.
+    written_by_earlier_steps: HashSet<&'a Path>,
     snapshots: Snapshots<'a>,
     /// The shared inputs that have been loaded, by their blobs.
     shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
@@ -94,14 +96,23 @@ enum InputMatch {
 /// Why an input is reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Finding {
+    /// The step read a file that the original wrote, or may have written.
     Contaminated,
+    /// The step used the user's working tree instead of the reproduction's copy of the project.
     UsedWorkingTree,
+    /// The step did not find a file that the original's snapshot has.
     NotRestored,
+    /// The step did not find a file that exists here, but that the original did not record.
     NotRecorded,
+    /// The step did not find data outside the project that the original has read.
     Missing,
+    /// The file was edited while the original ran, so that may have read another version.
     Edited,
+    /// The input differs from what the original found.
     Changed,
+    /// A file with credentials differs from the one that the original read.
     ChangedCredentials,
+    /// The original has no hash of these credentials, or one with another salt.
     UncomparedCredentials,
 }
 
@@ -113,7 +124,7 @@ impl<'a> InputAudit<'a> {
         with_changes: bool,
     ) -> Result<Self, Error> {
         let originals = old.tasks()?;
-        let mut original_writes = HashMap::<_, Vec<_>>::new();
+        let mut original_writes_by_hash = HashMap::<_, Vec<_>>::new();
         for step in originals {
             let writes = step
                 .trace
@@ -125,11 +136,11 @@ impl<'a> InputAudit<'a> {
                 .iter()
                 .filter_map(|entry| Some((entry.content()?.hash, &*entry.path)));
             for (hash, path) in writes.chain(artifacts) {
-                original_writes.entry(hash).or_default().push(path);
+                original_writes_by_hash.entry(hash).or_default().push(path);
             }
         }
 
-        let results = originals
+        let written_by_either_run = originals
             .iter()
             .chain(new.tasks()?)
             .flat_map(RecordedTask::written)
@@ -142,11 +153,11 @@ impl<'a> InputAudit<'a> {
             is_in_place,
             with_changes,
             has_untraced: originals.iter().any(|step| step.complete_trace().is_none()),
-            original_writes,
-            possible_writes: possible_writes(blobs, &old.record.context)?,
+            original_writes_by_hash,
+            snapshot_leftovers: possible_writes(blobs, &old.record.context)?,
             fresh_root: format!("live/{}/project", new.record.run_id).into(),
-            results,
-            written: HashSet::new(),
+            written_by_either_run,
+            written_by_earlier_steps: HashSet::new(),
             snapshots: old.snapshots(),
             shared: HashMap::new(),
             checked_shared: HashSet::new(),
@@ -156,7 +167,7 @@ impl<'a> InputAudit<'a> {
     /// Lets later steps read the files of this step without a finding. For a replayed step, which
     /// gets caveats of its own, call this instead of [`Self::check`].
     pub fn record_writes(&mut self, step: &'a RecordedTask) {
-        self.written.extend(step.written());
+        self.written_by_earlier_steps.extend(step.written());
     }
 
     pub fn check(
@@ -230,43 +241,27 @@ impl<'a> InputAudit<'a> {
         findings
     }
 
+    /// The first finding that applies to an input, from the most specific to a mere difference.
     fn examine(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
         let Input { path, observed } = input;
-        // An earlier step of the reproduction wrote this file, and it is compared as that step's
-        // output.
-        if self.written.contains(path.as_path()) {
+        // Such a file is compared as the output of the step that wrote it.
+        if self.written_by_earlier_steps.contains(path.as_path()) {
             return None;
         }
         if let Observation::State(FileState::Credential(_)) = observed {
-            return match baseline.compare(input) {
-                InputMatch::Same if baseline.has_same_salt => None,
-                InputMatch::Different if baseline.has_same_salt => {
-                    Some(Finding::ChangedCredentials)
-                }
-                _ => Some(Finding::UncomparedCredentials),
-            };
+            return baseline.examine_credentials(input);
         }
-
-        let is_absent = *observed == Observation::State(FileState::Absent);
-        if is_absent
-            && is_data(&self.old.record.context, path)
-            && baseline
-                .observations(path)
-                .any(|observation| content_hash(observation).is_some())
-        {
+        if self.is_missing_data(input, baseline) {
             return Some(Finding::Missing);
         }
 
-        let is_possible_write = |hash| {
-            self.possible_writes
-                .contains(&(path.as_path().to_owned(), hash))
-        };
-        if !self.with_changes && content_hash(observed).is_some_and(is_possible_write) {
-            return Some(Finding::Contaminated);
-        }
-
-        if self.was_edited(input, baseline) {
-            return Some(Finding::Edited);
+        if self.expects_recorded_project() {
+            if self.is_snapshot_leftover(input) {
+                return Some(Finding::Contaminated);
+            }
+            if self.was_edited(input, baseline) {
+                return Some(Finding::Edited);
+            }
         }
 
         let suspicion = match self.in_working_tree(path) {
@@ -275,18 +270,44 @@ impl<'a> InputAudit<'a> {
             None => self.examine_outside(input, baseline),
         };
 
-        let is_expected = self.with_changes && path.is_in_project();
-        let is_changed = !is_expected && baseline.compare(input) == InputMatch::Different;
+        if self.with_changes && path.is_in_project() {
+            // The user expects project files to differ.
+            return suspicion;
+        }
+        let is_changed = baseline.compare(input) == InputMatch::Different;
         suspicion.or(is_changed.then_some(Finding::Changed))
+    }
+
+    fn expects_recorded_project(&self) -> bool {
+        !self.with_changes
+    }
+
+    /// Whether no step of either run is known to have written the file.
+    fn is_source(&self, path: &Path) -> bool {
+        !self.written_by_either_run.contains(path)
+    }
+
+    fn is_missing_data(&self, Input { path, observed }: &Input, baseline: &Baseline<'_>) -> bool {
+        *observed == Observation::State(FileState::Absent)
+            && is_data(&self.old.record.context, path)
+            && baseline
+                .observations(path)
+                .any(|observation| content_hash(observation).is_some())
+    }
+
+    fn is_snapshot_leftover(&self, Input { path, observed }: &Input) -> bool {
+        content_hash(observed).is_some_and(|hash| {
+            self.snapshot_leftovers
+                .contains(&(path.as_path().to_owned(), hash))
+        })
     }
 
     /// Whether the original may have read a version of a project file that this step did not get.
     fn was_edited(&self, input: &Input, baseline: &Baseline<'_>) -> bool {
         let path = input.path.as_path();
-        !self.with_changes
-            && baseline.edits.iter().any(|edit| edit.covers(path))
+        baseline.edits.iter().any(|edit| edit.covers(path))
             && baseline.snapshot.get(path).is_some()
-            && !self.results.contains(path)
+            && self.is_source(path)
             && baseline.compare(input) != InputMatch::Same
     }
 
@@ -312,38 +333,42 @@ impl<'a> InputAudit<'a> {
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
         let has_reliable_trace = baseline.trace.is_some() && !baseline.was_repeated;
-        if !self.is_in_place || self.with_changes || has_reliable_trace {
+        let should_match_snapshot = self.is_in_place && self.expects_recorded_project();
+        if has_reliable_trace || !should_match_snapshot {
             return None;
         }
 
         let path = path.as_path();
-        let recorded = baseline
-            .snapshot
-            .get(path)
-            .and_then(|entry| entry.content());
-        match (observed, recorded) {
-            (Observation::State(FileState::Absent), Some(_)) => {
-                (!self.results.contains(path)).then_some(Finding::NotRestored)
-            }
-            (Observation::State(FileState::Absent), None) => {
-                let exists = self
-                    .working_tree
-                    .is_some_and(|root| root.join(path).exists());
-                let is_input = baseline.trace.is_none() && !self.results.contains(path);
-                (exists && is_input && baseline.snapshot.below(path).is_empty())
-                    .then_some(Finding::NotRecorded)
-            }
-            // No step wrote this file, so another version is an edit that came with a retry.
-            (_, Some(file)) if !self.results.contains(path) => {
-                (content_hash(observed)? != file.hash).then_some(Finding::Changed)
-            }
-            // The file is a result, or the snapshot lacks it. Unless its content is that of the
-            // snapshot, the original may have left it behind.
-            (_, file) => {
-                let is_recorded = Some(content_hash(observed)?) == file.map(|file| file.hash);
-                (!is_recorded).then_some(Finding::Contaminated)
-            }
+        if *observed == Observation::State(FileState::Absent) {
+            return self.examine_absent_project_file(path, baseline);
         }
+
+        let hash = content_hash(observed)?;
+        match baseline.snapshot_hash(path) {
+            Some(recorded) if recorded == hash => None,
+            // No step wrote this file, so another version is an edit that came with a retry.
+            Some(_) if self.is_source(path) => Some(Finding::Changed),
+            // A step writes this file, or the snapshot lacks it: the original may have left it.
+            _ => Some(Finding::Contaminated),
+        }
+    }
+
+    fn examine_absent_project_file(&self, path: &Path, baseline: &Baseline<'_>) -> Option<Finding> {
+        // A reproduction is meant to start without the files that steps write.
+        if self.written_by_either_run.contains(path) {
+            return None;
+        }
+        if baseline.snapshot_hash(path).is_some() {
+            return Some(Finding::NotRestored);
+        }
+
+        // Without a trace, the only sign that the original found the file is that it exists now.
+        let may_have_been_read = baseline.trace.is_none()
+            && self
+                .working_tree
+                .is_some_and(|root| root.join(path).exists());
+        let is_unrecorded = may_have_been_read && baseline.snapshot.below(path).is_empty();
+        is_unrecorded.then_some(Finding::NotRecorded)
     }
 
     /// A step reaches the working tree through an absolute path or an editable package. That is
@@ -356,27 +381,27 @@ impl<'a> InputAudit<'a> {
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
         let hash = content_hash(observed)?;
-        if self.results.contains(relative) {
+        if self.written_by_either_run.contains(relative) {
             return Some(Finding::UsedWorkingTree);
         }
-        let in_snapshot = baseline
-            .snapshot
-            .get(relative)
-            .and_then(|entry| entry.content());
+        let snapshot_hash = baseline.snapshot_hash(relative);
         let has_hash = |path: &Path| {
             baseline
                 .observations(&TracedPath::new(path))
                 .any(|observation| content_hash(observation) == Some(hash))
         };
 
-        let is_harmless = in_snapshot.is_some_and(|file| file.hash == hash)
+        let is_harmless = snapshot_hash == Some(hash)
             || has_hash(relative)
             || has_hash(&root.join(relative))
             || is_in_virtual_environment(&root.join(relative));
 
         // With `--with-changes`, the user wants the working tree's version of the project files.
-        let is_intended = self.with_changes && in_snapshot.is_some();
-        (!is_harmless && !is_intended).then_some(Finding::UsedWorkingTree)
+        let is_intended = self.with_changes && snapshot_hash.is_some();
+        if is_harmless || is_intended {
+            return None;
+        }
+        Some(Finding::UsedWorkingTree)
     }
 
     fn examine_outside(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
@@ -384,7 +409,11 @@ impl<'a> InputAudit<'a> {
         let hash = content_hash(&input.observed)?;
         // The original's writes in its project have relative paths. That project may be anywhere,
         // so they match any path that ends with them.
-        let mut writes = self.original_writes.get(&hash).into_iter().flatten();
+        let mut writes = self
+            .original_writes_by_hash
+            .get(&hash)
+            .into_iter()
+            .flatten();
         let was_input = baseline.compare(input) == InputMatch::Same;
         if writes.any(|written| path == *written || (!was_input && path.ends_with(written))) {
             return Some(Finding::Contaminated);
@@ -466,6 +495,18 @@ impl<'a> InputAudit<'a> {
 }
 
 impl Baseline<'_> {
+    fn snapshot_hash(&self, path: &Path) -> Option<Digest> {
+        Some(self.snapshot.get(path)?.content()?.hash)
+    }
+
+    fn examine_credentials(&self, input: &Input) -> Option<Finding> {
+        match self.compare(input) {
+            InputMatch::Same if self.has_same_salt => None,
+            InputMatch::Different if self.has_same_salt => Some(Finding::ChangedCredentials),
+            _ => Some(Finding::UncomparedCredentials),
+        }
+    }
+
     fn observations<'s>(
         &'s self,
         path: &TracedPath,
