@@ -90,6 +90,13 @@ install_s3_server() {
   export DAGMAR_S3=$scratch/s3/gofakes3
 }
 
+install_minio() {
+  if has minio; then return; fi
+  has micromamba || fail 'install minio, or micromamba to fetch it'
+  micromamba create --yes --quiet --prefix "$scratch/minio" --channel conda-forge minio-server
+  PATH=$PATH:$scratch/minio/bin
+}
+
 install_uv() {
   if has uv; then return; fi
   python3 -m venv "$scratch/uv"

@@ -18,6 +18,7 @@ jobs:
           - {run: system, minutes: 120}
           - {run: web, minutes: 60}
           - {run: ecosystem, minutes: 60}
+          - {run: matrix, minutes: 60}
           - {run: simulation, minutes: 120}
           - {run: models, minutes: 60}
           - {run: cache, minutes: 60}

@@ -54,28 +54,38 @@ class User:
             for path in [directory, *directory.rglob("*")]:
                 os.lchown(path, self._account.pw_uid, self._account.pw_gid)
 
-    def run(self, argv: list[str], directory: Path, variables: dict[str, str]) -> str:
-        """Runs a command, and returns its standard output."""
-        identity = {}
+    def process_options(self, directory: Path, variables: dict[str, str]) -> dict[str, Any]:
+        """The arguments with which `subprocess` starts a process of this user."""
+        options = {
+            "cwd": directory,
+            "env": variables | self._variables,
+            # Not the usual one, so that the probe notices if Dagmar sets that.
+            "umask": 0o002,
+            "stdin": subprocess.DEVNULL,
+        }
         if self._account:
-            identity["user"] = self._account.pw_uid
-            identity["group"] = self._account.pw_gid
-            identity["extra_groups"] = []
+            options["user"] = self._account.pw_uid
+            options["group"] = self._account.pw_gid
+            options["extra_groups"] = []
+        return options
 
+    def attempt(
+        self, argv: list[str], directory: Path, variables: dict[str, str]
+    ) -> subprocess.CompletedProcess[str]:
+        """Runs a command that may fail."""
         # Only the user who created a pipe can open it as /dev/stdout.
         shell = ["bash", "-o", "pipefail", "-c", '"$@" | cat', "bash"]
-        result = subprocess.run(
+        return subprocess.run(
             [*shell, "timeout", "--kill-after=20", str(TIMEOUT_SECONDS), *argv],
-            cwd=directory,
-            env=variables | self._variables,
-            # Not the usual one, so that the probe notices if Dagmar sets that.
-            umask=0o002,
-            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
-            **identity,
+            **self.process_options(directory, variables),
         )
+
+    def run(self, argv: list[str], directory: Path, variables: dict[str, str]) -> str:
+        """Runs a command, and returns its standard output."""
+        result = self.attempt(argv, directory, variables)
         if result.returncode != 0:
             summary = f"`{shlex.join(argv)}` exited with {result.returncode}"
             pytest.fail(f"{summary}\n{result.stdout}{result.stderr}", pytrace=False)

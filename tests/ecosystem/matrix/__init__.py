@@ -1,0 +1,1 @@
+"""Runs pipelines in every place and with every service. See ../README.md."""
