@@ -30,15 +30,19 @@ pub(crate) struct HttpError {
     pub body: Json,
 }
 
+/// The settings of every client of a destination.
+pub(crate) fn client_builder() -> reqwest::ClientBuilder {
+    reqwest::Client::builder()
+        .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
+        .http1_only()
+        // A redirect would lead to a URL that was not checked against the allow-list.
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+}
+
 impl BlockingHttpClient {
     pub fn new() -> Result<Self, HttpError> {
-        let client = reqwest::Client::builder()
-            .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
-            .http1_only()
-            // A redirect would lead to a URL that was not checked against the allow-list.
-            .redirect(Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT);
+        let client = client_builder().timeout(REQUEST_TIMEOUT);
         let client = HttpClient::new(client.build()?);
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(BlockingHttpClient { runtime, client })

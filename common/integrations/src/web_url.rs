@@ -39,6 +39,11 @@ impl WebUrl {
         self.0.as_str()
     }
 
+    /// Scheme, host, port and path.
+    pub fn without_credentials(&self) -> String {
+        format!("{}{}", self.origin(), self.0.path())
+    }
+
     /// Scheme, host and port.
     pub fn origin(&self) -> String {
         self.0.origin().ascii_serialization()

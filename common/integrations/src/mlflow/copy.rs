@@ -1,0 +1,227 @@
+//! Copies what steps have logged themselves into the MLflow run that supersedes theirs.
+//!
+//! Only what the target lacks is written, so a copy can be interrupted and repeated. Among values
+//! with the same name, that of the newest run wins.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::tracker_variables::AttemptId;
+use serde_json::json;
+
+use super::artifacts::ArtifactRoot;
+use super::claims::{self, CLAIM_PREFIX, Claims, Fingerprint, Verdict};
+use super::client::{Client, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts, text};
+
+const PARENT_TAG: &str = "mlflow.parentRunId";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The steps are yet to run. Unclaimed entries that they could not overwrite must wait.
+    Start,
+    End,
+}
+
+pub(super) struct KeptData<'a> {
+    pub client: &'a Client,
+    pub claims: &'a Claims,
+    /// Newest first.
+    pub sources: &'a [&'a MlflowRun],
+    pub target: &'a MlflowRun,
+    /// The metrics that Dagmar logs itself. Dagmar 0.1 did so without claims.
+    pub recorded_keys: BTreeSet<&'a str>,
+    pub phase: Phase,
+}
+
+struct JudgedPoint {
+    point: Point,
+    verdict: Verdict,
+    is_in_target: bool,
+    /// The index of the oldest run that has it, counted from the target.
+    age: usize,
+}
+
+impl KeptData<'_> {
+    pub fn copy(&self) -> Result<(), MlflowError> {
+        if self.sources.is_empty() {
+            return Ok(());
+        }
+        self.copy_parameters()?;
+        self.copy_tags()?;
+        self.copy_metrics()?;
+        self.copy_datasets()?;
+        // The start may still be refused, and its run deleted.
+        if self.phase == Phase::End {
+            self.move_children()?;
+        }
+        self.copy_models()?;
+        self.copy_artifacts()
+    }
+
+    /// Whether to copy an entry that cannot be changed afterwards.
+    pub fn keeps(&self, entry: Fingerprint) -> bool {
+        match self.claims.judge(entry) {
+            Verdict::Valid(_) => true,
+            Verdict::Discarded => false,
+            Verdict::Unclaimed => self.phase == Phase::End,
+        }
+    }
+
+    fn copy_parameters(&self) -> Result<(), MlflowError> {
+        let mut missing = Texts::new();
+        for source in self.sources.iter().rev() {
+            let delivered = claims::delivered_to(source);
+            for (key, value) in &source.parameters {
+                let entry = Fingerprint::parameter(key, value);
+                if self.keeps(entry) && !delivered.contains(&entry) {
+                    missing.insert(key.clone(), value.clone());
+                }
+            }
+        }
+        missing.retain(|key, _| !self.target.parameters.contains_key(key));
+        self.client.log_parameters(&self.target.id, &missing)
+    }
+
+    fn copy_tags(&self) -> Result<(), MlflowError> {
+        let mut missing = Texts::new();
+        for (key, value) in self.sources.iter().rev().flat_map(|source| &source.tags) {
+            let is_ours = key.starts_with("dagmar.") || key.starts_with(CLAIM_PREFIX);
+            let verdict = self.claims.judge(Fingerprint::of(&["tag", key, value]));
+            if !is_ours && verdict != Verdict::Discarded {
+                missing.insert(key.clone(), value.clone());
+            }
+        }
+        missing.retain(|key, _| !self.target.tags.contains_key(key));
+        self.client.set_tags(&self.target.id, &missing)
+    }
+
+    fn copy_metrics(&self) -> Result<(), MlflowError> {
+        let mut runs = vec![self.target];
+        runs.extend(self.sources);
+        let delivered = Vec::from_iter(runs.iter().map(|run| claims::delivered_to(run)));
+
+        // A large map has a metric for each item, so those that only deliveries wrote are not read.
+        let mut keys = BTreeSet::new();
+        for (source, delivered) in runs.iter().zip(&delivered).skip(1) {
+            let is_from_steps = |key: &&String| !delivered.contains(&Fingerprint::series(key));
+            keys.extend(source.metrics.keys().filter(is_from_steps));
+        }
+
+        for key in keys {
+            let points = self.judge_points(key, &runs, &delivered)?;
+            for batch in self.missing_points(key, &points).chunks(POINTS_PER_BATCH) {
+                let batch = Vec::from_iter(batch.iter().map(|point| point.to_json(key)));
+                self.client.log_points(&self.target.id, &batch)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The distinct points that steps have logged under a key, by time.
+    fn judge_points(
+        &self,
+        key: &str,
+        runs: &[&MlflowRun],
+        delivered: &[BTreeSet<Fingerprint>],
+    ) -> Result<Vec<JudgedPoint>, MlflowError> {
+        let mut points = BTreeMap::new();
+        for (age, (run, delivered)) in runs.iter().zip(delivered).enumerate() {
+            if delivered.contains(&Fingerprint::series(key)) {
+                continue;
+            }
+            for point in self.client.history(run, key)? {
+                let entry = Fingerprint::point(key, point);
+                let verdict = match self.claims.judge(entry) {
+                    Verdict::Unclaimed if delivered.contains(&entry) => continue,
+                    Verdict::Unclaimed => self.claims.judge_in_series(key, point),
+                    claimed => claimed,
+                };
+                let judged = JudgedPoint {
+                    point,
+                    verdict,
+                    is_in_target: age == 0,
+                    age,
+                };
+                points.entry(entry).or_insert(judged).age = age;
+            }
+        }
+
+        let mut points = Vec::from_iter(points.into_values());
+        points.sort_by_key(|judged| (judged.point.timestamp, judged.point.step));
+        Ok(points)
+    }
+
+    fn missing_points(&self, key: &str, points: &[JudgedPoint]) -> Vec<Point> {
+        let mut first_steps = BTreeMap::<AttemptId, i64>::new();
+        let mut newest_ages = BTreeMap::<i64, usize>::new();
+        for judged in points {
+            let step = judged.point.step;
+            if let Verdict::Valid(author) = judged.verdict {
+                let first = first_steps.entry(author).or_insert(step);
+                *first = step.min(*first);
+            }
+            let newest = newest_ages.entry(step).or_insert(judged.age);
+            *newest = judged.age.min(*newest);
+        }
+
+        let is_wanted = |judged: &JudgedPoint| match judged.verdict {
+            // An attempt that has restored a checkpoint logs again what came after it.
+            Verdict::Valid(author) => first_steps
+                .range(author..)
+                .skip(1)
+                .take_while(|(later, _)| later.step == author.step)
+                .all(|(_, first)| judged.point.step < *first),
+            Verdict::Discarded => false,
+            // If attempts of both kinds were running, it stays unless it was logged again.
+            Verdict::Unclaimed => {
+                let has_newer = newest_ages[&judged.point.step] < judged.age
+                    || self.recorded_keys.contains(key);
+                let is_replaced = has_newer && self.claims.is_during_discarded(judged.point);
+                self.phase == Phase::End && !is_replaced
+            }
+        };
+        points
+            .iter()
+            .filter(|judged| !judged.is_in_target && is_wanted(judged))
+            .map(|judged| judged.point)
+            .collect()
+    }
+
+    /// The server ignores a dataset that a run has already.
+    fn copy_datasets(&self) -> Result<(), MlflowError> {
+        for input in self.sources.iter().flat_map(|source| &source.datasets) {
+            let name = text(&input["dataset"]["name"]);
+            let digest = text(&input["dataset"]["digest"]);
+            if self.keeps(Fingerprint::of(&["dataset", &name, &digest])) {
+                let request = json!({ "run_id": self.target.id, "datasets": [input] });
+                self.client.post("runs/log-inputs", &request)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Nested runs change their parent, since a copy would count twice in the experiment.
+    fn move_children(&self) -> Result<(), MlflowError> {
+        let client = self.client;
+        for source in self.sources {
+            for child in client.runs_with_tag(&source.experiment, PARENT_TAG, &source.id)? {
+                if self.keeps(Fingerprint::of(&["child", &child.id])) {
+                    client.set_tag(&child.id, PARENT_TAG, &self.target.id)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn copy_artifacts(&self) -> Result<(), MlflowError> {
+        let target = ArtifactRoot::of_run(self.target);
+        for source in self.sources {
+            let is_wanted = |path: &str, size: u64| {
+                let entry = Fingerprint::of(&["file", path, &size.to_string()]);
+                self.claims.judge(entry) != Verdict::Discarded
+            };
+            let may_overrun = self.phase == Phase::End;
+            ArtifactRoot::of_run(source).copy_to(self.client, &target, may_overrun, is_wanted)?;
+        }
+        Ok(())
+    }
+}

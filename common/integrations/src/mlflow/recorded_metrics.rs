@@ -1,0 +1,327 @@
+//! Sends the metrics that Dagmar has recorded. Numbers become MLflow metrics, and all other values
+//! MLflow parameters.
+//!
+//! MLflow has one series for each key. The key is therefore `STEP/NAME` for an item or an iteration,
+//! and for a name that several steps record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::record::NodeRecord;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::step_metrics::{self, MetricSource, MetricValue};
+use dagmar_common::value::Value;
+use serde_json::Value as Json;
+
+use super::claims::{self, Fingerprint};
+use super::client::{Client, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts};
+use super::{milliseconds, names};
+use crate::sinks::EndedRun;
+
+/// The server silently cuts a longer parameter.
+const PARAMETER_LENGTH_MAX: usize = 6_000;
+
+pub(super) struct RecordedMetrics<'a> {
+    run: &'a EndedRun<'a>,
+    /// By step, and by the name in that step.
+    keys: BTreeMap<Arc<str>, BTreeMap<String, MetricKey>>,
+}
+
+#[derive(Default)]
+struct MetricKey {
+    /// The name, with its step if necessary.
+    wanted: String,
+    /// Valid in MLflow, and unique in the run.
+    actual: String,
+}
+
+/// The values of one metric of one step.
+#[derive(Default)]
+struct Series {
+    points: Vec<Point>,
+    /// By position.
+    texts: BTreeMap<i64, String>,
+    /// How many values the step has recorded. Without its log, only the last one is here.
+    count: u64,
+}
+
+impl<'a> RecordedMetrics<'a> {
+    pub fn of(run: &'a EndedRun<'a>) -> Result<Self, Error> {
+        let mut keys = BTreeMap::new();
+        run.for_each_node(|node| {
+            let mut of_step = BTreeMap::<String, MetricKey>::new();
+            for_each_value(run, node, |value| {
+                step_metrics::entry(&mut of_step, value.name);
+            })?;
+            if !of_step.is_empty() {
+                keys.insert(node.path.clone(), of_step);
+            }
+            Ok(())
+        })?;
+
+        let mut metrics = RecordedMetrics { run, keys };
+        metrics.qualify_names();
+        metrics.assign_keys();
+        Ok(metrics)
+    }
+
+    fn qualify_names(&mut self) {
+        let is_item = |path: &str| wildcard_path(path) != path;
+        let mut steps_by_name = BTreeMap::<String, u32>::new();
+        for (_, of_step) in self.keys.iter().filter(|(path, _)| !is_item(path)) {
+            for name in of_step.keys() {
+                *step_metrics::entry(&mut steps_by_name, name) += 1;
+            }
+        }
+
+        for (path, of_step) in &mut self.keys {
+            for (name, key) in of_step {
+                key.wanted = if is_item(path) || steps_by_name[name] > 1 {
+                    format!("{path}/{name}")
+                } else {
+                    name.clone()
+                };
+            }
+        }
+    }
+
+    fn assign_keys(&mut self) {
+        let mut all = Vec::from_iter(self.keys.values_mut().flatten());
+        // Names that need no change choose first.
+        all.sort_by_cached_key(|(name, key)| {
+            (!names::is_valid_key(&key.wanted), **name != key.wanted)
+        });
+        let mut taken = BTreeSet::<String>::new();
+        for (_, key) in all {
+            key.actual = names::key(&key.wanted, |candidate| !taken.contains(candidate));
+            taken.insert(key.actual.clone());
+        }
+    }
+
+    pub fn keys(&self) -> BTreeSet<&str> {
+        let all = self.keys.values().flat_map(BTreeMap::values);
+        all.map(|key| key.actual.as_str()).collect()
+    }
+
+    /// Logs what the MLflow run `id` lacks.
+    pub fn log(
+        &self,
+        client: &Client,
+        id: &str,
+        earlier: &[&MlflowRun],
+    ) -> Result<(), MlflowError> {
+        let target = client.run(id)?;
+        let mut writer = Writer {
+            client,
+            claimed: claims::delivered_to(&target),
+            target,
+            earlier,
+            batch: Batch::default(),
+        };
+        self.run.for_each_node(|node| {
+            self.log_step(node, &mut writer)
+                .map_err(|error| Error::new(error.code(), error.to_string()))
+        })?;
+        writer.flush()
+    }
+
+    fn log_step(&self, node: &NodeRecord, writer: &mut Writer<'_>) -> Result<(), MlflowError> {
+        let Some(keys) = self.keys.get(&node.path) else {
+            return Ok(());
+        };
+        let mut by_name = BTreeMap::<String, Series>::new();
+        for_each_value(self.run, node, |value| {
+            step_metrics::entry(&mut by_name, value.name).add(&value);
+        })?;
+
+        for (name, key) in keys {
+            writer.add_series(key, by_name.remove(name).unwrap_or_default())?;
+        }
+        Ok(())
+    }
+}
+
+/// Visits the values of the latest attempt of a step.
+fn for_each_value(
+    run: &EndedRun<'_>,
+    node: &NodeRecord,
+    mut visit: impl FnMut(MetricValue<'_>),
+) -> Result<(), Error> {
+    match MetricSource::all_of(node).pop() {
+        Some(source) if claims::is_current(node, run.record) => {
+            run.for_each_metric(&source, |value| {
+                visit(value);
+                Ok(())
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Series {
+    fn add(&mut self, value: &MetricValue<'_>) {
+        self.count = value.index + 1;
+        let step = value.position();
+        let Some(number) = step_metrics::number(value.json) else {
+            let text = Value::from_raw_json(value.json).unquoted();
+            self.texts.insert(step, text);
+            return;
+        };
+
+        // Of two points with the same step and millisecond, MLflow takes the greater as the latest.
+        let mut timestamp = milliseconds(value.time);
+        if let Some(last) = self.points.last()
+            && last.step == step
+        {
+            timestamp = timestamp.max(last.timestamp + 1);
+        }
+        self.points.push(Point {
+            value: number,
+            step,
+            timestamp,
+        });
+    }
+}
+
+/// Writes entries in batches, each after its claim.
+struct Writer<'a> {
+    client: &'a Client,
+    target: MlflowRun,
+    earlier: &'a [&'a MlflowRun],
+    claimed: BTreeSet<Fingerprint>,
+    batch: Batch,
+}
+
+#[derive(Default)]
+struct Batch {
+    claims: Vec<Fingerprint>,
+    tags: Texts,
+    points: Vec<Json>,
+    parameters: Texts,
+}
+
+impl Writer<'_> {
+    fn add_series(&mut self, key: &MetricKey, mut series: Series) -> Result<(), MlflowError> {
+        self.record_name(&key.actual, &key.wanted);
+        if let [last] = series.points[..]
+            && series.texts.is_empty()
+            && series.count > 1
+            && let Some(whole) = self.delivered_series(&key.actual, last, series.count)?
+        {
+            series.points = whole;
+        }
+        self.add_points(&key.actual, &series.points)?;
+
+        for (position, text) in &series.texts {
+            let name = format!("{}_{position}", key.actual);
+            let characters = Vec::from_iter(text.chars());
+            let mut parts = characters
+                .chunks(PARAMETER_LENGTH_MAX)
+                .map(String::from_iter);
+            self.add_parameter(&name, parts.next().unwrap_or_default())?;
+            for (index, part) in parts.enumerate() {
+                self.add_parameter(&format!("{name}.part{}", index + 2), part)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The points of a step whose log is not here, as after `send`, from an earlier delivery.
+    fn delivered_series(
+        &self,
+        key: &str,
+        last: Point,
+        count: u64,
+    ) -> Result<Option<Vec<Point>>, MlflowError> {
+        for run in [&self.target]
+            .into_iter()
+            .chain(self.earlier.iter().copied())
+        {
+            let points = self.client.history(run, key)?;
+            let has_last = points
+                .iter()
+                .any(|point| point.stored_bits() == last.stored_bits());
+            if has_last && points.len() as u64 == count {
+                return Ok(Some(points));
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_points(&mut self, key: &str, points: &[Point]) -> Result<(), MlflowError> {
+        let fingerprint = |point: &Point| Fingerprint::point(key, *point);
+        let latest = self.target.metrics.get(key).map(fingerprint);
+        // This spares a repeated delivery a request for each item of a map.
+        if points
+            .iter()
+            .all(|point| Some(fingerprint(point)) == latest)
+        {
+            return Ok(());
+        }
+
+        let history = self.client.history(&self.target, key)?;
+        let existing = BTreeSet::from_iter(history.iter().map(fingerprint));
+        // A step may have logged to the same key itself, and then each point needs its own claim.
+        let is_exclusive = existing.is_empty() || self.claimed.contains(&Fingerprint::series(key));
+        if is_exclusive {
+            self.claim(Fingerprint::series(key));
+        }
+        for point in points {
+            if existing.contains(&fingerprint(point)) {
+                continue;
+            }
+            if !is_exclusive {
+                self.claim(fingerprint(point));
+            }
+            self.batch.points.push(point.to_json(key));
+            self.flush_if_full()?;
+        }
+        Ok(())
+    }
+
+    fn add_parameter(&mut self, name: &str, value: String) -> Result<(), MlflowError> {
+        // A step may have logged a parameter with this name itself.
+        let existing = &self.target.parameters;
+        let key = names::key(name, |key| {
+            existing.get(key).is_none_or(|old| *old == value)
+        });
+        if existing.contains_key(&key) {
+            return Ok(());
+        }
+        self.record_name(&key, name);
+        self.claim(Fingerprint::parameter(&key, &value));
+        self.batch.parameters.insert(key, value);
+        self.flush_if_full()
+    }
+
+    fn record_name(&mut self, key: &str, name: &str) {
+        let tag = names::name_tag(key);
+        if key != name && !self.target.tags.contains_key(&tag) {
+            self.batch.tags.insert(tag, name.to_owned());
+        }
+    }
+
+    fn claim(&mut self, entry: Fingerprint) {
+        if self.claimed.insert(entry) {
+            self.batch.claims.push(entry);
+        }
+    }
+
+    fn flush_if_full(&mut self) -> Result<(), MlflowError> {
+        if self.batch.points.len() + self.batch.parameters.len() >= POINTS_PER_BATCH {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), MlflowError> {
+        let mut batch = mem::take(&mut self.batch);
+        let id = &self.target.id;
+        batch.tags.extend(claims::delivery_tags(&batch.claims));
+        self.client.set_tags(id, &batch.tags)?;
+        self.client.log_points(id, &batch.points)?;
+        self.client.log_parameters(id, &batch.parameters)
+    }
+}
