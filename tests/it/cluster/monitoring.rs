@@ -25,7 +25,10 @@ fn healthy(daemon: &str, check: &str) -> String {
 /// The names of metrics in a text.
 fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|character: char| !character.is_alphanumeric() && character != '_');
-    words.filter(|word| word.starts_with("dagmar_") || word.starts_with("process_"))
+    words
+        .filter(|word| word.starts_with("dagmar_") || word.starts_with("process_"))
+        // This is a label.
+        .filter(|word| *word != "dagmar_namespace")
 }
 
 fn quoted_after<'a>(text: &'a str, label: &'a str) -> impl Iterator<Item = &'a str> {

@@ -4,8 +4,8 @@
 //! A trace does not say whether a step named a file by an absolute or a relative path. So an
 //! outside file has two places: its recorded path, and the same position beside the working tree.
 //!
-//! For example, if a run in `/home/a/project` read `/home/a/data.csv`, its reproduction from
-//! `/home/b/project` may open either that path or `/home/b/data.csv`.
+//! For example, if a run in `/srv/a/project` read `/srv/a/data.csv`, its reproduction from
+//! `/srv/b/project` may open either that path or `/srv/b/data.csv`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
@@ -258,7 +258,7 @@ impl<'a> OutsideFiles<'a> {
 
     /// Makes paths such as `../data.csv` work from the fresh directory, if the run has one.
     ///
-    /// The fresh directory lies below a private root that mirrors `/`, as `ROOT/home/b/project`.
+    /// The fresh directory lies below a private root that mirrors `/`, as `ROOT/srv/b/project`.
     /// Stored inputs that have changed or are gone are restored below that root, and the other
     /// files are linked into it. Returns a warning about inputs that an absolute path would miss.
     pub fn install(
@@ -421,7 +421,7 @@ pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
 }
 
 /// The relative path from the project of a run to an absolute path, as the number of leading `..`
-/// and the rest. From `/home/a/project` to `/home/a/data.csv`, it is `(1, "data.csv")`.
+/// and the rest. From `/srv/a/project` to `/srv/a/data.csv`, it is `(1, "data.csv")`.
 fn relative_path<'p>(context: &RunContext, path: &'p Path) -> Option<(usize, &'p Path)> {
     Path::new(&context.project_directory)
         .ancestors()
