@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::support::cluster::cluster_with_config;
 use crate::support::project::{TestProject, wait_until};
-use crate::support::sql::{QUERIES, STEPS};
+use crate::support::sql::{QUERIES, STEPS, check_shared_database};
 use crate::tools::require;
 use crate::tools::servers::Server;
 
@@ -118,4 +118,13 @@ fn postgres_gets_local_and_cluster_runs() {
     wait_until("the database has both runs", || {
         (postgres.query(count_steps) == "r|5\nthere|5").then_some(())
     });
+}
+
+#[test]
+fn projects_share_a_postgres_database() {
+    let postgres = Postgres::start();
+    wait_until("the server answers", || {
+        (postgres.query("SELECT 1") == "1").then_some(())
+    });
+    check_shared_database(&postgres.url, &|sql| postgres.query(sql));
 }

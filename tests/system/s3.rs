@@ -271,3 +271,32 @@ fn a_configuration_copies_runs_into_buckets() {
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "next"]).code, Some(0));
 }
+
+#[test]
+fn a_bucket_has_the_latest_generation_under_its_own_names() {
+    let bucket = Bucket::start();
+    let project = TestProject::with(
+        "
+steps:
+  make:
+    command: rm -rf out; mkdir -p out/d; touch out/d/$(cat name); ln -s d out/l; ln -s . out/cycle
+    catalog: {put: [out]}
+",
+    );
+    project.write("c.yaml", "catalog: {type: s3, bucket: files, prefix: blå}");
+    let run = |name: &str, arguments: &[&str]| {
+        project.write("name", name);
+        let mut command = project.command(arguments);
+        command.envs(bucket.variables());
+        let output = RunningCommand::start(command).wait();
+        assert_eq!(output.code, Some(0), "{output:?}");
+    };
+    run("old", &["run", "--run-id", "r", "-c", "c.yaml"]);
+    bucket.put("bl%C3%A5/r/out/mine", "text");
+    run("Tromsø#1%", &["retry", "r", "--step", "make"]);
+
+    let listing = bucket.list("bl%C3%A5/r/out/");
+    let keys = listing.split("<Key>blå/r/out/").skip(1);
+    let names: Vec<_> = keys.filter_map(|rest| rest.split('<').next()).collect();
+    assert_eq!(names, ["d/Tromsø#1%", "l/Tromsø#1%", "mine"]);
+}

@@ -9,16 +9,20 @@
 
 use std::env;
 use std::fmt::{self, Display};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::context::{RunContext, ServiceAddress};
+use dagmar_common::context::{RunContext, ServiceAddress, StoreConfig};
+use dagmar_common::delivery::DeliveryKind;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::namespace::{Granted, Namespace};
 use dagmar_common::plugin::{InvalidPlugin, Plugin};
+use dagmar_storage::mirror::MirrorKind;
 
+use crate::mlflow::Tracker;
 use crate::sinks::RunSink;
-use crate::sinks::mlflow_tracker::Tracker;
+use crate::sinks::file_copies::{CopyLocation, FileCopies};
 use crate::sinks::notifier::{MessageFormat, Notifier};
 use crate::sinks::opentelemetry::TraceCollector;
 use crate::sinks::store_plugins::{CatalogPlugin, RunLogPlugin};
@@ -30,6 +34,9 @@ use crate::{InvalidUrl, WebUrl};
 pub struct Destinations {
     #[arg(skip)]
     namespace: Namespace,
+    /// The project of local runs, in which their relative paths start.
+    #[arg(skip)]
+    project_root: Option<PathBuf>,
     /// URL or plugin (exec:NAME) to notify when any run ends, in any namespace
     #[arg(
         long,
@@ -55,10 +62,15 @@ pub struct Destinations {
     #[arg(value_parser = granted(named_destination_parser(SinkKind::Tracker)))]
     tracker: Vec<Granted<NamedDestination>>,
     /// Define a named run log store for runs: postgres://…, sqlite:PATH or exec:PLUGIN (repeatable)
+    ///
+    /// It can also be a bucket or a directory, as for --catalog.
     #[arg(long, value_name = "[NAMESPACES:]NAME=TARGET", global = true)]
     #[arg(value_parser = granted(named_destination_parser(SinkKind::RunLogStore)))]
     run_log_store: Vec<Granted<NamedDestination>>,
-    /// Define a named catalog store for runs: exec:PLUGIN (repeatable)
+    /// Define a named catalog for runs: s3://BUCKET/PREFIX, file:///DIR or exec:PLUGIN (repeatable)
+    ///
+    /// A bucket can also be gs://… or az://…, and gets the credentials of this process. Add
+    /// ?endpoint=URL for a server of your own. Each namespace has its own place below the prefix.
     #[arg(long, value_name = "[NAMESPACES:]NAME=TARGET", global = true)]
     #[arg(value_parser = granted(named_destination_parser(SinkKind::Catalog)))]
     catalog: Vec<Granted<NamedDestination>>,
@@ -89,7 +101,6 @@ pub enum SinkKind {
 }
 
 impl SinkKind {
-    /// The notifier comes first, so that no upload delays it.
     pub const ALL: [SinkKind; 5] = [
         Self::Notifier,
         Self::Tracker,
@@ -97,6 +108,16 @@ impl SinkKind {
         Self::RunLogStore,
         Self::Catalog,
     ];
+}
+
+impl From<DeliveryKind> for SinkKind {
+    fn from(kind: DeliveryKind) -> Self {
+        match kind {
+            DeliveryKind::RunLogStore => Self::RunLogStore,
+            DeliveryKind::Catalog => Self::Catalog,
+            DeliveryKind::Tracker => Self::Tracker,
+        }
+    }
 }
 
 impl Display for SinkKind {
@@ -137,6 +158,7 @@ pub(crate) enum DestinationOrigin {
 enum Endpoint {
     Web(WebUrl),
     Database(Database),
+    Files(CopyLocation),
     Plugin(Plugin),
 }
 
@@ -146,6 +168,14 @@ impl Destinations {
         Destinations {
             allow_any_url: true,
             ..Destinations::default()
+        }
+    }
+
+    /// Like [`Self::unrestricted`], with the files of a project.
+    pub fn local(project_root: &Path) -> Destinations {
+        Destinations {
+            project_root: Some(project_root.to_owned()),
+            ..Destinations::unrestricted()
         }
     }
 
@@ -210,7 +240,7 @@ impl Destinations {
     pub fn named_notifier(&self, name: &str) -> Result<Destination, DestinationRefusal> {
         let kind = SinkKind::Notifier;
         let address = ServiceAddress::Name(name.to_owned());
-        self.resolve(kind, &address, &self.notifier)
+        self.resolve(kind, &address, &self.notifier, None)
             .map_err(|reason| self.refusal(kind, reason, &self.notifier))
     }
 
@@ -241,10 +271,44 @@ impl Destinations {
             }
         };
 
-        let resolved = address
-            .map(|address| self.resolve(kind, address, defined))
-            .transpose();
-        resolved.map_err(|reason| self.refusal(kind, reason, defined))
+        let root = self.project_root.as_ref();
+        let base = root.map(|root| root.join(&context.base_dir));
+        let resolved = match (address, copy_location(kind, context)) {
+            (Some(address), _) => self.resolve(kind, address, defined, base.as_deref()),
+            (None, Some(location)) => self.resolve_location(kind, location, base.as_deref()),
+            (None, None) => return Ok(None),
+        };
+        resolved
+            .map(Some)
+            .map_err(|reason| self.refusal(kind, reason, defined))
+    }
+
+    /// Whether runs may act with the rights of this process.
+    fn trusts_runs(&self) -> bool {
+        self.allow_any_url && self.namespace.is_default()
+    }
+
+    /// A run's own bucket or directory. No allow-list covers it, because it is written with the
+    /// rights of this process.
+    fn resolve_location(
+        &self,
+        kind: SinkKind,
+        location: &str,
+        base: Option<&Path>,
+    ) -> Result<Destination, RefusalReason> {
+        let endpoint = Endpoint::parse_files(location).map_err(RefusalReason::Invalid)?;
+        // A coordinator does not have the project in which a relative path starts.
+        let lacks_base = match &endpoint {
+            Endpoint::Files(CopyLocation::Directory(path)) => path.is_relative() && base.is_none(),
+            _ => false,
+        };
+        if lacks_base || !self.trusts_runs() {
+            return Err(RefusalReason::OwnLocation);
+        }
+        endpoint
+            .relative_to(base)
+            .into_destination(kind, DestinationOrigin::TrustedRun, None)
+            .map_err(RefusalReason::Invalid)
     }
 
     /// The entries that are granted to this namespace.
@@ -298,8 +362,9 @@ impl Destinations {
         kind: SinkKind,
         address: &ServiceAddress,
         defined: &[Granted<NamedDestination>],
+        base: Option<&Path>,
     ) -> Result<Destination, RefusalReason> {
-        let is_trusted = self.allow_any_url && self.namespace.is_default();
+        let is_trusted = self.trusts_runs();
         let text = match address {
             ServiceAddress::Name(name) => return self.resolve_name(kind, name, defined),
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
@@ -324,6 +389,7 @@ impl Destinations {
         };
 
         endpoint
+            .relative_to(base)
             .into_destination(kind, origin, None)
             .map_err(RefusalReason::Invalid)
     }
@@ -333,9 +399,31 @@ impl Endpoint {
     fn parse(kind: SinkKind, text: &str) -> Result<Endpoint, InvalidDestination> {
         Ok(match kind {
             _ if text.starts_with(Plugin::PREFIX) => Endpoint::Plugin(text.parse()?),
+            SinkKind::RunLogStore | SinkKind::Catalog if CopyLocation::is_url(text) => {
+                Endpoint::parse_files(text)?
+            }
+            SinkKind::Catalog => return Err(InvalidDestination::Location),
             SinkKind::RunLogStore => Endpoint::Database(Database::parse(text)?),
             _ => Endpoint::Web(WebUrl::parse(text)?),
         })
+    }
+
+    fn parse_files(text: &str) -> Result<Endpoint, InvalidDestination> {
+        let location = CopyLocation::parse(text).ok_or(InvalidDestination::Location)?;
+        Ok(Endpoint::Files(location))
+    }
+
+    /// Makes a path independent of the directory in which the delivery happens.
+    fn relative_to(self, base: Option<&Path>) -> Endpoint {
+        match (self, base) {
+            (Endpoint::Files(CopyLocation::Directory(path)), Some(base)) => {
+                Endpoint::Files(CopyLocation::Directory(base.join(path)))
+            }
+            (Endpoint::Database(Database::Sqlite(path)), Some(base)) => {
+                Endpoint::Database(Database::Sqlite(base.join(path)))
+            }
+            (endpoint, _) => endpoint,
+        }
     }
 
     /// No allow-list covers a plugin: it would run with the rights of this process.
@@ -360,6 +448,7 @@ impl Endpoint {
             Endpoint::Database(database) => {
                 (database.identity(), format!("{:?}", database.server()))
             }
+            Endpoint::Files(location) => (format!("{location:?}"), location.to_string()),
             Endpoint::Plugin(plugin) => (plugin.to_string(), plugin.type_name()),
         };
 
@@ -373,6 +462,14 @@ impl Endpoint {
             (SinkKind::RunLogStore, Endpoint::Database(database)) => Arc::new(database),
             (SinkKind::RunLogStore, Endpoint::Plugin(plugin)) => Arc::new(RunLogPlugin(plugin)),
             (SinkKind::Catalog, Endpoint::Plugin(plugin)) => Arc::new(CatalogPlugin(plugin)),
+            (SinkKind::RunLogStore, Endpoint::Files(location)) => Arc::new(FileCopies {
+                kind: MirrorKind::RunLog,
+                location,
+            }),
+            (SinkKind::Catalog, Endpoint::Files(location)) => Arc::new(FileCopies {
+                kind: MirrorKind::Catalog,
+                location,
+            }),
             _ => return Err(InvalidDestination::Kind(kind)),
         };
 
@@ -384,6 +481,15 @@ impl Endpoint {
             shared_host,
         })
     }
+}
+
+fn copy_location(kind: SinkKind, context: &RunContext) -> Option<&str> {
+    let store = match kind {
+        SinkKind::RunLogStore => context.run_log_store.as_ref(),
+        SinkKind::Catalog => context.catalog.as_ref(),
+        _ => None,
+    };
+    store.and_then(StoreConfig::copy_location)
 }
 
 /// The environment variable that defines a named notifier without a flag.
@@ -463,6 +569,8 @@ enum InvalidDestination {
     Plugin(#[from] InvalidPlugin),
     #[error("unsupported address type for a {0}")]
     Kind(SinkKind),
+    #[error("expected s3://BUCKET/PREFIX, gs://…, az://…, file:///DIRECTORY or exec:PLUGIN")]
+    Location,
     #[error("`when` is set by each run, as in `notifier: {{name: NAME, when: failure}}`")]
     When,
     #[error("expected NAME=TARGET, where NAME contains only letters, digits, `-`, `_` and `.`")]
@@ -489,6 +597,8 @@ enum RefusalReason {
     Invalid(InvalidDestination),
     Unknown(String),
     NotAllowed,
+    /// The run has a bucket or a directory of its own.
+    OwnLocation,
     /// The run asks for a variable of the daemon.
     Variable,
     Unset(String),
@@ -505,6 +615,10 @@ impl Display for DestinationRefusal {
                 write!(f, "unknown {kind} `{}`", sanitize(name))
             }
             RefusalReason::NotAllowed => write!(f, "this cluster does not allow the run's {kind}"),
+            RefusalReason::OwnLocation => write!(
+                f,
+                "this cluster does not allow a run's own bucket or directory as its {kind}"
+            ),
             RefusalReason::Variable => {
                 write!(f, "this cluster does not allow `url_variable` for a {kind}")
             }
@@ -534,6 +648,10 @@ impl From<DestinationRefusal> for Error {
             ),
             RefusalReason::Variable => Error::new(Code::Forbidden, message)
                 .with_detail("runs cannot read the environment of a coordinator"),
+            RefusalReason::OwnLocation => Error::new(Code::Forbidden, message).with_detail(format!(
+                "the operator can define s3://BUCKET/PREFIX as a named {kind}, which a run selects \
+                 with `{{name: NAME}}`"
+            )),
             RefusalReason::NotAllowed => Error::new(Code::Forbidden, message).with_detail(
                 "a URL must match `--allow-url`; files and plugins are selected by name",
             ),

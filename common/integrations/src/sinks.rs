@@ -1,50 +1,64 @@
 //! Run sinks: the services that get a run when it has ended.
 //!
-//! [`crate::destinations`] selects the sinks of a run. A local run then calls each of them once,
-//! and a coordinator calls them from queues that retry.
+//! [`crate::destinations`] selects the sinks of a run. Stores, catalogs and trackers are called
+//! for as long as the ledger of deliveries lists the run. Notifications and traces are events.
 
-pub mod mlflow_tracker;
+pub(crate) mod file_copies;
+mod linked_files;
 pub mod notifier;
 pub(crate) mod opentelemetry;
 mod sql_tables;
 pub(crate) mod store_plugins;
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
 use std::fmt::Debug;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use dagmar_common::artifact::{self, Artifact};
-use dagmar_common::data::{FileContent, FileLocation, display_path};
+use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
-use dagmar_common::ids::{Digest, LogIndex};
+use dagmar_common::ids::Digest;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_metrics::{self, MetricSource, MetricValue, ReadAttemptLog};
-use dagmar_storage::tree::{self, ContentReader, StoreLister, Tree};
+use dagmar_storage::portable_name::NameRules;
+use dagmar_storage::tree::{ContentReader, StoreLister, Tree};
 use dagmar_storage::{BlobSource, files};
 use serde_json::Value as Json;
+
+use crate::mlflow::Tracker;
 
 /// How many files of a run are made available at a time.
 const FILES_PER_BATCH: usize = 10_000;
 
 /// A service that gets ended runs. Each call is one attempt, and must have a deadline.
 pub trait RunSink: Debug + Send + Sync {
-    /// Sends a run. It is called again after a failure, and after each retry of the run.
+    /// Makes the destination equal to this generation of the run, however often it is called. It
+    /// may never have got the earlier generations, and must not replace a later one.
+    ///
+    /// After an error whose code [is transient](Code::is_transient), the delivery stays pending. Any
+    /// other code gives it up. Viewers of the run see the error, so it must hold no credentials.
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error>;
 
     /// Sends an event that cannot wait for an archive. Only notifiers get these.
     fn notify(&self, _event: &Json) -> Result<(), Error> {
         Ok(())
     }
+
+    /// A tracker is also contacted when a run starts.
+    fn as_tracker(&self) -> Option<&Tracker> {
+        None
+    }
 }
 
 /// Downloads a blob if necessary, and returns the path of its content.
 pub type BlobLocator = dyn Fn(Digest) -> Result<PathBuf, Error> + Send + Sync;
 
+type ListFiles<'a> = dyn Fn(&dyn BlobSource) -> Result<Tree, Error> + 'a;
 type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
 
 /// What a sink can read of an archived run.
@@ -57,6 +71,11 @@ pub struct EndedRun<'a> {
     pub entries: Box<dyn Fn() -> Entries + 'a>,
     pub locate_blob: &'a BlobLocator,
     pub read_log: Box<ReadAttemptLog<'a>>,
+    pub list_files: Box<ListFiles<'a>>,
+    /// Lists the files in the values that a step has returned.
+    pub list_returned_files: fn(&dyn BlobSource, &NodeRecord) -> Result<Tree, Error>,
+    /// What sinks have to tell the user, apart from failures.
+    pub remarks: RefCell<Vec<String>>,
 }
 
 /// An artifact whose content is in a file of its own.
@@ -75,14 +94,6 @@ pub struct ArtifactBatch<'a> {
     pub is_last: bool,
 }
 
-/// Of two artifacts with the same path, the greater one wins. Fields are compared in this order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ArtifactPrecedence {
-    is_final_output: bool,
-    end_index: Option<LogIndex>,
-    position: Vec<u32>,
-}
-
 impl BlobSource for EndedRun<'_> {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         let path = (self.locate_blob)(blob)?;
@@ -91,6 +102,11 @@ impl BlobSource for EndedRun<'_> {
 }
 
 impl EndedRun<'_> {
+    /// What tells this run from others with its id; see [`RunRecord::uid`].
+    pub fn uid(&self) -> String {
+        self.record.uid()
+    }
+
     pub fn for_each_node(
         &self,
         mut visit: impl FnMut(&NodeRecord) -> Result<(), Error>,
@@ -127,45 +143,9 @@ impl EndedRun<'_> {
         }
     }
 
-    /// The stored artifacts as one directory. Where several have a path, the run's final outputs
-    /// count, and otherwise those of the step that ended last.
+    /// The files that the steps have stored or returned, as one directory.
     pub fn artifacts(&self) -> Result<Tree, Error> {
-        let mut by_key = BTreeMap::new();
-        self.for_each_node(|node| {
-            for (key, value) in &node.outputs {
-                let Some(found) = Artifact::from_output(key, value) else {
-                    continue;
-                };
-                let order = ArtifactPrecedence {
-                    is_final_output: false,
-                    end_index: node.end_index,
-                    position: artifact::position(value),
-                };
-                if by_key.get(key).is_none_or(|(earlier, _)| *earlier <= order) {
-                    by_key.insert(key.clone(), (order, found));
-                }
-            }
-            Ok(())
-        })?;
-        for (key, value) in &self.record.final_parameters {
-            let Some(found) = Artifact::from_output(key, value) else {
-                continue;
-            };
-            let order = ArtifactPrecedence {
-                is_final_output: true,
-                end_index: by_key.get(key).and_then(|(earlier, _)| earlier.end_index),
-                position: artifact::position(value),
-            };
-            by_key.insert(key.clone(), (order, found));
-        }
-
-        let mut ordered: Vec<_> = by_key.into_values().collect();
-        ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let artifacts = ordered
-            .into_iter()
-            .map(|(_, found)| found)
-            .filter(Artifact::is_stored);
-        tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))
+        (self.list_files)(self)
     }
 
     /// Calls `send` with the files of a tree: at least once, and once for each batch. Packed files
@@ -175,7 +155,7 @@ impl EndedRun<'_> {
         tree: &Tree,
         mut send: impl FnMut(ArtifactBatch<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut remaining = tree.files().peekable();
+        let mut remaining = linked_files::list(tree)?.into_iter().peekable();
         let mut reader = ContentReader::new(self);
         let mut is_first = true;
         loop {
@@ -192,7 +172,7 @@ impl EndedRun<'_> {
                     location
                 };
                 batch.push(LocalArtifact {
-                    name: display_path(path),
+                    name: path_as_text(&path),
                     content,
                     location,
                 });
@@ -225,8 +205,12 @@ impl EndedRun<'_> {
             graph: &graph,
             code: self.code,
         };
-        let lister = StoreLister::new(self);
-        let read_environment = |blob| self.read_environment(blob).ok().flatten();
+        let blobs = WatchedBlobs {
+            source: self,
+            outage: RefCell::default(),
+        };
+        let lister = StoreLister::new(&blobs);
+        let read_environment = |blob| blobs.read_environment(blob).ok().flatten();
         let mut writer = RunLogWriter::begin(BufWriter::new(file), header, &lister)
             .map_err(to_error)?
             .with_environments(&read_environment);
@@ -248,6 +232,39 @@ impl EndedRun<'_> {
         writer
             .finish()
             .and_then(|mut out| out.flush())
-            .map_err(to_error)
+            .map_err(to_error)?;
+        blobs.outage.take().map_or(Ok(()), Err)
     }
+}
+
+/// A run log leaves out what cannot be read. That is right for a lost blob, but if the store was only
+/// unreachable, the delivery must be repeated.
+struct WatchedBlobs<'a> {
+    source: &'a dyn BlobSource,
+    outage: RefCell<Option<Error>>,
+}
+
+impl BlobSource for WatchedBlobs<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let opened = self.source.open_blob(blob);
+        if let Err(error) = &opened
+            && error.code.is_transient()
+        {
+            self.outage.replace(Some(error.clone()));
+        }
+        opened
+    }
+}
+
+/// A path for SQL and JSON, in which the names that are not UTF-8 are marked.
+fn path_as_text(path: &Path) -> String {
+    let rules = NameRules {
+        bytes_max: NameRules::FILE.bytes_max,
+        ..NameRules::TEXT
+    };
+    let names: Vec<_> = path
+        .iter()
+        .map(|name| rules.apply(name.as_bytes()))
+        .collect();
+    names.join("/")
 }

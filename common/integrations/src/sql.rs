@@ -1,4 +1,4 @@
-//! Tables in SQLite and Postgres, in which the rows of one key are replaced together.
+//! Tables in SQLite and Postgres, behind one kind of transaction.
 //!
 //! Values are passed as text. SQLite converts them to the column's type, and Postgres reads them
 //! with `COPY`, its fastest way to load rows.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use dagmar_common::error::Error;
 pub use database::{Database, InvalidDatabase};
 
-/// Why rows could not be replaced.
+/// Why rows could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
     /// The [`RowSource`] has failed.
@@ -35,11 +35,14 @@ pub enum SqlError {
     NoResponse(Duration),
 }
 
-/// A table whose first column is the key.
+/// A table with an index on its first column.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
     pub name: &'static str,
     pub columns: &'static [(&'static str, ColumnType)],
+    /// Text columns after the others, which a table of an earlier release lacks. They are empty in
+    /// the rows that it has.
+    pub added_columns: &'static [&'static str],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,49 +61,70 @@ pub type Row = Vec<Option<String>>;
 pub type RowSink<'a> = &'a mut dyn FnMut(Row) -> Result<(), SqlError>;
 
 /// Emits all rows of a table.
-pub type RowSource<'a> = &'a dyn Fn(&Table, RowSink<'_>) -> Result<(), SqlError>;
+pub type RowSource<'a> = &'a dyn Fn(RowSink<'_>) -> Result<(), SqlError>;
 
-/// Replaces the rows of a key in all tables in one transaction, creating missing tables.
-pub fn replace(
-    database: &Database,
-    tables: &[Table],
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
+/// A transaction that excludes all others of Dagmar. Parameters are `$1`, `$2` and so on, and must
+/// first appear in that order.
+pub trait SqlTransaction {
+    /// Executes a statement, and returns the first column of its result, which must be text.
+    fn query(&self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, SqlError>;
+
+    /// Empty if the table does not exist.
+    fn column_names(&self, table: &str) -> Result<Vec<String>, SqlError>;
+
+    fn insert(&self, table: &Table, rows: RowSource<'_>) -> Result<(), SqlError>;
+
+    fn type_name(&self, column_type: ColumnType) -> &'static str;
+}
+
+pub type TransactionBody<'a> = &'a dyn Fn(&dyn SqlTransaction) -> Result<(), SqlError>;
+
+/// Commits the changes of `body` if it succeeds.
+pub fn transact(database: &Database, body: TransactionBody<'_>) -> Result<(), SqlError> {
     match database {
-        Database::Sqlite(path) => sqlite::replace(path, tables, key, rows),
-        Database::Postgres(config) => postgres::replace(config, tables, key, rows),
+        Database::Sqlite(path) => sqlite::transact(path, body),
+        Database::Postgres(config) => postgres::transact(config, body),
     }
 }
 
 impl Table {
-    /// `type_name` maps a column type to the SQL dialect.
-    fn create_statement(&self, type_name: fn(ColumnType) -> &'static str) -> String {
-        let columns = self
-            .columns
-            .iter()
-            .map(|(name, column_type)| format!("\"{name}\" {}", type_name(*column_type)))
-            .collect::<Vec<_>>()
-            .join(", ");
-        format!("CREATE TABLE IF NOT EXISTS \"{}\" ({columns})", self.name)
-    }
-
-    fn key_column(&self) -> &'static str {
-        self.columns.first().map_or("", |(name, _)| name)
-    }
-
-    /// An index on the key, without which each replacement would read the whole table.
-    fn index_statement(&self) -> String {
+    /// Creates or migrates the table. A current one is left alone, so that users other than its
+    /// owner can write to it.
+    pub fn prepare(&self, transaction: &dyn SqlTransaction) -> Result<(), SqlError> {
         let name = self.name;
-        let key = self.key_column();
-        format!("CREATE INDEX IF NOT EXISTS \"{name}_{key}\" ON \"{name}\" (\"{key}\")")
+        let existing = transaction.column_names(name)?;
+        if existing.is_empty() {
+            self.create(transaction)?;
+        }
+        for column in self.added_columns {
+            if !existing.iter().any(|known| known == column) {
+                let add = format!("ALTER TABLE {name} ADD COLUMN \"{column}\" TEXT DEFAULT ''");
+                transaction.query(&add, &[])?;
+            }
+        }
+        Ok(())
     }
 
-    fn delete_statement(&self, placeholder: &str) -> String {
-        format!(
-            "DELETE FROM \"{}\" WHERE \"{}\" = {placeholder}",
-            self.name,
-            self.key_column()
-        )
+    fn create(&self, transaction: &dyn SqlTransaction) -> Result<(), SqlError> {
+        let name = self.name;
+        let mut columns = Vec::new();
+        for (column, column_type) in self.columns {
+            let type_name = transaction.type_name(*column_type);
+            columns.push(format!("\"{column}\" {type_name}"));
+        }
+        let columns = columns.join(", ");
+        transaction.query(&format!("CREATE TABLE {name} ({columns})"), &[])?;
+
+        if let Some((key, _)) = self.columns.first() {
+            let index = format!("CREATE INDEX IF NOT EXISTS {name}_{key} ON {name} ({key})");
+            transaction.query(&index, &[])?;
+        }
+        Ok(())
+    }
+
+    fn quoted_columns(&self) -> Vec<String> {
+        let names = self.columns.iter().map(|(name, _)| name);
+        let all = names.chain(self.added_columns);
+        all.map(|name| format!("\"{name}\"")).collect()
     }
 }

@@ -140,6 +140,13 @@ impl RunContext {
             return Err(InvalidContext::TooLong("notifier"));
         }
 
+        // Every lease has a copy of these variables.
+        let variables = self.tracker.iter().flat_map(|tracker| &tracker.variables);
+        let sizes = variables.map(|(name, value)| name.len() + value.len());
+        if sizes.sum::<usize>() > RUN_CONTEXT_NAME_BYTES_MAX {
+            return Err(InvalidContext::TooLong("tracker"));
+        }
+
         require(
             "tracker.target",
             self.tracker.is_none() || self.tracker_address().is_some(),
@@ -310,6 +317,15 @@ impl RunContext {
         self.replaced_snapshots.clear();
         self.step_snapshots.clear();
         self.project_edits.clear();
+    }
+}
+
+impl StoreConfig {
+    /// The directory or bucket that gets a copy. The state directory has the run already.
+    pub fn copy_location(&self) -> Option<&str> {
+        let location = self.location.as_deref()?;
+        let first_name = location.trim_start_matches("./").split('/').next();
+        (first_name != Some(".dagmar")).then_some(location)
     }
 }
 

@@ -27,6 +27,7 @@ mod submission;
 mod success_mark;
 mod summary;
 pub mod timeline;
+mod uid;
 pub mod watch;
 
 use std::sync::Arc;

@@ -26,7 +26,7 @@ pub fn is_url(text: &str) -> bool {
 
 /// A runtime whose one worker thread serves the connections, so that the calling thread can block
 /// on writing what it receives.
-fn runtime() -> Result<Runtime, Error> {
+pub(crate) fn runtime() -> Result<Runtime, Error> {
     let built = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -35,6 +35,6 @@ fn runtime() -> Result<Runtime, Error> {
 }
 
 /// Azure quotes an ETag in a header, but not in a listing.
-fn unquoted(e_tag: &str) -> &str {
+pub(crate) fn unquoted(e_tag: &str) -> &str {
     e_tag.trim_matches('"')
 }

@@ -36,7 +36,11 @@ use crate::store_errors as errors;
 use crate::tree::BlobSink;
 
 /// Larger blobs are transferred in parts of this size, so that a failure repeats only one part.
-const PART_BYTES: u64 = 8 << 20;
+pub(crate) const PART_BYTES: u64 = 8 << 20;
+/// How many parts of one file are transferred at a time.
+pub(crate) const CONCURRENT_PARTS: usize = 4;
+/// The limit of S3 and GCS for one upload.
+pub(crate) const PARTS_MAX: u64 = 10_000;
 const MAX_CONCURRENCY: usize = 16;
 /// Lower than [`MAX_CONCURRENCY`], because each large transfer holds several parts in memory.
 const CONCURRENT_LARGE_BLOBS: usize = 4;
@@ -652,17 +656,6 @@ impl SharedStore {
         })
         .await?;
         Ok(sizes)
-    }
-
-    /// The blocking version of [`put_files`](Self::put_files).
-    pub fn put_files_blocking(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(|error| {
-                Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
-            })?;
-        runtime.block_on(self.put_files(files))
     }
 
     /// Uploads files under the given names, in order.

@@ -27,6 +27,7 @@ use dagmar_common::step_metrics::ReadAttemptLog;
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::{files, prerelease};
 
+use crate::catalog::delivered;
 use crate::history::RunHistory;
 use crate::history::directory::{ArchiveDirectory, deletion_hint};
 use crate::history::segment::{PackedArchive, PutFile, decode_error};
@@ -516,6 +517,9 @@ impl Archive {
             entries,
             locate_blob,
             read_log,
+            list_files: Box::new(|blobs| delivered::of_run(blobs, self.run_log()?)),
+            list_returned_files: delivered::returned_by,
+            remarks: Vec::new().into(),
         })
     }
 

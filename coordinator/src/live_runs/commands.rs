@@ -143,6 +143,7 @@ impl LiveRuns {
         let mut context = submission.context.clone();
         // Overwrite what the client has sent, so that it cannot submit to another namespace.
         context.namespace = self.namespace.to_field();
+        context.uid_seed = submission.uid_seed(import.map_or(0, |import| import.generation));
 
         // Only a submission of this process itself has no submitter yet.
         context.submitter.get_or_insert_with(user::submitter);
@@ -503,6 +504,7 @@ impl RunAccess for LiveRuns {
         let holders = LockHolders {
             of_pool: &|pool| self.logs.pool_occupancy(pool),
             of_paths: &|step| self.logs.path_holder(step),
+            of_gpus: &|step| self.logs.gpu_holders(step),
         };
         let mut reasons =
             wait_messages::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);

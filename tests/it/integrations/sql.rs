@@ -4,7 +4,27 @@ use std::fs;
 
 use crate::support::project::TestProject;
 use crate::support::python::python;
-use crate::support::sql::{QUERIES, STEPS};
+use crate::support::sql::{QUERIES, STEPS, check_shared_database};
+
+fn query(project: &TestProject, sql: &str) -> String {
+    let script = "
+import sqlite3, sys
+with sqlite3.connect('runs.db') as database:
+    for row in database.execute(sys.argv[1]): print(*row, sep='|')";
+    let output = python(project, &["-c", script, sql])
+        .output()
+        .expect("there is Python");
+    String::from_utf8_lossy(&output.stdout)
+        .trim_end()
+        .to_owned()
+}
+
+#[test]
+fn projects_share_a_sqlite_database() {
+    let shared = TestProject::new();
+    let url = format!("sqlite:{}", shared.path("runs.db").display());
+    check_shared_database(&url, &|sql| query(&shared, sql));
+}
 
 #[test]
 fn sqlite_gets_the_tables_of_each_run() {
@@ -17,18 +37,6 @@ fn sqlite_gets_the_tables_of_each_run() {
     assert_eq!(run.code, Some(1));
     assert!(!run.err.contains("warning"), "{}", run.err);
 
-    let query = |sql: &str| {
-        let script = "
-import sqlite3, sys
-for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')";
-        let output = python(&project, &["-c", script, sql])
-            .output()
-            .expect("there is Python");
-        String::from_utf8_lossy(&output.stdout)
-            .trim_end()
-            .to_owned()
-    };
-
     for round in 1..=2 {
         for (sql, expected) in QUERIES {
             let expected = if round == 2 {
@@ -40,7 +48,7 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
             let lists_attempts =
                 sql.contains("FROM attempts") || sql.starts_with("SELECT attempt,");
             if !lists_attempts || round == 1 {
-                assert_eq!(query(sql), expected, "{sql}");
+                assert_eq!(query(&project, sql), expected, "{sql}");
             }
         }
         assert_eq!(
@@ -82,5 +90,4 @@ print(*[run for run, in rows])";
         String::from_utf8_lossy(&output.stdout),
         "first second third\n"
     );
-    assert_eq!(project.list(".dagmar/undelivered"), [""; 0]);
 }

@@ -1,5 +1,7 @@
 //! A pipeline, and the rows that every SQL database must have after it ran.
 
+use super::project::TestProject;
+
 pub const STEPS: &str = "
 parameters: {rates: [0.5, 0.25], note: \"tab\\tand\\nline\"}
 steps:
@@ -44,3 +46,48 @@ pub const QUERIES: [(&str, &str); 7] = [
         "tab\tand\nline",
     ),
 ];
+
+const ODD_TEXTS: &str = r#"
+steps:
+  odd:
+    command: |
+      mkdir -p out
+      touch "$(printf 'out/\377')" 'out/\xff' "$(printf 'out/a\tb')"
+      printf '%s\n' 'note="a\u0000"' 'note="a\ufffd"' >> "$DAGMAR_METRICS"
+    catalog: {put: [out]}
+"#;
+
+/// Checks that two projects can share an empty database. `query` also executes changes.
+pub fn check_shared_database(url: &str, query: &dyn Fn(&str) -> String) {
+    // A table of 0.1.0, with a third run of that id.
+    query("CREATE TABLE steps (run TEXT, step TEXT, status TEXT, reason TEXT, attempts BIGINT)");
+    query("INSERT INTO steps (run, step) VALUES ('r', 'old')");
+    let succeed = |project: &TestProject, arguments: &[&str]| {
+        let output = project.dagmar(arguments);
+        assert!(
+            output.code == Some(0) && !output.err.contains("database"),
+            "{output:?}"
+        );
+    };
+
+    let projects = [TestProject::with(ODD_TEXTS), TestProject::with(ODD_TEXTS)];
+    for project in &projects {
+        let config = format!("run_log_store: {{type: database, url: '{url}'}}");
+        project.write("config.yaml", &config);
+        succeed(project, &["run", "-c", "config.yaml", "--run-id", "r"]);
+    }
+    succeed(&projects[0], &["retry", "r", "--step", "odd"]);
+    assert_eq!(query("SELECT retries FROM runs ORDER BY 1"), "0\n1");
+    assert_eq!(query("SELECT step FROM steps ORDER BY 1"), "odd\nodd\nold");
+    assert_eq!(query("SELECT count(DISTINCT path) FROM files"), "3");
+    assert_eq!(
+        query("SELECT count(*) FROM files WHERE path = 'out/a\tb'"),
+        "2"
+    );
+    assert_eq!(query("SELECT count(DISTINCT text) FROM metrics"), "2");
+
+    // A later generation is never replaced.
+    query("UPDATE runs SET retries = 9 WHERE retries = 1");
+    succeed(&projects[0], &["retry", "r", "--step", "odd"]);
+    assert_eq!(query("SELECT retries FROM runs ORDER BY 1"), "0\n9");
+}

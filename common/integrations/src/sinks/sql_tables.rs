@@ -1,6 +1,7 @@
 //! Writes ended runs to SQL tables, for ad hoc queries and dashboards.
+//!
+//! Projects and clusters may share a database, so a row belongs to its `run` and its `run_uid`.
 
-use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
@@ -10,13 +11,14 @@ use dagmar_common::step_metrics::{self, MetricSource};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::StoreLister;
 
-use super::{EndedRun, RunSink};
+use super::{EndedRun, RunSink, path_as_text};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
-use crate::sql::{self, Database, Row, RowSink, SqlError, Table};
+use crate::sql::{self, Database, Row, RowSink, SqlError, SqlTransaction, Table};
 
-/// The tables that docs/guides/integrations.md describes. Columns are only ever added at the end.
+/// The tables that docs/guides/integrations.md describes. The last column of each is `run_uid`.
 const TABLES: [Table; 6] = [
     Table {
         name: "runs",
@@ -32,6 +34,7 @@ const TABLES: [Table; 6] = [
             ("seconds", Real),
             ("graph", Text),
         ],
+        added_columns: &["project", "namespace", "run_uid"],
     },
     Table {
         name: "steps",
@@ -42,6 +45,7 @@ const TABLES: [Table; 6] = [
             ("reason", Text),
             ("attempts", Integer),
         ],
+        added_columns: &["run_uid"],
     },
     Table {
         name: "attempts",
@@ -55,6 +59,7 @@ const TABLES: [Table; 6] = [
             ("started", Time),
             ("seconds", Real),
         ],
+        added_columns: &["run_uid"],
     },
     Table {
         name: "parameters",
@@ -64,6 +69,7 @@ const TABLES: [Table; 6] = [
             ("at_start", Text),
             ("at_end", Text),
         ],
+        added_columns: &["run_uid"],
     },
     Table {
         name: "metrics",
@@ -77,6 +83,7 @@ const TABLES: [Table; 6] = [
             ("attempt", Integer),
             ("time", Time),
         ],
+        added_columns: &["run_uid"],
     },
     Table {
         name: "files",
@@ -87,22 +94,82 @@ const TABLES: [Table; 6] = [
             ("sha256", Text),
             ("bytes", Integer),
         ],
+        added_columns: &["run_uid"],
     },
 ];
 
 impl RunSink for Database {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
-        let id = &run.record.run_id;
-        let rows = |table: &Table, emit: RowSink<'_>| emit_rows(run, table.name, emit);
-        sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|reason| {
-            Error::new(
-                Code::Unreachable,
-                format!("cannot write the run to the database: {reason}"),
-            )
-            .with_detail("the run log is not affected")
-            .with_help(format!("dagmar show {id}"))
-        })
+        sql::transact(self, &|transaction| replace_rows(transaction, run)).map_err(write_error)
     }
+}
+
+fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<(), SqlError> {
+    for table in &TABLES {
+        table.prepare(transaction)?;
+    }
+    let id = run.record.run_id.as_str();
+    let uid = run.uid();
+    let later_generations = transaction.query(
+        "SELECT run FROM runs WHERE run = $1 AND run_uid = $2 AND retries > CAST($3 AS BIGINT)",
+        &[id, &uid, &run.record.generation.to_string()],
+    )?;
+    if !later_generations.is_empty() {
+        return Ok(());
+    }
+
+    let owns_old_rows = owns_rows_without_uid(transaction, run)?;
+    for table in &TABLES {
+        let delete = format!("DELETE FROM {} WHERE run = $1 AND run_uid = $2", table.name);
+        transaction.query(&delete, &[id, &uid])?;
+        if owns_old_rows {
+            transaction.query(&delete, &[id, ""])?;
+        }
+        transaction.insert(table, &|emit| {
+            emit_rows(run, table.name, &mut |mut row| {
+                row.push(Some(uid.clone()));
+                emit(row)
+            })
+        })?;
+    }
+    Ok(())
+}
+
+/// Whether the rows that Dagmar 0.1.0 wrote for this run id are those of this run. They then have
+/// the time of its first submission, or, if it was retried, still that of its first attempt.
+fn owns_rows_without_uid(
+    transaction: &dyn SqlTransaction,
+    run: &EndedRun<'_>,
+) -> Result<bool, SqlError> {
+    // Only runs of 0.1.0 lack a seed.
+    if run.record.context.uid_seed.is_some() {
+        return Ok(false);
+    }
+    let has_time = |table: &str, time: WallTime| -> Result<bool, SqlError> {
+        let statement = format!(
+            "SELECT run FROM {table} WHERE run = $1 AND run_uid = '' AND started = CAST($2 AS {})",
+            transaction.type_name(Time)
+        );
+        let rows = transaction.query(&statement, &[run.record.run_id.as_str(), &time.rfc3339()])?;
+        Ok(!rows.is_empty())
+    };
+    if has_time("runs", run.record.first_submitted_at())? {
+        return Ok(true);
+    }
+    match first_attempt_time(run).map_err(SqlError::Rows)? {
+        Some(time) => has_time("attempts", time),
+        None => Ok(false),
+    }
+}
+
+fn first_attempt_time(run: &EndedRun<'_>) -> Result<Option<WallTime>, Error> {
+    let mut first = None;
+    run.for_each_node(|node| {
+        let times = node.attempts.iter().map(|attempt| attempt.started_at);
+        first = times.filter(|time| time.0 > 0).chain(first).min();
+        Ok(())
+    })?;
+    Ok(first)
 }
 
 fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), SqlError> {
@@ -125,13 +192,20 @@ fn emit_node_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<
 }
 
 fn write_error(error: SqlError) -> Error {
-    Error::new(Code::Unreachable, error.to_string())
+    match error {
+        SqlError::Rows(error) => error,
+        _ => Error::new(
+            Code::Unreachable,
+            format!("cannot write the run to the database: {error}"),
+        ),
+    }
 }
 
 fn run_row(record: &RunRecord, pipeline: &str) -> Row {
     let duration = record
         .ended_at
         .map(|ended| seconds(ended.0 - record.submitted_at.0));
+    let namespace = record.context.namespace().unwrap_or_default();
     vec![
         text(record.run_id.as_str()),
         Some(record.generation.to_string()),
@@ -143,13 +217,15 @@ fn run_row(record: &RunRecord, pipeline: &str) -> Row {
         record.ended_at.map(WallTime::rfc3339),
         duration,
         Some(record.graph.to_string()),
+        text(&record.context.project),
+        text(namespace.as_str()),
     ]
 }
 
 fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlError> {
     let find = |values: &[(std::sync::Arc<str>, Value)], name: &str| {
         let found = values.iter().find(|(known, _)| **known == *name);
-        found.map(|(_, value)| value.unquoted())
+        found.map(|(_, value)| storable(&value.unquoted()))
     };
     let start = &record.initial_parameters;
     let end = &record.final_parameters;
@@ -185,7 +261,7 @@ fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> 
                     number.map(|number| number.to_string()),
                     number
                         .is_none()
-                        .then(|| Value::from_raw_json(value.json).unquoted()),
+                        .then(|| storable(&Value::from_raw_json(value.json).unquoted())),
                     source.attempt.map(|attempt| attempt.number.to_string()),
                     (value.time.0 > 0).then(|| value.time.rfc3339()),
                 ];
@@ -211,16 +287,27 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             emit(vec![
                 text(id),
                 text(&step),
-                text(path),
+                Some(path.to_owned()),
                 Some(hash),
                 Some(size),
             ])
             .map_err(write_error)
         };
 
+        match (run.list_returned_files)(run, node) {
+            Ok(returned) => {
+                for (path, content) in returned.files() {
+                    emit_file(&path_as_text(path), content.hash, content.size)?;
+                }
+            }
+            // The run was imported without its files.
+            Err(error) if is_unavailable(&error) => {}
+            Err(error) => return Err(error),
+        }
+
         let artifacts = artifacts_in(&node.outputs);
         let listed = lister.all_files(&artifacts, &mut |path, content| {
-            emit_file(&display_path(path), content.hash, content.size)
+            emit_file(&path_as_text(path), content.hash, content.size)
         });
         match listed {
             Err(error) if is_unavailable(&error) => {
@@ -265,7 +352,12 @@ fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
 
 /// Empty strings are NULL.
 fn text(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.to_owned())
+    (!text.is_empty()).then(|| storable(text))
+}
+
+/// Postgres stores no NUL character, and the functions of SQLite stop at one.
+fn storable(text: &str) -> String {
+    NameRules::TEXT.apply(text.as_bytes())
 }
 
 fn seconds(microseconds: i64) -> String {

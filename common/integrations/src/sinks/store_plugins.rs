@@ -5,7 +5,7 @@ use std::path;
 use dagmar_common::error::Error;
 use dagmar_common::plugin::Plugin;
 use dagmar_daemon::subprocess;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 use tempfile::NamedTempFile;
 
 use super::{EndedRun, LocalArtifact, RunSink};
@@ -19,8 +19,8 @@ impl RunSink for RunLogPlugin {
         let file = NamedTempFile::with_suffix(".json")
             .map_err(|error| Error::storage("write", &std::env::temp_dir(), &error))?;
         run.write_run_log(file.as_file(), file.path())?;
-        let params =
-            json!({ "run_id": run.record.run_id.as_str(), "file": file.path().to_string_lossy() });
+        let mut params = identity_of(run)?;
+        params["file"] = json!(file.path().to_string_lossy());
         PluginCall {
             plugin: &self.0,
             operation: PluginOperation::PutRunLog,
@@ -54,12 +54,10 @@ impl RunSink for CatalogPlugin {
                 }));
             }
 
-            let params = json!({
-                "run_id": run.record.run_id.as_str(),
-                "artifacts": artifacts,
-                "is_first": batch.is_first,
-                "is_last": batch.is_last,
-            });
+            let mut params = identity_of(run)?;
+            params["artifacts"] = json!(artifacts);
+            params["is_first"] = json!(batch.is_first);
+            params["is_last"] = json!(batch.is_last);
             PluginCall {
                 plugin: &self.0,
                 operation: PluginOperation::PutArtifacts,
@@ -69,4 +67,15 @@ impl RunSink for CatalogPlugin {
             Ok(())
         })
     }
+}
+
+/// The parameters with which a plugin avoids replacing another run, or a later generation.
+fn identity_of(run: &EndedRun<'_>) -> Result<Json, Error> {
+    let record = run.record;
+    Ok(json!({
+        "run_id": record.run_id.as_str(),
+        "run_uid": run.uid(),
+        "generation": record.generation,
+        "namespace": record.context.namespace()?.as_str(),
+    }))
 }

@@ -1,5 +1,7 @@
 //! The address of a database, and its comparison with an allow-list.
 
+use std::path::PathBuf;
+
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
@@ -11,7 +13,7 @@ const POSTGRES_PORT: u16 = 5432;
 #[derive(Clone, Debug)]
 pub enum Database {
     /// The path of a file.
-    Sqlite(String),
+    Sqlite(PathBuf),
     Postgres(Box<Config>),
 }
 
@@ -28,7 +30,7 @@ impl Database {
     pub fn parse(url: &str) -> Result<Database, InvalidDatabase> {
         match url.strip_prefix("sqlite:") {
             Some("") => return Err(InvalidDatabase::NoLocation),
-            Some(path) => return Ok(Database::Sqlite(path.to_owned())),
+            Some(path) => return Ok(Database::Sqlite(path.into())),
             None => {}
         }
         let config: Config = url.parse().map_err(InvalidDatabase::Syntax)?;
@@ -41,7 +43,7 @@ impl Database {
     /// A unique key of this database, without the password.
     pub fn identity(&self) -> String {
         match self {
-            Database::Sqlite(path) => format!("sqlite:{path}"),
+            Database::Sqlite(path) => format!("sqlite:{}", path.display()),
             Database::Postgres(config) => {
                 let server = (
                     config.get_hosts(),

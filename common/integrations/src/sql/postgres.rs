@@ -10,25 +10,28 @@ use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::config::SslMode;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Error, NoTls, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::{ColumnType, Row, RowSource, SqlError, Table};
+use super::{ColumnType, Row, RowSource, SqlError, SqlTransaction, Table, TransactionBody};
 
-/// Serializes table creation: concurrent `CREATE TABLE IF NOT EXISTS` statements can fail.
-const SCHEMA_LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";
+/// Serializes the transactions, so that each sees the tables and rows of those before it. The
+/// timeout frees the lock of a client whose network has failed.
+const LOCK: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL idle_in_transaction_session_timeout = '60s';
+    SELECT pg_advisory_xact_lock(7420)";
+
+/// Looks only in the schema in which a table would be created.
+const COLUMN_NAMES: &str = "SELECT attname::text FROM pg_attribute
+    WHERE attrelid = to_regclass(quote_ident(current_schema()) || '.' || $1)";
 
 /// The time limit of one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit of the whole write.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub fn replace(
-    config: &Config,
-    tables: &[Table],
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
+pub fn transact(config: &Config, body: TransactionBody<'_>) -> Result<(), SqlError> {
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build()
@@ -39,10 +42,11 @@ pub fn replace(
     };
     let mut client = session.connect(config)?;
     let transaction = session.block_on(client.transaction())?;
-    session.block_on(transaction.batch_execute(SCHEMA_LOCK))?;
-    for table in tables {
-        replace_rows(&session, &transaction, table, key, rows)?;
-    }
+    session.block_on(transaction.batch_execute(LOCK))?;
+    body(&PostgresTransaction {
+        session: &session,
+        transaction: &transaction,
+    })?;
     session.block_on(transaction.commit())
 }
 
@@ -91,40 +95,57 @@ fn tls_connector() -> Result<MakeRustlsConnect, SqlError> {
     ))
 }
 
-fn replace_rows(
-    session: &Session,
-    transaction: &Transaction<'_>,
-    table: &Table,
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
-    session.block_on(transaction.batch_execute(&table.create_statement(type_name)))?;
-    session.block_on(transaction.batch_execute(&table.index_statement()))?;
-    session.block_on(transaction.execute(&table.delete_statement("$1"), &[&key]))?;
-    let names: Vec<_> = table
-        .columns
-        .iter()
-        .map(|(name, _)| format!("\"{name}\""))
-        .collect();
-    let copy = format!("COPY \"{}\" ({}) FROM STDIN", table.name, names.join(", "));
-    let mut copy = pin!(session.block_on(transaction.copy_in::<_, Bytes>(&copy))?);
-    rows(table, &mut |row| {
-        session.block_on(copy.feed(Bytes::from(copy_line(row))))
-    })?;
-    session.block_on(copy.finish()).map(|_| ())
+struct PostgresTransaction<'a> {
+    session: &'a Session,
+    transaction: &'a Transaction<'a>,
+}
+
+impl SqlTransaction for PostgresTransaction<'_> {
+    fn query(&self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, SqlError> {
+        let typed: Vec<_> = parameters
+            .iter()
+            .map(|value| (value as &(dyn ToSql + Sync), Type::TEXT))
+            .collect();
+        let request = self.transaction.query_typed(statement, &typed);
+        let rows = self.session.block_on(request)?;
+        rows.iter()
+            .map(|row| row.try_get(0).map_err(SqlError::Postgres))
+            .collect()
+    }
+
+    fn column_names(&self, table: &str) -> Result<Vec<String>, SqlError> {
+        self.query(COLUMN_NAMES, &[table])
+    }
+
+    fn insert(&self, table: &Table, rows: RowSource<'_>) -> Result<(), SqlError> {
+        let session = self.session;
+        let columns = table.quoted_columns().join(", ");
+        let statement = format!("COPY {} ({columns}) FROM STDIN", table.name);
+        let mut copy = pin!(session.block_on(self.transaction.copy_in::<_, Bytes>(&statement))?);
+        rows(&mut |row| session.block_on(copy.feed(Bytes::from(copy_line(row)))))?;
+        session.block_on(copy.finish())?;
+        Ok(())
+    }
+
+    fn type_name(&self, column_type: ColumnType) -> &'static str {
+        match column_type {
+            ColumnType::Text => "TEXT",
+            ColumnType::Integer => "BIGINT",
+            ColumnType::Real => "DOUBLE PRECISION",
+            ColumnType::Time => "TIMESTAMPTZ",
+        }
+    }
 }
 
 /// A row in the text form of `COPY`.
 fn copy_line(row: Row) -> String {
     let field = |value: Option<String>| match value {
         None => "\\N".to_owned(),
-        // Postgres stores no NUL characters.
         Some(text) => text
             .replace('\\', "\\\\")
             .replace('\t', "\\t")
             .replace('\n', "\\n")
-            .replace('\r', "\\r")
-            .replace('\0', "\u{fffd}"),
+            .replace('\r', "\\r"),
     };
     let fields: Vec<String> = row.into_iter().map(field).collect();
     fields.join("\t") + "\n"
@@ -138,15 +159,6 @@ pub fn describe_error(error: &Error) -> String {
             let source = std::error::Error::source(error);
             source.map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
         }
-    }
-}
-
-fn type_name(column_type: ColumnType) -> &'static str {
-    match column_type {
-        ColumnType::Text => "TEXT",
-        ColumnType::Integer => "BIGINT",
-        ColumnType::Real => "DOUBLE PRECISION",
-        ColumnType::Time => "TIMESTAMPTZ",
     }
 }
 

@@ -1,75 +1,64 @@
 //! The SQLite backend.
 
+use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params_from_iter};
 
-use super::{ColumnType, RowSource, SqlError, Table};
+use super::{ColumnType, RowSource, SqlError, SqlTransaction, Table, TransactionBody};
 
 /// How long to wait for other writers.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn replace(
-    path: &str,
-    tables: &[Table],
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
-    replace_in_transaction(path, tables, key, rows).map_err(|error| SqlError::InFile {
-        path: path.to_owned(),
-        error: Box::new(error),
+pub fn transact(path: &Path, body: TransactionBody<'_>) -> Result<(), SqlError> {
+    open_and_transact(path, body).map_err(|error| match error {
+        SqlError::Rows(_) => error,
+        _ => SqlError::InFile {
+            path: path.display().to_string(),
+            error: Box::new(error),
+        },
     })
 }
 
-fn replace_in_transaction(
-    path: &str,
-    tables: &[Table],
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
+fn open_and_transact(path: &Path, body: TransactionBody<'_>) -> Result<(), SqlError> {
     let mut database = Connection::open(path)?;
     database.busy_timeout(BUSY_TIMEOUT)?;
 
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    for table in tables {
-        replace_rows(&transaction, table, key, rows)?;
-    }
+    body(&transaction)?;
     transaction.commit()?;
     Ok(())
 }
 
-fn replace_rows(
-    transaction: &Transaction<'_>,
-    table: &Table,
-    key: &str,
-    rows: RowSource<'_>,
-) -> Result<(), SqlError> {
-    transaction.execute(&table.create_statement(type_name), [])?;
-    transaction.execute(&table.index_statement(), [])?;
-    transaction.execute(&table.delete_statement("?1"), [key])?;
+impl SqlTransaction for Transaction<'_> {
+    fn query(&self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, SqlError> {
+        let mut statement = self.prepare(statement)?;
+        let rows = statement.query_map(params_from_iter(parameters), |row| row.get(0))?;
+        Ok(rows.collect::<Result<_, _>>()?)
+    }
 
-    let names: Vec<_> = table
-        .columns
-        .iter()
-        .map(|(name, _)| format!("\"{name}\""))
-        .collect();
-    let placeholders = vec!["?"; names.len()].join(", ");
-    let names = names.join(", ");
-    let insert = format!(
-        "INSERT INTO \"{}\" ({names}) VALUES ({placeholders})",
-        table.name
-    );
-    let mut insert = transaction.prepare(&insert)?;
-    rows(table, &mut |row| {
-        insert.execute(params_from_iter(row))?;
-        Ok(())
-    })
-}
+    fn column_names(&self, table: &str) -> Result<Vec<String>, SqlError> {
+        self.query("SELECT name FROM pragma_table_info($1)", &[table])
+    }
 
-fn type_name(column_type: ColumnType) -> &'static str {
-    match column_type {
-        ColumnType::Text | ColumnType::Time => "TEXT",
-        ColumnType::Integer => "INTEGER",
-        ColumnType::Real => "REAL",
+    fn insert(&self, table: &Table, rows: RowSource<'_>) -> Result<(), SqlError> {
+        let columns = table.quoted_columns();
+        let placeholders = vec!["?"; columns.len()].join(", ");
+        let columns = columns.join(", ");
+        let name = table.name;
+        let statement = format!("INSERT INTO {name} ({columns}) VALUES ({placeholders})");
+        let mut insert = self.prepare(&statement)?;
+        rows(&mut |row| {
+            insert.execute(params_from_iter(row))?;
+            Ok(())
+        })
+    }
+
+    fn type_name(&self, column_type: ColumnType) -> &'static str {
+        match column_type {
+            ColumnType::Text | ColumnType::Time => "TEXT",
+            ColumnType::Integer => "INTEGER",
+            ColumnType::Real => "REAL",
+        }
     }
 }

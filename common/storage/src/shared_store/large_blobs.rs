@@ -16,14 +16,11 @@ use object_store::{Error as StoreError, ObjectStoreExt, WriteMultipart};
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 
-use super::{ATTEMPTS_MAX, PART_BYTES, SharedStore, UploadOutcome, joined};
+use super::{
+    ATTEMPTS_MAX, CONCURRENT_PARTS, PART_BYTES, PARTS_MAX, SharedStore, UploadOutcome, joined,
+};
 use crate::files::{self, AtomicFile, Durability};
 use crate::hash;
-
-/// How many parts of one file are transferred at a time.
-const CONCURRENT_PARTS: usize = 4;
-/// The limit of S3 and GCS for one upload.
-const PARTS_MAX: u64 = 10_000;
 
 impl SharedStore {
     /// Uploads a file in parts. An error means that the local file cannot be read.

@@ -36,7 +36,7 @@ pub use format::for_each_entry;
 pub(crate) use format::visit_node;
 pub use layers::{Layer, LayerContent, Overlay};
 pub use lister::{StoreLister, select_all};
-pub use overlay::{overlay, select};
+pub use overlay::{flatten, overlay, select};
 use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};
 use validation::Validator;

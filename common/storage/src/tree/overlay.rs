@@ -68,7 +68,17 @@ fn combine(
     path: &Path,
     is_wanted: &dyn Fn(&Entry) -> bool,
 ) -> Result<Tree, Error> {
-    let mut overlay = Overlay::new(source, artifacts.iter().map(Layer::from), path)?;
+    flatten(source, artifacts.iter().map(Layer::from), path, is_wanted)
+}
+
+/// The wanted entries of an [`Overlay`], as one tree.
+pub fn flatten(
+    source: &dyn BlobSource,
+    layers: impl IntoIterator<Item = Layer>,
+    path: &Path,
+    is_wanted: &dyn Fn(&Entry) -> bool,
+) -> Result<Tree, Error> {
+    let mut overlay = Overlay::new(source, layers.into_iter(), path)?;
     Tree::collect(source, || {
         while let Some(entry) = overlay.next(source)? {
             if is_wanted(&entry) {

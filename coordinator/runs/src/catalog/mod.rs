@@ -3,6 +3,7 @@
 //! These are the operations behind `dagmar catalog`. A request selects a run, optionally a step,
 //! and a path in the virtual directory that the `namespace` module builds from their outputs.
 
+pub(crate) mod delivered;
 pub mod download;
 pub mod lineage;
 mod listing;

@@ -21,6 +21,7 @@ use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::RetryPlanner;
+use dagmar_integrations::mlflow;
 use dagmar_proto::v1;
 use plan::{Listing, ReusePlan};
 
@@ -336,18 +337,15 @@ fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Err
 /// Sets what the next generation records about the earlier ones, whatever the client has sent.
 fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
-    let is_first = record.generation == 0;
-    next.first_submit_time = if is_first {
-        Some(record.submitted_at)
-    } else {
-        last.first_submit_time
-    };
+    next.first_submit_time = Some(record.first_submitted_at());
+    next.uid_seed = last.uid_seed;
     next.first_submitter = last.owner().cloned();
     next.other_initiators = last.initiators().into_iter().collect();
     next.scheduled_time = last.scheduled_time;
     next.original_run_id.clone_from(&last.original_run_id);
     next.transfer = None;
     code_snapshots::inherit(next, record);
+    mlflow::inherit(next, record);
 }
 
 /// Runs failed steps again within the current generation, while the other steps continue.

@@ -1,7 +1,7 @@
 //! The keys of configuration files.
 
 use super::ValueType::{
-    Any, Boolean, Either, Integer, List, Mapping, Named, OneOf, PositiveInteger, Text,
+    Any, Boolean, Duration, Either, Integer, List, Mapping, Named, OneOf, PositiveInteger, Text,
 };
 use super::pipeline::{COMMAND, RETURNS};
 use super::{Key, Keys, SECRETS, key};
@@ -268,6 +268,13 @@ const SERVICE_ACCOUNT_NAME: Key = key(
     "The Kubernetes service account of the pods.",
 );
 
+const DELIVERY_TIMEOUT: Key = key(
+    "delivery_timeout",
+    Duration,
+    "How long the last container of a run tries to reach its stores and its tracker before it fails.",
+)
+.default("`5m`");
+
 pub const ARGO: Keys = Keys {
     guide: Some("guides/argo"),
     types: &["argo"],
@@ -289,6 +296,7 @@ pub const ARGO: Keys = Keys {
         .default("the bucket of `run_log_store`"),
         key("output_file", Text, "The file that `dagmar run` writes.")
             .default("`argo-pipeline.yaml`"),
+        DELIVERY_TIMEOUT,
         key(
             "name",
             Text,
@@ -461,6 +469,7 @@ pub const STEP_FUNCTIONS: Keys = Keys {
         .default("the bucket of `run_log_store`"),
         key("output_file", Text, "The file that `dagmar run` writes.")
             .default("`state-machine.json`"),
+        DELIVERY_TIMEOUT,
     ],
     ..Keys::new(
         "step-functions",
@@ -501,7 +510,7 @@ pub const STORE: Keys = Keys {
         "store",
         "Directory store",
         "A `run_log_store` or `catalog` in a local directory. Only `file-system` writes copies, \
-         and only for local runs.",
+         which a cluster refuses.",
     )
 };
 

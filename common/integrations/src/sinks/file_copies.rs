@@ -1,0 +1,283 @@
+//! Copies an ended run to a directory or a bucket, in the layout of Magnus and runnable.
+//!
+//! The run log goes to `LOCATION/RUN.json`, and the artifacts and the output of the steps to
+//! `LOCATION/RUN/`. This module decides what a copy contains. [`dagmar_storage::mirror`] writes it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::{BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::data::display_path;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::record::AttemptRecord;
+use dagmar_common::record::watch::LogStream;
+use dagmar_common::step_path::format_step_path;
+use dagmar_storage::mirror::{
+    BucketLocation, Mirror, MirrorBucket, MirrorDirectory, MirrorEntry, MirrorKind, MirrorOutcome,
+    STEP_LOG_SUFFIX,
+};
+use dagmar_storage::portable_name::NameRules;
+use dagmar_storage::tree::{EntryKind, Tree};
+use dagmar_storage::{bucket, files, hash};
+
+use super::{EndedRun, RunSink, linked_files};
+
+/// No run id starts with an underscore, so the default namespace cannot write here.
+const NAMESPACES_DIR: &str = "_namespaces";
+/// How many paths an error lists.
+const LISTED_PATHS_MAX: usize = 5;
+
+/// For the name of a step log without its suffix.
+const STEP_NAME_RULES: NameRules = NameRules {
+    is_forbidden: NameRules::FILE.is_forbidden,
+    bytes_max: NameRules::FILE.bytes_max - STEP_LOG_SUFFIX.len(),
+};
+
+#[derive(Clone, Debug)]
+pub enum CopyLocation {
+    Directory(PathBuf),
+    Bucket(BucketLocation),
+}
+
+impl CopyLocation {
+    const FILE_SCHEME: &str = "file://";
+
+    pub fn is_url(text: &str) -> bool {
+        bucket::is_url(text) || text.starts_with(Self::FILE_SCHEME)
+    }
+
+    /// Parses a URL, or the path of a directory.
+    pub fn parse(text: &str) -> Option<CopyLocation> {
+        if bucket::is_url(text) {
+            return BucketLocation::parse(text).map(CopyLocation::Bucket);
+        }
+        let path = text.strip_prefix(Self::FILE_SCHEME).unwrap_or(text);
+        Some(CopyLocation::Directory(path.into()))
+    }
+
+    fn for_namespace(&self, namespace: &Namespace) -> CopyLocation {
+        let below = format!("{NAMESPACES_DIR}/{namespace}");
+        match self {
+            _ if namespace.is_default() => self.clone(),
+            CopyLocation::Directory(path) => CopyLocation::Directory(path.join(below)),
+            CopyLocation::Bucket(bucket) => CopyLocation::Bucket(bucket.join(&below)),
+        }
+    }
+
+    fn update(&self, mirror: &Mirror<'_>) -> Result<MirrorOutcome, Error> {
+        match self {
+            CopyLocation::Directory(path) => {
+                mirror.update(&mut MirrorDirectory::open(path, mirror.run_id, mirror.uid)?)
+            }
+            CopyLocation::Bucket(bucket) => mirror.update(&mut MirrorBucket::open(bucket)?),
+        }
+    }
+}
+
+impl fmt::Display for CopyLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CopyLocation::Directory(path) => f.write_str(&display_path(path)),
+            CopyLocation::Bucket(bucket) => write!(f, "{bucket}"),
+        }
+    }
+}
+
+/// A run log store or a catalog in a directory or a bucket.
+#[derive(Debug)]
+pub struct FileCopies {
+    pub kind: MirrorKind,
+    pub location: CopyLocation,
+}
+
+impl RunSink for FileCopies {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let namespace = run.record.context.namespace()?;
+        let location = self.location.for_namespace(&namespace);
+        let uid = run.uid();
+        let temp = files::private_temp_dir()?;
+        let artifacts;
+        let mut mirror = Mirror {
+            kind: self.kind,
+            run_id: run.record.run_id.as_str(),
+            uid: &uid,
+            generation: run.record.generation,
+            predates_manifests: run.record.context.uid_seed.is_none(),
+            entries: BTreeMap::new(),
+            unreadable: Vec::new(),
+            blobs: run,
+        };
+
+        let mut log_error = None;
+        match self.kind {
+            MirrorKind::RunLog => {
+                let path = temp.path().join("run-log");
+                let entry = local_entry(path, |file, path| run.write_run_log(file, path))?;
+                mirror.entries.insert(PathBuf::new(), entry);
+            }
+            MirrorKind::Catalog => {
+                artifacts = run.artifacts()?;
+                add_artifacts(&mut mirror, &artifacts, &location)?;
+                log_error = add_step_logs(&mut mirror, run, &location, temp.path())?;
+            }
+        }
+
+        let outcome = location.update(&mirror)?;
+        if let Some(name) = outcome.other_name {
+            run.remarks.borrow_mut().push(format!(
+                "the name {} is taken in {location}, so this run is copied to {}",
+                mirror.run_id,
+                name.display()
+            ));
+        }
+        if !outcome.blocked.is_empty() {
+            return Err(blocked_error(mirror.run_id, &location, &outcome.blocked));
+        }
+        log_error.map_or(Ok(()), Err)
+    }
+}
+
+fn add_artifacts<'a>(
+    mirror: &mut Mirror<'a>,
+    artifacts: &'a Tree,
+    location: &CopyLocation,
+) -> Result<(), Error> {
+    if let CopyLocation::Bucket(bucket) = location {
+        for (path, content) in linked_files::list(artifacts)? {
+            let path = bucket.portable_path(mirror.run_id, mirror.uid, &path);
+            mirror.entries.insert(path, MirrorEntry::Stored(content));
+        }
+        return Ok(());
+    }
+
+    for artifact in artifacts.entries() {
+        let entry = match &artifact.kind {
+            EntryKind::File(content) => MirrorEntry::Stored(content),
+            EntryKind::Link(target) => MirrorEntry::Link(target),
+            EntryKind::EmptyDir => MirrorEntry::EmptyDir,
+        };
+        mirror.entries.insert(artifact.path.to_path_buf(), entry);
+    }
+    Ok(())
+}
+
+struct StepLog {
+    /// The dot path.
+    step: String,
+    content: Result<MirrorEntry<'static>, Error>,
+}
+
+/// Adds the output of the last attempt of each step. A log that cannot be read must not keep the
+/// rest of the run from its catalog, so its error is returned as a value.
+fn add_step_logs(
+    mirror: &mut Mirror<'_>,
+    run: &EndedRun<'_>,
+    location: &CopyLocation,
+    temp: &Path,
+) -> Result<Option<Error>, Error> {
+    let mut logs = Vec::new();
+    run.for_each_node(|node| {
+        if let Some(attempt) = node.attempts.last().filter(|last| last.log.is_some()) {
+            let path = temp.join(logs.len().to_string());
+            logs.push(StepLog {
+                step: node.path.to_string(),
+                content: local_entry(path, |file, path| write_output(run, attempt, file, path)),
+            });
+        }
+        Ok(())
+    })?;
+    // The step `a_b` has a better right to its name than `a/b`, whichever ended first.
+    logs.sort_by_cached_key(|log| (log.step.contains('/'), log.step.clone()));
+
+    let mut first_error = None;
+    for StepLog { step, content } in logs {
+        let name = step_log_name(mirror, location, &step);
+        match content {
+            Ok(entry) => {
+                mirror.entries.insert(name, entry);
+            }
+            Err(error) => {
+                mirror.unreadable.push(name);
+                let detail = format!("the copy lacks the output of {}", format_step_path(&step));
+                first_error.get_or_insert(error.with_detail(detail));
+            }
+        }
+    }
+    Ok(first_error)
+}
+
+/// `STEP.execution.log`, or a marked form if that is forbidden, or taken by an artifact or a log.
+fn step_log_name(mirror: &Mirror<'_>, location: &CopyLocation, step: &str) -> PathBuf {
+    let name_of = |stem: &str| PathBuf::from(format!("{stem}{STEP_LOG_SUFFIX}"));
+    let is_taken = |name: &PathBuf| {
+        // The files of a directory directly follow its name.
+        let next = mirror.entries.range(name.clone()..).next();
+        next.is_some_and(|(path, _)| path.starts_with(name))
+    };
+
+    let plain_stem = step.replace('/', "_");
+    let plain = name_of(&plain_stem);
+    let is_allowed = match location {
+        CopyLocation::Directory(_) => STEP_NAME_RULES.allows(&plain_stem),
+        CopyLocation::Bucket(bucket) => {
+            bucket.portable_path(mirror.run_id, mirror.uid, &plain) == plain
+        }
+    };
+    if is_allowed && !is_taken(&plain) {
+        return plain;
+    }
+
+    let mut stem = STEP_NAME_RULES.mark(step.as_bytes());
+    while is_taken(&name_of(&stem)) {
+        stem = STEP_NAME_RULES.mark(stem.as_bytes());
+    }
+    name_of(&stem)
+}
+
+fn write_output(
+    run: &EndedRun<'_>,
+    attempt: &AttemptRecord,
+    file: &File,
+    path: &Path,
+) -> Result<(), Error> {
+    let mut file = BufWriter::new(file);
+    let mut written = Ok(());
+    (run.read_log)(attempt, &mut |text| {
+        if written.is_ok() && text.stream != LogStream::Metrics {
+            written = file.write_all(text.bytes);
+        }
+    })?;
+    let write_error = |error| Error::storage("write", path, &error);
+    written.map_err(write_error)?;
+    file.flush().map_err(write_error)
+}
+
+/// An entry with what `write` puts into a new file at `path`.
+fn local_entry(
+    path: PathBuf,
+    write: impl FnOnce(&File, &Path) -> Result<(), Error>,
+) -> Result<MirrorEntry<'static>, Error> {
+    let file = File::create(&path).map_err(|error| Error::storage("write", &path, &error))?;
+    write(&file, &path)?;
+    let hash = File::open(&path)
+        .and_then(hash)
+        .map_err(|error| Error::storage("read", &path, &error))?;
+    Ok(MirrorEntry::Local { path, hash })
+}
+
+fn blocked_error(run: &str, location: &CopyLocation, paths: &[PathBuf]) -> Error {
+    let listed = paths.iter().take(LISTED_PATHS_MAX);
+    let mut names: Vec<_> = listed.map(|path| display_path(path)).collect();
+    if paths.len() > names.len() {
+        names.push(format!("and {} more", paths.len() - names.len()));
+    }
+    let names = names.join(", ");
+    let message =
+        format!("files that this run did not write are in its way in {location}: {names}");
+    Error::new(Code::BadProject, message)
+        .with_detail("they are unchanged, and the rest of the run was copied")
+        .with_help(format!("dagmar deliver {run}    after moving them away"))
+}

@@ -1,0 +1,43 @@
+//! The identity of a run outside its project or cluster.
+//!
+//! A run id is unique only within a namespace, and only until the run is removed. Databases and
+//! buckets are shared more widely, so they tell runs apart by their *uid* (decision 0118).
+
+use super::{RunRecord, Submission};
+use crate::ids::Digest;
+use crate::time::WallTime;
+
+impl Submission {
+    /// The seed to record for this generation. A repeated request must get the same one.
+    pub fn uid_seed(&self, generation: u32) -> Option<Digest> {
+        if generation > 0 {
+            return self.context.uid_seed;
+        }
+        Some(Digest::of(format!("seed/{}", self.request.0).as_bytes()))
+    }
+}
+
+impl RunRecord {
+    /// When generation 0 was submitted.
+    pub fn first_submitted_at(&self) -> WallTime {
+        match self.context.first_submit_time {
+            Some(time) if self.generation > 0 => time,
+            // The context of a new run may have been copied from another one.
+            _ => self.submitted_at,
+        }
+    }
+
+    /// 32 hexadecimal digits that all generations of this run have, and no other run.
+    ///
+    /// The coordinator sets the namespace and the time. Only the transfer of a run brings its own
+    /// time, and to pass for another run it also needs the seed, which no destination gets.
+    pub fn uid(&self) -> String {
+        let namespace = &self.context.namespace;
+        let run = &self.run_id;
+        let time = self.first_submitted_at().0;
+        // Runs of 0.1.0 have no seed.
+        let seed = self.context.uid_seed.unwrap_or_default();
+        let identity = format!("{namespace}/{run}/{time}/{seed}");
+        format!("{:.32}", Digest::of(identity.as_bytes()))
+    }
+}

@@ -1,0 +1,415 @@
+//! Mirrors: plain copies of a run's files, in a directory or a bucket that others also write to.
+//!
+//! A mirror is the file `RUN.json` or the folder `RUN`. Its *manifest*, in `.dagmar-copies/` next
+//! to it, names the run that owns it and the contents that this run has put at each path. Two rules
+//! let an update be repeated, or die at any point (decision 0118):
+//!
+//! - Content is entered in the manifest before it is written, and stays there until it is gone.
+//! - A file is replaced or removed only if the manifest has its present content.
+
+mod bucket;
+mod directory;
+mod manifest;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+pub use bucket::{BucketLocation, MirrorBucket};
+use dagmar_common::data::{FileContent, display_path};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+pub use directory::MirrorDirectory;
+use manifest::Manifest;
+use object_store::UpdateVersion;
+
+use crate::BlobSource;
+use crate::tree::ContentReader;
+
+/// The end of the name of a step's output in the folder of a run.
+pub const STEP_LOG_SUFFIX: &str = ".execution.log";
+
+/// No run id starts with a dot.
+const MANIFESTS_DIR: &str = ".dagmar-copies";
+/// How many files are open at a time.
+const FILES_PER_WRITE: usize = 64;
+/// How often an update starts if it meets other writers.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// What belongs at a path of a mirror.
+#[derive(Clone, Debug)]
+pub enum MirrorEntry<'a> {
+    Stored(&'a FileContent),
+    Local { path: PathBuf, hash: Digest },
+    Link(&'a Path),
+    EmptyDir,
+}
+
+impl MirrorEntry<'_> {
+    fn hash(&self) -> Digest {
+        match self {
+            MirrorEntry::Stored(content) => content.hash,
+            MirrorEntry::Local { hash, .. } => *hash,
+            MirrorEntry::Link(target) => {
+                Digest::of(&[b"\0link\0", target.as_os_str().as_bytes()].concat())
+            }
+            MirrorEntry::EmptyDir => Digest::of(b"\0directory\0"),
+        }
+    }
+
+    fn is_executable(&self) -> bool {
+        matches!(self, MirrorEntry::Stored(content) if content.is_executable)
+    }
+
+    /// None for an entry that is not a file.
+    fn open(&self, reader: &mut ContentReader<'_>) -> Result<Option<File>, Error> {
+        match self {
+            MirrorEntry::Stored(content) => reader.open(content).map(Some),
+            MirrorEntry::Local { path, .. } => File::open(path)
+                .map(Some)
+                .map_err(|error| Error::storage("read", path, &error)),
+            MirrorEntry::Link(_) | MirrorEntry::EmptyDir => Ok(None),
+        }
+    }
+}
+
+/// What a store has at a path.
+#[derive(Clone, Debug, Default)]
+pub struct FoundEntry {
+    /// As of a [`MirrorEntry`]. Zero for an obstacle that is none, such as a named pipe.
+    hash: Digest,
+    /// Only directories know this.
+    is_executable: Option<bool>,
+    /// Only buckets have this.
+    version: Option<UpdateVersion>,
+}
+
+/// An entry on its way to a store.
+pub struct MirrorWrite<'a> {
+    path: PathBuf,
+    entry: &'a MirrorEntry<'a>,
+    file: Option<File>,
+    replaces: Option<FoundEntry>,
+}
+
+/// A directory or a bucket with mirrors. Paths are relative to it.
+///
+/// A store either locks out other writers, or fails with [`Code::Busy`] when it meets one.
+pub trait MirrorStore {
+    /// The manifest at a path, if there is one.
+    fn read_manifest(&mut self, path: &Path) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Replaces the manifest that was last read or written at this path.
+    fn write_manifest(&mut self, path: &Path, bytes: Vec<u8>) -> Result<(), Error>;
+
+    /// Whether somebody else has changed a manifest since it was read or written.
+    fn has_manifest_changed(&mut self, path: &Path) -> Result<bool, Error>;
+
+    /// The names in a folder, which need not exist. None if it has names that cannot be read.
+    fn list(&mut self, folder: &Path) -> Result<Option<Vec<String>>, Error>;
+
+    /// Returns one result for each path.
+    fn inspect(&mut self, paths: &[PathBuf]) -> Result<Vec<Option<FoundEntry>>, Error>;
+
+    /// Each entry appears whole or not at all.
+    fn write(&mut self, writes: &[MirrorWrite<'_>]) -> Result<(), Error>;
+
+    /// Removes entries, and the directories that are then empty.
+    fn remove(&mut self, paths: &[PathBuf]) -> Result<(), Error>;
+
+    /// Does nothing in a store without directories.
+    fn remove_empty_parents(&mut self, _path: &Path) {}
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MirrorKind {
+    /// `RUN.json`. Its only entry has the empty path.
+    RunLog,
+    /// The folder `RUN`.
+    Catalog,
+}
+
+/// What the mirror of one generation of a run has to contain.
+pub struct Mirror<'a> {
+    pub kind: MirrorKind,
+    pub run_id: &'a str,
+    pub uid: &'a str,
+    pub generation: u32,
+    /// Whether the run began with Dagmar 0.1.0, and so may have a copy without a manifest.
+    pub predates_manifests: bool,
+    pub entries: BTreeMap<PathBuf, MirrorEntry<'a>>,
+    /// Paths whose content cannot be read now. An earlier copy of it is left alone.
+    pub unreadable: Vec<PathBuf>,
+    pub blobs: &'a dyn BlobSource,
+}
+
+#[derive(Debug)]
+pub struct MirrorOutcome {
+    /// The name of the mirror, if the usual one belongs to somebody else.
+    pub other_name: Option<PathBuf>,
+    /// The paths that were not written, because somebody else's file is there.
+    pub blocked: Vec<PathBuf>,
+}
+
+/// Where a mirror is in its store.
+#[derive(PartialEq, Eq)]
+struct Place {
+    name: PathBuf,
+    manifest: PathBuf,
+}
+
+impl Place {
+    fn new(kind: MirrorKind, stem: &str) -> Place {
+        let manifests = Path::new(MANIFESTS_DIR);
+        match kind {
+            MirrorKind::RunLog => Place {
+                name: format!("{stem}.json").into(),
+                manifest: manifests.join(format!("{stem}.run-log")),
+            },
+            MirrorKind::Catalog => Place {
+                name: stem.into(),
+                manifest: manifests.join(format!("{stem}.catalog")),
+            },
+        }
+    }
+
+    fn path_of(&self, entry: &Path) -> PathBuf {
+        // `join` would add a slash for the empty path.
+        self.name.iter().chain(entry).collect()
+    }
+
+    fn paths_of<'p>(&self, entries: impl IntoIterator<Item = &'p PathBuf>) -> Vec<PathBuf> {
+        let paths = entries.into_iter().map(|entry| self.path_of(entry));
+        paths.collect()
+    }
+}
+
+impl Mirror<'_> {
+    /// Makes the mirror in a store equal to this one, unless it has a later generation.
+    pub fn update(&self, store: &mut dyn MirrorStore) -> Result<MirrorOutcome, Error> {
+        for _ in 1..ATTEMPTS_MAX {
+            match self.try_update(store) {
+                Err(error) if error.code == Code::Busy => {}
+                result => return result,
+            }
+        }
+        self.try_update(store)
+    }
+
+    fn try_update(&self, store: &mut dyn MirrorStore) -> Result<MirrorOutcome, Error> {
+        let (place, manifest) = self.find_place(store)?;
+        let is_usual = place == Place::new(self.kind, self.run_id);
+        let mut outcome = MirrorOutcome {
+            other_name: (!is_usual).then(|| place.name.clone()),
+            blocked: Vec::new(),
+        };
+        if manifest.generation <= self.generation {
+            let update = Update {
+                mirror: self,
+                store,
+                place,
+                manifest,
+            };
+            outcome.blocked = update.run()?;
+        }
+        Ok(outcome)
+    }
+
+    /// The first run with an id gets that name, and each other one gets `RUN~UID`.
+    fn find_place(&self, store: &mut dyn MirrorStore) -> Result<(Place, Manifest), Error> {
+        // No run id has a tilde. A run stays here even if the usual name becomes free.
+        let unique = Place::new(self.kind, &format!("{}~{}", self.run_id, self.uid));
+        if let Some(manifest) = Manifest::read(store, &unique.manifest)? {
+            return Ok((unique, manifest));
+        }
+
+        let usual = Place::new(self.kind, self.run_id);
+        let is_free = match Manifest::read(store, &usual.manifest)? {
+            Some(manifest) if manifest.run_uid == self.uid => return Ok((usual, manifest)),
+            // Somebody may have deleted the other run's files. If it is not complete, they may be
+            // on their way instead.
+            Some(other) => other.is_complete && self.is_vacant(store, &usual)?,
+            None => self.is_vacant(store, &usual)? || self.fits_between_files(store, &usual)?,
+        };
+        let place = if is_free { usual } else { unique };
+        Ok((place, Manifest::new(self.uid)))
+    }
+
+    fn is_vacant(&self, store: &mut dyn MirrorStore, place: &Place) -> Result<bool, Error> {
+        let found = store.inspect(std::slice::from_ref(&place.name))?;
+        let mut found = found.iter().flatten();
+        if self.kind == MirrorKind::RunLog {
+            return Ok(found.next().is_none());
+        }
+        let is_folder = found.all(|found| found.hash == MirrorEntry::EmptyDir.hash());
+        Ok(is_folder && store.list(&place.name)? == Some(Vec::new()))
+    }
+
+    /// Whether a folder without a manifest has neither another run nor anything in the way.
+    fn fits_between_files(
+        &self,
+        store: &mut dyn MirrorStore,
+        place: &Place,
+    ) -> Result<bool, Error> {
+        let names = store.list(&place.name)?.unwrap_or_default();
+        // Magnus and Dagmar 0.1.0 wrote step logs, but no manifests.
+        let has_run =
+            self.predates_manifests || names.iter().any(|name| name.ends_with(STEP_LOG_SUFFIX));
+        if self.kind == MirrorKind::RunLog || names.is_empty() || has_run {
+            return Ok(false);
+        }
+        let found = store.inspect(&place.paths_of(self.entries.keys()))?;
+        Ok(found.iter().all(Option::is_none))
+    }
+}
+
+/// One attempt to update a mirror whose place is known.
+struct Update<'a> {
+    mirror: &'a Mirror<'a>,
+    store: &'a mut dyn MirrorStore,
+    place: Place,
+    manifest: Manifest,
+}
+
+/// The difference between a mirror and its store.
+#[derive(Default)]
+struct Plan<'a> {
+    writes: Vec<MirrorWrite<'a>>,
+    blocked: Vec<PathBuf>,
+}
+
+impl<'a> Update<'a> {
+    /// Returns the paths that are blocked.
+    fn run(mut self) -> Result<Vec<PathBuf>, Error> {
+        self.manifest.generation = self.mirror.generation;
+        self.manifest.is_complete = false;
+
+        // Remove first, because a file may have become a directory.
+        self.remove_outdated()?;
+        let Plan { writes, blocked } = self.plan()?;
+        if !writes.is_empty() {
+            self.save_manifest()?;
+            self.write(writes)?;
+        }
+
+        // The contents that were replaced are gone now.
+        for (path, entry) in &self.mirror.entries {
+            self.manifest.keep_only(path, entry.hash());
+        }
+        self.manifest.is_complete = blocked.is_empty() && self.mirror.unreadable.is_empty();
+        self.save_manifest()?;
+        Ok(blocked)
+    }
+
+    fn save_manifest(&mut self) -> Result<(), Error> {
+        let bytes = self.manifest.encode()?;
+        self.store.write_manifest(&self.place.manifest, bytes)
+    }
+
+    fn remove_outdated(&mut self) -> Result<(), Error> {
+        let mut outdated: Vec<PathBuf> = self.manifest.files.keys().cloned().collect();
+        outdated.retain(|path| {
+            !self.mirror.entries.contains_key(path) && !self.mirror.unreadable.contains(path)
+        });
+        if outdated.is_empty() {
+            return Ok(());
+        }
+
+        self.save_manifest()?;
+        for batch in outdated.chunks(FILES_PER_WRITE) {
+            let found = self.store.inspect(&self.place.paths_of(batch))?;
+            let mut own = Vec::new();
+            for (path, found) in batch.iter().zip(found) {
+                match found {
+                    Some(found) if self.manifest.has(path, found.hash) => {
+                        own.push(self.place.path_of(path));
+                    }
+                    Some(_) => {}
+                    // An update that died may have left them.
+                    None => self.store.remove_empty_parents(&self.place.path_of(path)),
+                }
+                self.manifest.files.remove(path);
+            }
+            // A later generation may want these files again.
+            if self.store.has_manifest_changed(&self.place.manifest)? {
+                return Err(other_writer_error(&self.place.name));
+            }
+            self.store.remove(&own)?;
+        }
+        Ok(())
+    }
+
+    /// Finds the entries that have to be written, and enters them in the manifest.
+    fn plan(&mut self) -> Result<Plan<'a>, Error> {
+        let entries = &self.mirror.entries;
+        let found = self.store.inspect(&self.place.paths_of(entries.keys()))?;
+        let mut plan = Plan::default();
+        for ((path, entry), found) in entries.iter().zip(found) {
+            if let Some(found) = &found {
+                let is_own = self.manifest.has(path, found.hash);
+                let has_wrong_mode = found.is_executable == Some(!entry.is_executable());
+                // An equal file of somebody else will do, and stays theirs.
+                if found.hash == entry.hash() && !(is_own && has_wrong_mode) {
+                    continue;
+                }
+                if !is_own {
+                    plan.blocked.push(self.place.path_of(path));
+                    continue;
+                }
+            }
+            self.manifest.add(path, entry.hash());
+            plan.writes.push(MirrorWrite {
+                path: self.place.path_of(path),
+                entry,
+                file: None,
+                replaces: found,
+            });
+        }
+        Ok(plan)
+    }
+
+    fn write(&mut self, writes: Vec<MirrorWrite<'_>>) -> Result<(), Error> {
+        let mut reader = ContentReader::new(self.mirror.blobs);
+        let mut remaining = writes.into_iter().peekable();
+        while remaining.peek().is_some() {
+            let mut batch: Vec<_> = remaining.by_ref().take(FILES_PER_WRITE).collect();
+            for write in &mut batch {
+                write.file = write.entry.open(&mut reader)?;
+            }
+
+            let written = self.store.write(&batch);
+            let is_reachable = !matches!(&written, Err(error) if error.code != Code::Busy);
+            if is_reachable && self.store.has_manifest_changed(&self.place.manifest)? {
+                self.take_back(&batch)?;
+                return Err(other_writer_error(&self.place.name));
+            }
+            written?;
+        }
+        Ok(())
+    }
+
+    /// Removes what this update wrote after a later one had cleaned up, as a deposed leader may.
+    fn take_back(&mut self, batch: &[MirrorWrite<'_>]) -> Result<(), Error> {
+        let Some(current) = Manifest::read(self.store, &self.place.manifest)? else {
+            return Ok(());
+        };
+        let paths: Vec<_> = batch.iter().map(|write| write.path.clone()).collect();
+        let mut strays = Vec::new();
+        for (write, found) in batch.iter().zip(self.store.inspect(&paths)?) {
+            let entry = write.path.strip_prefix(&self.place.name);
+            let is_listed = entry.is_ok_and(|entry| current.files.contains_key(entry));
+            if !is_listed && found.is_some_and(|found| found.hash == write.entry.hash()) {
+                strays.push(write.path.clone());
+            }
+        }
+        self.store.remove(&strays)
+    }
+}
+
+fn other_writer_error(path: &Path) -> Error {
+    let message = format!("another process is writing `{}`", display_path(path));
+    Error::new(Code::Busy, message)
+}
