@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
+use crate::container_gpus;
 use crate::out_of_memory::oom_killer;
 use crate::support::project::{RunningCommand, TestProject, run_with_input, signal, wait_until};
 use crate::tools::{require_program, require_root};
@@ -13,6 +14,7 @@ use crate::tools::{require_program, require_root};
 pub const ROOT_FILE_SYSTEM: &str = r#"
 set -e
 mkdir -p root/bin root/tmp
+chmod 1777 root/tmp
 for program in sh cat sleep id mkdir; do
   path=$(command -v "$program")
   for file in $(ldd "$path" | grep -o '/[^ ]*'); do
@@ -57,6 +59,7 @@ impl Engine {
         let project = TestProject::new();
         let log = File::create(project.path("log")).expect("the directory is writable");
         let mut command = Command::new("dockerd");
+        command.env("PATH", container_gpus::path_with_hook());
         for (option, name) in [
             ("--data-root", "data"),
             ("--exec-root", "run"),
@@ -94,7 +97,7 @@ impl Engine {
         engine
     }
 
-    fn command(&self, program: &str) -> Command {
+    pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.project.path(""));
         command.env(

@@ -14,6 +14,7 @@ pub fn dispatch() -> Option<ExitCode> {
         dagmar_tracer::ARGUMENT => Some(dagmar_tracer::main(arguments)),
         cgroups::RELEASE_ARGUMENT => Some(cgroups::release()),
         container::ARGUMENT => Some(container::main(arguments)),
+        container::traced::ARGUMENT => Some(container::traced::main(arguments)),
         executor::plugin::ARGUMENT => Some(executor::plugin::main(arguments)),
         virtual_environment::ARGUMENT => Some(virtual_environment::main(arguments)),
         _ => None,

@@ -13,6 +13,7 @@ use dagmar_supervisor::packed::PackedStrings;
 
 use super::TaskLaunch;
 use crate::task::exported_variables;
+use crate::task::location::runs_directly;
 use crate::task::python::PythonSdk;
 use crate::virtual_environment::VirtualEnvironment;
 
@@ -60,7 +61,10 @@ pub(super) fn command_line(
     } = launch;
     let mut line = base_command_line(command, task, python, environment.as_ref(), project)
         .ok_or(InvalidCommand)?;
-    if let Some(report) = tracer_report {
+    // The client of a container starts the tracer inside it.
+    if let Some(report) = tracer_report
+        && runs_directly(task)
+    {
         let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
         line = line.with_launcher(&[program, argument, report.as_os_str()])?;
     }

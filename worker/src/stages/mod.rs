@@ -60,6 +60,7 @@ pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
 pub use workspaces::{is_staging_failure, is_transient};
 
+use crate::container::PROGRAM_DIR;
 use crate::error_text::error_text;
 use crate::path_locks::{PathLock, PathLocks};
 use crate::task::homes::HOMES_DIR;
@@ -67,12 +68,13 @@ use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
 
 /// The directories of a daemon in which its steps find their files.
-pub const STEP_DIRS: [&str; 6] = [
+pub const STEP_DIRS: [&str; 7] = [
     "workspaces",
     "scratch",
     "inputs",
     "tasks",
     "python",
+    PROGRAM_DIR,
     HOMES_DIR,
 ];
 

@@ -127,6 +127,8 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/startup/sitecustomize.py",
     "runtime/step_api.py",
     "runtime/tracing.py",
+    "runtime/tracking/__init__.py",
+    "runtime/tracking/_dagmar_mlflow.py",
     "runtime/usage.py",
     "runtime/values.py",
     "runtime/views.py",
@@ -138,7 +140,22 @@ const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/compat/ali
 const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// In the library: the modules that adapt every Python in a traced step to the tracer.
-pub(super) const STARTUP_DIR: &str = "dagmar/runtime/startup";
+pub const STARTUP_DIR: &str = "dagmar/runtime/startup";
+
+/// In the library: the plugin for MLflow's client, for the steps of a run with a tracker.
+pub(super) const TRACKING_DIR: &str = "dagmar/runtime/tracking";
+/// The files there through which MLflow finds it. Without a version in the name of their directory,
+/// the plugin is not recorded among the packages of a step.
+const TRACKING_METADATA: [(&str, &str); 2] = [
+    (
+        "dagmar_mlflow.dist-info/METADATA",
+        "Metadata-Version: 2.1\nName: dagmar-mlflow\nVersion: 1\n",
+    ),
+    (
+        "dagmar_mlflow.dist-info/entry_points.txt",
+        "[mlflow.default_experiment_provider]\ndagmar = _dagmar_mlflow:Plugin\n",
+    ),
+];
 
 /// The worker's installation of the Python SDK.
 pub struct PythonSdk {
@@ -189,7 +206,8 @@ pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf>
 fn install_library(parent: &Path) -> io::Result<PathBuf> {
     // Versioned, because steps can outlive an upgrade of the worker.
     static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let texts = PACKAGE.iter().flat_map(|(name, text)| [*name, *text]);
+        let files = PACKAGE.iter().chain(&TRACKING_METADATA);
+        let texts = files.flat_map(|(name, text)| [*name, *text]);
         let all: Vec<&str> = texts.chain([ALIAS_SHIM]).collect();
         format!("{:.16}", Digest::of(all.join("\0").as_bytes()))
     });
@@ -200,6 +218,9 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
 
     for name in ALIASES {
         write_missing(&library.join(name), ALIAS_SHIM)?;
+    }
+    for (name, text) in TRACKING_METADATA {
+        write_missing(&library.join(TRACKING_DIR).join(name), text)?;
     }
     fs::canonicalize(library)
 }

@@ -42,17 +42,29 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use observe::{Layout, Observed, observe};
+use recorder::Recorder;
+use report::Report;
 
 /// The first argument that makes a program a tracer.
 pub const ARGUMENT: &str = "__trace";
 
 /// Runs the tracer. It must be the only thread of its process.
-pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    main_with(arguments, &|_| {})
+}
+
+/// Like [`main`], for a tracer that sees other paths than its worker, as in a container. `translate`
+/// changes each report before it is written.
+pub fn main_with(
+    mut arguments: impl Iterator<Item = OsString>,
+    translate: &dyn Fn(&mut Report),
+) -> ExitCode {
     let (Some(report_path), Some(program)) = (arguments.next(), arguments.next()) else {
         eprintln!("`{ARGUMENT}` is for internal use and needs a report file and a command");
         return ExitCode::from(2);
     };
-    match tracer::run(report_path.into(), &program, &arguments.collect::<Vec<_>>()) {
+    let recorder = Recorder::new(report_path.into(), translate);
+    match tracer::run(recorder, &program, &arguments.collect::<Vec<_>>()) {
         Ok(status) => tracer::exit_like(status),
         Err(error) => {
             eprintln!("dagmar: cannot start `{}`: {error}", program.display());

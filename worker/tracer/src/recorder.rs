@@ -26,7 +26,7 @@ use crate::tracee::Tracee;
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
 const SHA256_HEX_DIGITS: usize = 64;
 
-pub struct Recorder {
+pub struct Recorder<'a> {
     /// None while a resident process is between two items.
     report_path: Option<PathBuf>,
     /// The files and directories that belong to the current item alone.
@@ -36,6 +36,7 @@ pub struct Recorder {
     hints: HashMap<Tracee, Hint>,
     report: Report,
     has_seen_call: bool,
+    translate: &'a dyn Fn(&mut Report),
 }
 
 /// What a thread has announced about a later call.
@@ -52,8 +53,8 @@ struct Stop {
     arguments: [u64; 6],
 }
 
-impl Recorder {
-    pub fn new(report_path: PathBuf) -> Recorder {
+impl<'a> Recorder<'a> {
+    pub fn new(report_path: PathBuf, translate: &'a dyn Fn(&mut Report)) -> Self {
         let micros = UNIX_EPOCH
             .elapsed()
             .ok()
@@ -70,6 +71,7 @@ impl Recorder {
             hints: HashMap::new(),
             report,
             has_seen_call: false,
+            translate,
         }
     }
 
@@ -124,11 +126,12 @@ impl Recorder {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
 
-        let report = Report {
+        let mut report = Report {
             accesses: self.paths.accesses(),
             connections: self.network.connections(),
             ..self.report.clone()
         };
+        (self.translate)(&mut report);
         // The step's result is still valid. Without a report it is only not cached.
         if let Err(error) = report.write(&path) {
             eprintln!("dagmar: cannot write the step's trace: {error}");

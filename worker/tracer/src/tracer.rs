@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, PipeReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::PathBuf;
 use std::process::{Command, ExitCode, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -38,7 +37,11 @@ const TICK_US: u64 = 25_000;
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
 
 /// Runs a command to its end. If it cannot be traced, it still runs, and the report says so.
-pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Result<ExitStatus> {
+pub fn run(
+    mut recorder: Recorder<'_>,
+    program: &OsStr,
+    arguments: &[OsString],
+) -> io::Result<ExitStatus> {
     // The child waits on this pipe until we have attached. With the filter installed but no tracer,
     // its traced calls would fail.
     let (attached, mut notify) = io::pipe()?;
@@ -57,7 +60,6 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
     }
     catch(libc::SIGALRM);
 
-    let mut recorder = Recorder::new(report);
     match child.seize() {
         Ok(()) => notify.write_all(&[1])?,
         Err(error) => recorder.note_gap(format!("ptrace is not available: {error}")),
@@ -109,7 +111,7 @@ struct CommandExit {
 ///
 /// Processes that outlive the command die with the tracer, so it waits for them as long as the
 /// supervisor would: for [`LINGER_US`], or after SIGTERM until the supervisor kills it.
-fn follow(command: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
+fn follow(command: Tracee, recorder: &mut Recorder<'_>) -> io::Result<ExitStatus> {
     let mut command_exit: Option<CommandExit> = None;
     loop {
         if let Some(exit) = command_exit
@@ -150,7 +152,7 @@ fn wait_for_any_thread() -> io::Result<(Tracee, c_int)> {
     }
 }
 
-fn on_stop(thread: Tracee, status: c_int, recorder: &mut Recorder) {
+fn on_stop(thread: Tracee, status: c_int, recorder: &mut Recorder<'_>) {
     // The high bits hold the ptrace event; 0 means that a signal is about to be delivered.
     match (status >> 16, libc::WSTOPSIG(status)) {
         (libc::PTRACE_EVENT_SECCOMP, _) => recorder.on_call(thread),

@@ -31,7 +31,7 @@ use serde_json::{Value as Json, json};
 use sha2::{Digest as _, Sha256};
 
 use super::memo::{Fresh, RunMemo, StepMemo};
-use crate::container::local_image_id;
+use crate::container::{local_image_id, secret_files};
 use crate::stages::Attempt;
 use crate::stages::attempts::DataRequests;
 use crate::stages::catalog_get::parse_pattern;
@@ -207,8 +207,11 @@ impl<'a> Trial<'a> {
         }
         parts.extend(self.secret_parts(project, environment));
 
-        // A container inherits nothing.
-        if task.environment.container.is_none() {
+        if task.environment.container.is_some() {
+            // A container inherits no variables. These files appear empty in it, which no trace shows.
+            let hidden = secret_files(task).collect();
+            parts.insert(definition_part("secrets"), digest_of(&hidden));
+        } else {
             let declared = variables::declared_by(task);
             for (name, hash) in self.inherited_variables() {
                 let is_given =
@@ -335,12 +338,9 @@ impl<'a> Trial<'a> {
                 .any(|path| ParameterFile::of(path) == Some(file))
         };
 
-        let is_container = task.environment.container.is_some();
         // If the step could read any parameter unobserved, as from a variable, all of them count.
-        let sees_all = gets_variables(task)
-            || is_container
-            || observed.saw_all_values
-            || has_read(ParameterFile::Parameters);
+        let sees_all =
+            gets_variables(task) || observed.saw_all_values || has_read(ParameterFile::Parameters);
         let lists = parameters::map_scope(scope, &name.maps)
             .map(|map| parameters::lists(map, &name.maps))
             .unwrap_or_default();

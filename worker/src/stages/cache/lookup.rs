@@ -10,7 +10,6 @@
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,7 +34,6 @@ use dagmar_storage::{CachedResult, Selector};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
-use super::container::MountedFiles;
 use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::{Fresh, Verdict};
 use super::view::StepView;
@@ -60,8 +58,6 @@ pub struct Miss {
     pub(super) would_lose_file: bool,
     /// The digest of the fixed key, which must be the same when the step has ended.
     pub(super) fixed_key: Option<Digest>,
-    /// What the step's container is given, or why that is unknown.
-    pub(super) mounted: Option<io::Result<MountedFiles>>,
 }
 
 /// A result that is valid for a trial.
@@ -153,11 +149,6 @@ impl Trial<'_> {
         };
 
         miss.fixed_key = Some(fixed.digest);
-        let environment = &task.environment;
-        if task.cache.is_some() && environment.container.is_some() && environment.executor.is_none()
-        {
-            miss.mounted = Some(MountedFiles::scan(self));
-        }
         Ok(CacheDecision::Run(miss))
     }
 
@@ -749,6 +740,9 @@ pub fn outputs_of(trace: &Trace) -> &[OutputValue] {
 
 /// Why the observations in a trace do not determine the result of a task.
 pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
+    if !task.environment.mounts.is_empty() {
+        return Some("the step has `mounts`".to_owned());
+    }
     if let Some(doubt) = trace.doubts.first() {
         return Some(doubt.to_string());
     }

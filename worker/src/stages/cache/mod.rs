@@ -4,7 +4,6 @@
 //! and whose inputs are unchanged, and repeats that result. After any traced step, [`record`]
 //! stores its trace, and enters it in the cache unless something is in doubt.
 
-mod container;
 mod contents;
 mod forecast;
 mod key;

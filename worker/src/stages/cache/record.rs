@@ -6,7 +6,6 @@
 //! artifacts belong in that key.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -34,7 +33,6 @@ use dagmar_supervisor::sync::lock;
 use dagmar_tracer::{Layout, Observed};
 use tracing::warn;
 
-use super::container::MountedFiles;
 use super::contents::{Installations, SecretFiles};
 use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
@@ -79,7 +77,7 @@ impl Workspaces {
         );
         let miss = lock(&attempt.cache_miss).take();
         let observed = match Trial::new(self, &attempt.start, &project) {
-            Ok(trial) => trial.observe(outcome, ended, miss.as_ref()),
+            Ok(trial) => trial.observe(outcome, ended),
             Err(error) => not_traced(error.to_string()),
         };
         Some(Recording {
@@ -143,7 +141,7 @@ impl Workspaces {
 }
 
 impl Trial<'_> {
-    fn observe(&self, outcome: &Outcome, ended: &EndedTrial, miss: Option<&Miss>) -> Observed {
+    fn observe(&self, outcome: &Outcome, ended: &EndedTrial) -> Observed {
         let workspaces = self.workspaces;
         let task = &*self.start.task;
         let has_terminal = workspaces
@@ -155,8 +153,6 @@ impl Trial<'_> {
             not_traced("it ran on a terminal")
         } else if task.environment.executor.is_some() {
             not_traced("an executor plugin started it")
-        } else if task.environment.container.is_some() {
-            self.observe_container(miss.and_then(|miss| miss.mounted.as_ref()))
         } else {
             let layout = self.layout();
             let report = report_path(&ended.output);
@@ -210,22 +206,6 @@ impl Trial<'_> {
                 .cloned(),
             private,
             state: state.filter(|state| state.starts_with(self.project)),
-        }
-    }
-
-    fn observe_container(&self, before: Option<&io::Result<MountedFiles>>) -> Observed {
-        let Some(before) = before else {
-            return not_traced("it ran in a container");
-        };
-        let after = MountedFiles::scan(self);
-        match (before, &after) {
-            (Ok(before), Ok(after)) => {
-                let previous = self.latest(&self.start.name.path).ok().flatten();
-                before.observe(after, previous.as_ref().map(|(_, trace)| trace))
-            }
-            (Err(reason), _) | (_, Err(reason)) => not_traced(format!(
-                "cannot list the directory of its container: {reason}"
-            )),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of keys, shared inputs, containers and logs. `tests/it/cache` runs the tracer.
+//! Tests of keys, shared inputs and logs. `tests/it/cache` runs the tracer.
 
 use std::fs;
 
@@ -11,13 +11,12 @@ use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
-    Doubt, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath,
+    FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath,
     TracedResult, Write,
 };
 use dagmar_tracer::Observed;
 use tempfile::TempDir;
 
-use super::container::MountedFiles;
 use super::key::{Trial, matches};
 use super::record::share;
 use super::view::{PredictedFiles, StepView};
@@ -299,58 +298,6 @@ fn shared_inputs_shrink_to_what_attempts_have_in_common() {
         share(inputs("ayz"), &last),
         (SharedInputs::new(inputs("ayz")), Vec::new())
     );
-}
-
-#[test]
-fn a_container_depends_on_all_files_except_those_that_it_created() {
-    let dir = TempDir::new().unwrap();
-    let workspaces = worker(&dir, &[]);
-    let start = cached(|_| ());
-    let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
-    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
-    let run = |(name, text), previous: Option<&Trace>| {
-        let before = MountedFiles::scan(&trial).unwrap();
-        write(name, text);
-        let Observed {
-            inputs,
-            writes,
-            doubts,
-            ..
-        } = before.observe(&MountedFiles::scan(&trial).unwrap(), previous);
-        Trace {
-            inputs,
-            writes,
-            doubts,
-            ..Trace::default()
-        }
-    };
-
-    let changes = |trace: &Trace| {
-        let comparison =
-            dagmar_storage::trace::Comparison::of(&trace.inputs, &StepView::of(&trial, None), None);
-        comparison
-            .changes
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-    };
-
-    write("in", "1");
-    let first = run(("out", "1"), None);
-    assert_eq!((first.writes.len(), changes(&first)), (1, Vec::new()));
-
-    write("in", "22");
-    write("new", "");
-    assert_eq!(changes(&first), ["new was added", "in changed"]);
-
-    let second = run(("out", "22"), Some(&first));
-    assert_eq!(
-        (&second.doubts[..], changes(&second)),
-        (&[][..], Vec::new())
-    );
-
-    let third = run(("in", "333"), Some(&second));
-    assert_eq!(third.doubts, [Doubt::ModifiedInput(TracedPath::new("in"))]);
 }
 
 #[test]

@@ -7,6 +7,8 @@ import json
 import os
 import sys
 
+from dagmar.runtime import tracing
+
 
 def report(file: str) -> None:
     """Writes the description that the worker records with the step. Never fails the step."""
@@ -30,6 +32,8 @@ def _os_release() -> str:
 
 
 def _metadata_entries(directory: str) -> list[str]:
+    # The project is on the search path, and its other entries must not become inputs of the step.
+    tracing.listing_of_packages(directory)
     try:
         return sorted(name for name in os.listdir(directory) if name.endswith("-info"))
     except OSError:

@@ -49,6 +49,13 @@ def ignore_next_call() -> None:
     announce(b"ignore")
 
 
+def listing_of_packages(directory: str) -> None:
+    """The next listing is of this directory, and only looks for package metadata."""
+    # After a failed listing the announcement would apply to another one.
+    if IS_TRACED and os.path.isdir(directory) and os.access(directory, os.R_OK):
+        announce(b"packages")
+
+
 def value(name: str) -> None:
     """The step depends on this parameter, or on its absence."""
     if name not in _ANNOUNCED:
