@@ -360,6 +360,15 @@ impl<'a> MetricSource<'a> {
         sources
     }
 
+    /// The earlier attempts whose work this one has continued from a checkpoint.
+    pub fn continued(&self, read_log: &ReadAttemptLog<'_>) -> Vec<&'a AttemptRecord> {
+        let Some(attempt) = self.attempt else {
+            return Vec::new();
+        };
+        let parts = continued_attempts(attempt, self.earlier, read_log);
+        parts.into_iter().map(|part| part.attempt).collect()
+    }
+
     /// Only what the attempt itself has recorded, for a reader that lists every attempt.
     pub fn alone(self) -> Self {
         MetricSource {

@@ -23,6 +23,7 @@ use dagmar_evaluator::Evaluator;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::deliveries::LedgerStore;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch};
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
@@ -80,15 +81,18 @@ impl ClusterBackend {
             return Err(Error::new(Code::Usage, message).with_help("pass long text as a parameter"));
         }
 
-        self.destinations.check(&submission.context)?;
-        // The alert rules of a deployed pipeline are not checked again: removing a notifier after
-        // the deployment must not stop the pipeline's runs.
-        if submission.context.deployment.is_none() {
-            // A malformed graph can pass here, because `apply` refuses it later.
-            self.destinations
-                .check_rules(&decode_settings(&submission.graph).unwrap_or_default())?;
-        }
+        self.check_services(submission)?;
         self.blobs.lock_for_run_start(submission)
+    }
+
+    /// Whether a submission was sent twice, so that its run has the MLflow run of the first one.
+    fn has_other_tracking(&self, run: &RunId, submission: &Submission) -> bool {
+        let Some(submitted) = &submission.context.tracker else {
+            return false;
+        };
+        let run_log = self.with_run(run, |access| access.run_log(run));
+        let recorded = run_log.ok().and_then(|log| log.record.context.tracker);
+        recorded.is_some_and(|recorded| recorded.run_key != submitted.run_key)
     }
 
     /// Refuses to continue a run with a generation that this cluster has archived before.
@@ -129,7 +133,33 @@ impl ClusterBackend {
     }
 }
 
+/// Whether a generation may be running although its launch has failed.
+fn may_have_started(launch: &RunLaunch, error: &Error) -> bool {
+    match error.code {
+        // The next leader may still commit it.
+        Code::Unreachable | Code::Interrupted => true,
+        // Another retry was faster.
+        Code::RunIdTaken => launch
+            .import
+            .as_ref()
+            .is_some_and(|import| import.generation > 0),
+        _ => false,
+    }
+}
+
 impl RunBackend for ClusterBackend {
+    fn check_services(&self, submission: &Submission) -> Result<(), Error> {
+        self.destinations.check(&submission.context)?;
+        // The alert rules of a deployed pipeline are not checked again: removing a notifier after
+        // the deployment must not stop the pipeline's runs.
+        if submission.context.deployment.is_none() {
+            // A malformed graph can pass here, because `apply` refuses it later.
+            self.destinations
+                .check_rules(&decode_settings(&submission.graph).unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
     fn history(&self) -> Result<Arc<dyn RunHistory>, Error> {
         self.history.catch_up()?;
         Ok(Arc::new(self.history.clone()))
@@ -193,6 +223,10 @@ impl RunBackend for ClusterBackend {
             .map(Some)
     }
 
+    fn ledger_store(&self) -> &dyn LedgerStore {
+        self.history.driver()
+    }
+
     fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error> {
         Ok(&self.blobs)
     }
@@ -231,14 +265,24 @@ impl RunBackend for ClusterBackend {
         if launch.import.is_some() {
             self.blobs.import_checkpoints(&mut launch.submission)?;
         }
-        let run = self.live.launch(&launch, Some(&self.history))?;
+        let tracking = launch.start_tracking(&self.destinations);
+        let launched = self.live.launch(&launch, Some(&self.history));
+        let is_tracking_unused = match &launched {
+            Ok(run) => self.has_other_tracking(run, &launch.submission),
+            Err(error) => !may_have_started(&launch, error),
+        };
+        if is_tracking_unused {
+            tracking.abandon();
+        }
+        let run = launched?;
 
         // The run is accepted even if its warnings cannot be computed.
-        let warnings = self
+        let mut warnings = self
             .live
             .monotonic()
             .unschedulable_steps(&run)
             .unwrap_or_default();
+        warnings.extend(tracking.warning.map(|error| error.to_string()));
         Ok(StartedRun {
             warnings,
             ..StartedRun::detached(run)

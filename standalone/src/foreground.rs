@@ -18,6 +18,7 @@ use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::RunState;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_coordinator::live_runs::LiveRuns;
+use dagmar_integrations::destinations::Destinations;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
 use dagmar_submission::{Origin, pipeline_files, run_names};
@@ -27,6 +28,7 @@ use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
 use crate::recorded_code::{CodeWatch, RecordedCode};
+use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
 use crate::{Project, archiving, python_path, signals};
 
@@ -77,12 +79,13 @@ pub(crate) fn launch(
     }
 
     enter_base_dir(project, &submission.context);
-    start(
-        backend,
-        live,
-        FirstCommand::Launch(Box::new(launch)),
-        detail,
-    )
+    let tracking = launch.start_tracking(&Destinations::local(project.root()));
+    let command = FirstCommand::Launch(Box::new(launch));
+    let mut started = start(backend, live, command, detail).inspect_err(|_| tracking.abandon())?;
+    started
+        .warnings
+        .extend(tracking.warning.map(|error| error.to_string()));
+    Ok(started)
 }
 
 /// Removes the live directory of a run that could not be submitted, and says so in the error.
@@ -339,7 +342,11 @@ impl ForegroundRun for LocalRun {
             .and_then(|()| engine.runs().run_log(live.run()))
             .and_then(|run_log| {
                 let project = &registration.backend.project;
-                archiving::archive(project, &live, run_log, engine.lost_output())
+                let mut completion =
+                    archiving::archive(project, &live, run_log, engine.lost_output())?;
+                let warnings = LocalSinks::new(project).after_archiving(live.run());
+                completion.warnings.extend(warnings);
+                Ok(completion)
             });
         let undelivered = engine.flush_alerts();
         drop((registration, engine));

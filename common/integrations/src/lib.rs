@@ -3,7 +3,7 @@
 pub mod container_engine;
 pub mod destinations;
 mod http;
-mod mlflow_client;
+pub mod mlflow;
 pub mod plugin;
 pub mod secrets;
 pub mod sinks;

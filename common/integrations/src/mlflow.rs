@@ -286,7 +286,7 @@ impl Tracker {
         let family = RunFamily::find(&client, &generation)?;
 
         // This fails while a log is still on its way, before anything is decided without it.
-        let metrics = RecordedMetrics::of(run)?;
+        let metrics = RecordedMetrics::of(run, family.runs())?;
         let claims = Claims::read(family.runs(), Attempts::of(run)?);
         let target = match family.deliverable(&claims) {
             Some(existing) => existing.clone(),

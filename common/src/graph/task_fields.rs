@@ -294,9 +294,7 @@ mod tests {
         for name in ["MLFLOW_DAGMAR_RUN", "MLFLOW_RUN_ID"] {
             tracked.environment.env.push((name.into(), "1".into()));
         }
-        let changed = tracked.changed_fields(&original);
-        let effects = changed.iter().map(|field| field.effect);
-        assert_eq!(Vec::from_iter(effects), [Observation; 2]);
+        assert_eq!(tracked.fields(), original.fields());
     }
 
     #[test]

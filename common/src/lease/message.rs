@@ -307,6 +307,9 @@ pub struct StartTrial {
     pub may_have_checkpoint: bool,
     /// The root of a checkpoint that a retry has discarded, and that may still be stored.
     pub outdated_checkpoint: Option<Digest>,
+    /// For a trial with a share of a GPU: the trials on this worker that have the same number share
+    /// a device. The worker chooses which one.
+    pub shared_gpu: Option<u32>,
 }
 
 impl StartTrial {
@@ -410,6 +413,8 @@ pub struct TrialName {
     pub tag: Arc<str>,
     /// The time for which a schedule has started the run.
     pub scheduled_time: Option<WallTime>,
+    /// See [`crate::tracker_variables`]. Empty for a run without a tracker.
+    pub tracker_variables: Vec<(String, String)>,
     /// The dot path of the step: `step`, or `map.3.step`.
     pub path: Arc<str>,
     /// The node in its section, which ties starts and outcomes to a position in the graph.

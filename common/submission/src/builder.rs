@@ -13,11 +13,9 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::project_path;
 use dagmar_common::record::Submission;
-use dagmar_common::template::Template;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_daemon::host_name;
 use dagmar_integrations::container_engine::local_image_digests;
-use dagmar_integrations::sinks::mlflow_tracker;
 
 use crate::data_parameters::DataMode;
 use crate::python::PythonLoader;
@@ -140,20 +138,18 @@ impl<'a> SubmissionBuilder<'a> {
     }
 
     /// Whether the pipeline goes to the engine that its configuration selects, such as Argo,
-    /// instead of the service. A cluster runs every pipeline itself.
+    /// instead of the service. A cluster refuses such a configuration.
     pub fn needs_export(&self, pipeline: &CompiledPipeline) -> bool {
         self.service.shares_working_tree() && pipeline.configuration.export_target().is_some()
     }
 
-    /// Uploads the data and the code. Creates the MLflow run if one is configured.
+    /// Uploads the data and the code.
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         // A Python program may import modules from outside the project, which a snapshot lacks.
         if pipeline.is_inline && !self.runs_in_place() {
             code_snapshot::check_modules(self.project, &pipeline.graph)?;
         }
-        let mut submission = self.with_code(pipeline)?;
-        self.add_tracking(&mut submission)?;
-        Ok(submission)
+        self.with_code(pipeline)
     }
 
     /// A submission for `RunService::plan_run`. Data is only hashed. The code is uploaded only if
@@ -192,7 +188,7 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && !self.options.is_isolated
     }
 
-    /// A submission with no code snapshot and no MLflow run. Nothing is uploaded, so `file` and
+    /// A submission with no code snapshot. Nothing is uploaded, so `file` and
     /// `dir` parameters are still paths.
     pub fn without_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         let run = match &self.options.run_id {
@@ -272,39 +268,10 @@ impl<'a> SubmissionBuilder<'a> {
         let Submission { graph, context, .. } = submission;
         in_place_snapshot::record(self.service, self.project, graph, context, &self.notices)
     }
-
-    /// Lets the steps log to MLflow, if the configuration names a tracking server.
-    pub(crate) fn add_tracking(&self, submission: &mut Submission) -> Result<(), Error> {
-        let started = mlflow_tracker::start_run(
-            &mut submission.context,
-            &submission.tag,
-            submission.run.as_str(),
-        );
-
-        // A failure is only a warning, because the metrics are still sent when the run ends.
-        let variables = started
-            .inspect_err(|error| self.notices.warn(error))
-            .unwrap_or_default();
-        if variables.is_empty() {
-            return Ok(());
-        }
-
-        edit_graph(submission, |graph| {
-            for env in graph.tasks.iter_mut().map(|task| &mut task.environment.env) {
-                for (name, value) in &variables {
-                    // A variable that the step sets itself takes precedence.
-                    if !env.iter().any(|(existing, _)| existing == name) {
-                        env.push((name.clone(), Template::escape(value)));
-                    }
-                }
-                env.sort();
-            }
-        })
-    }
 }
 
 /// The context of a pipeline, with the client and the project that submit it.
-pub fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunContext {
+fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunContext {
     let directory = project.root().canonicalize().unwrap_or_default();
     RunContext {
         project_directory: directory.to_str().unwrap_or_default().to_owned(),

@@ -31,8 +31,7 @@ pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> Str
 }
 
 impl SubmissionBuilder<'_> {
-    /// Uploads the data and the code of a compiled [`template`]. No run starts, so no MLflow run
-    /// is created.
+    /// Uploads the data and the code of a compiled [`template`].
     pub fn build_deployment(
         &self,
         source: &PipelineSource,

@@ -15,6 +15,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_compiler::Diagnostics;
+use dagmar_compiler::places::Place;
 
 use crate::source::{self, Overrides, PipelineFile};
 use crate::{Foreign, Origin, OwnRecord, RunOptions, SubmissionBuilder, git, pipeline_files};
@@ -287,17 +288,12 @@ impl SubmissionBuilder<'_> {
                     "dagmar retry {run} --original    ignores the working tree"
                 ));
             })?;
-        let mut current = builder.with_code(pipeline)?;
-
-        // A retry logs to the MLflow run of the original submission, and never starts a new one.
-        if let (Some(tracker), Some(earlier)) = (&mut current.context.tracker, &context.tracker)
-            && tracker.target == earlier.target
-        {
-            tracker.mlflow_run_id.clone_from(&earlier.mlflow_run_id);
-            if tracker.mlflow_run_id.is_some() {
-                builder.add_tracking(&mut current)?;
-            }
-        }
+        // A run may be retried in another place than it began, without the steps that needed that.
+        builder
+            .place_check(&source, &pipeline)
+            .for_place(Place::Any)
+            .map_err(RetryRequestError::Invalid)?;
+        let current = builder.with_code(pipeline)?;
         Ok(RetrySource::Current(Box::new(current)))
     }
 }

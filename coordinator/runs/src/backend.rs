@@ -18,13 +18,17 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::retry::decode_step_records;
 use dagmar_evaluator::Evaluator;
+use dagmar_integrations::destinations::Destinations;
+use dagmar_integrations::mlflow::{self, Continuation, Tracking};
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::archive::Archive;
+use crate::deliveries::LedgerStore;
 use crate::history::UnreadableArchive;
 use crate::{Retention, RunHistory, WorkingTree};
 
@@ -87,6 +91,11 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// Writes a run to the Raft log, and returns when it is durable.
     fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error>;
 
+    /// Refuses a submission that selects a service which [`Self::start`] would not allow.
+    fn check_services(&self, _submission: &Submission) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Takes over a run whose process has died. Returns None if the run is not interrupted.
     fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error>;
 
@@ -99,6 +108,14 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     }
 
     fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error>;
+
+    /// What ended runs still owe to their stores, catalogs and trackers.
+    fn ledger_store(&self) -> &dyn LedgerStore;
+
+    /// Tries the requested deliveries of a run, or of all runs, unless a daemon does that.
+    fn attempt_deliveries(&self, _run: Option<&RunId>) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// The directory in which steps without a code snapshot run.
     fn working_tree(&self) -> Option<&dyn WorkingTree> {
@@ -143,6 +160,20 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
 pub struct RunLaunch {
     pub submission: Submission,
     pub import: Option<ImportedSteps>,
+}
+
+impl RunLaunch {
+    /// See [`mlflow::start_tracking`]. Every backend calls this just before it starts a run.
+    pub fn start_tracking(&mut self, destinations: &Destinations) -> Tracking {
+        let continuation = match &self.import {
+            Some(import) if self.submission.context.tracker.is_some() => Continuation {
+                generation: import.generation,
+                steps: decode_step_records(&import.steps),
+            },
+            _ => Continuation::default(),
+        };
+        mlflow::start_tracking(destinations, &mut self.submission, &continuation)
+    }
 }
 
 /// The results and earlier attempts that a run starts with.

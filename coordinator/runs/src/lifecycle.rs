@@ -11,6 +11,7 @@ use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::watch::RunChange;
 use dagmar_common::record::{NodeRecord, RunState, RunStatus};
 use dagmar_coordinator_core::retry::encode_step_records;
+use dagmar_integrations::mlflow;
 
 use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
 
@@ -20,13 +21,14 @@ const TRANSFERRED_GENERATION_MAX: u32 = 10_000;
 
 pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
     let SubmitRequest {
-        submission,
+        mut submission,
         reuse,
         mode,
     } = request;
 
     // Run ids become directory names.
     check_run_id(submission.run.as_str())?;
+    mlflow::ignore_submitted_key(&mut submission.context);
     let import = match reuse {
         None => None,
         Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {

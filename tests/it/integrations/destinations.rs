@@ -77,7 +77,7 @@ fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resul
         .lock()
         .expect("not poisoned")
         .push(head + &String::from_utf8_lossy(&body));
-    let body = r#"{"experiment_id": "1", "run": {"info": {"run_id": "new"}}}"#;
+    let body = r#"{"experiment": {"experiment_id": "1"}, "run": {"info": {"run_id": "new"}}}"#;
     let head = format!(
         "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}",
         body.len()

@@ -28,6 +28,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::template::{Template, TemplateError};
+use dagmar_common::tracker_variables::{self, AttemptId};
 use dagmar_common::value::Value;
 use dagmar_common::{large_value, trace_ids};
 use dagmar_supervisor::protocol::{Request, RequestBatch};
@@ -36,7 +37,7 @@ use dagmar_supervisor::variables::Variables;
 use super::location::runs_directly;
 use super::parameters::{Parameters, WriteError};
 use super::pass_env::PassEnvRules;
-use super::python::STARTUP_DIR;
+use super::python::{STARTUP_DIR, TRACKING_DIR};
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
 use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
@@ -391,6 +392,12 @@ impl Environments {
         [startup.as_os_str().as_bytes(), rest].join(&b':')
     }
 
+    /// With our plugin for MLflow's client.
+    fn tracked_python_path(&self, entries: &Variables) -> Vec<u8> {
+        let rest = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
+        with_library(rest, &self.library.join(TRACKING_DIR))
+    }
+
     /// Records the end of a trial that was prepared with `key`.
     pub fn release(&mut self, key: ScopeKey, batch: &mut RequestBatch) {
         self.unreference(key);
@@ -438,6 +445,9 @@ impl Environments {
             is_extensible,
         } = self.parameter_variables(start, inheritance, can_chain)?;
 
+        for (name, value) in &start.name.tracker_variables {
+            entries.set(name, value.as_bytes());
+        }
         self.add_declared_variables(start, &values, &mut entries)?;
 
         // Parameters and `env` win over `pass_env`, as do the parameters inherited from a map.
@@ -454,6 +464,14 @@ impl Environments {
         }
         if has_startup_modules(&start.task) {
             entries.set(PYTHON_PATH, &self.traced_python_path(&entries));
+        }
+        if !start.name.tracker_variables.is_empty() {
+            let plugin = self.library.join(TRACKING_DIR);
+            entries.set(tracker_variables::PLUGIN_DIR, plugin.as_os_str().as_bytes());
+            entries.set(PYTHON_PATH, &self.tracked_python_path(&entries));
+            if passed.get(PYTHON_PATH).is_some() {
+                passed.set(PYTHON_PATH, &self.tracked_python_path(&passed));
+            }
         }
 
         let (file, file_stamp) =
@@ -716,6 +734,10 @@ impl Environments {
         let reader = self.reader(start);
         let mut total_bytes = 0;
         for (name, template) in &start.task.environment.env {
+            // A graph of Dagmar 0.1 names the MLflow run of its first generation.
+            if tracker_variables::is_injected(&start.task.environment.env, name) {
+                continue;
+            }
             let value = self.fill_placeholders(start, template, values, &reader)?;
             total_bytes += value.len();
             if total_bytes > ENVIRONMENT_BYTES_MAX {
@@ -1068,6 +1090,14 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
         "DAGMAR_IDEMPOTENCY_KEY",
         idempotency_key(start, &step).as_bytes(),
     );
+    if !name.tracker_variables.is_empty() {
+        let attempt = AttemptId {
+            step: tracker_variables::step_hash(&name.path),
+            number: name.attempt,
+            fence: start.fence,
+        };
+        entries.set(tracker_variables::ATTEMPT, attempt.to_string().as_bytes());
+    }
     if !name.indices.is_empty() {
         let indices: Vec<String> = name.indices.iter().map(u32::to_string).collect();
         entries.set("DAGMAR_ITEM", indices.join(".").as_bytes());

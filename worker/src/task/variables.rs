@@ -5,6 +5,7 @@ use std::{env, fs};
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::Task;
+use dagmar_common::tracker_variables;
 use dagmar_common::{parameter, step_metrics};
 use dagmar_supervisor::environment::RESIDENT_VARIABLE;
 use dagmar_supervisor::variables::Variables;
@@ -114,8 +115,13 @@ pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, Str
         .unwrap_or_default();
     let variables = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let has_tracker = env::var_os(tracker_variables::ATTEMPT).is_some();
     variables.filter(move |(name, _)| {
-        is_always_passed(name) || declared.contains(name) || parameters.contains_key(name)
+        let is_of_tracker = has_tracker && tracker_variables::ALL.contains(&name.as_str());
+        is_always_passed(name)
+            || is_of_tracker
+            || declared.contains(name)
+            || parameters.contains_key(name)
     })
 }
 

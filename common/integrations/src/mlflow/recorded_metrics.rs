@@ -9,19 +9,22 @@ use std::mem;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
+use dagmar_common::limits::METRIC_NAME_BYTES_MAX;
 use dagmar_common::record::NodeRecord;
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::step_metrics::{self, MetricSource, MetricValue};
+use dagmar_common::step_metrics::{self, MetricSource, MetricSummary, MetricValue};
+use dagmar_common::tracker_variables::step_hash;
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
-use super::claims::{self, Fingerprint};
+use super::claims::{self, CLAIM_PREFIX, Fingerprint};
 use super::client::{Client, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts};
 use super::{milliseconds, names};
 use crate::sinks::EndedRun;
 
 /// The server silently cuts a longer parameter.
 const PARAMETER_LENGTH_MAX: usize = 6_000;
+const NAMES_PER_TAG: usize = 4_900 / (METRIC_NAME_BYTES_MAX + 1);
 
 pub(super) struct RecordedMetrics<'a> {
     run: &'a EndedRun<'a>,
@@ -45,16 +48,24 @@ struct Series {
     texts: BTreeMap<i64, String>,
     /// How many values the step has recorded. Without its log, only the last one is here.
     count: u64,
+    is_partial: bool,
 }
 
 impl<'a> RecordedMetrics<'a> {
-    pub fn of(run: &'a EndedRun<'a>) -> Result<Self, Error> {
+    pub fn of(run: &'a EndedRun<'a>, family: &[MlflowRun]) -> Result<Self, Error> {
         let mut keys = BTreeMap::new();
         run.for_each_node(|node| {
             let mut of_step = BTreeMap::<String, MetricKey>::new();
             for_each_value(run, node, |value| {
                 step_metrics::entry(&mut of_step, value.name);
             })?;
+            if !has_log(node)
+                && let Some(prefix) = names_prefix(node)
+            {
+                for name in listed_names(family, &prefix) {
+                    step_metrics::entry(&mut of_step, name);
+                }
+            }
             if !of_step.is_empty() {
                 keys.insert(node.path.clone(), of_step);
             }
@@ -117,7 +128,7 @@ impl<'a> RecordedMetrics<'a> {
             client,
             claimed: claims::delivered_to(&target),
             target,
-            earlier,
+            earlier: earlier.iter().copied().map(EarlierDelivery::of).collect(),
             batch: Batch::default(),
         };
         self.run.for_each_node(|node| {
@@ -136,11 +147,43 @@ impl<'a> RecordedMetrics<'a> {
             step_metrics::entry(&mut by_name, value.name).add(&value);
         })?;
 
+        if let Some(prefix) = names_prefix(node) {
+            writer.list_names(&prefix, keys);
+        }
         for (name, key) in keys {
-            writer.add_series(key, by_name.remove(name).unwrap_or_default())?;
+            let mut series = by_name.remove(name).unwrap_or_default();
+            if (!has_log(node) || series.is_partial)
+                && let Some(whole) = writer.delivered_series(&key.actual, &series)?
+            {
+                series = whole;
+            }
+            writer.add_series(key, &series)?;
         }
         Ok(())
     }
+}
+
+fn has_log(node: &NodeRecord) -> bool {
+    node.attempts.last().is_some_and(|last| last.log.is_some())
+}
+
+/// Starts the tags that list the metrics of a step, if its record lacks some. Only its log has them
+/// all, and that stays behind when the run is sent to a cluster.
+fn names_prefix(node: &NodeRecord) -> Option<String> {
+    if !MetricSummary::from_outputs(&node.outputs).is_partial {
+        return None;
+    }
+    let step = step_hash(&node.path);
+    let attempt = node.attempts.last()?.number;
+    Some(format!("{CLAIM_PREFIX}names.{step:x}.{attempt}."))
+}
+
+fn listed_names<'a>(runs: &'a [MlflowRun], prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    let tags = runs.iter().flat_map(move |run| {
+        let from_prefix = run.tags.range(prefix.to_owned()..);
+        from_prefix.take_while(move |(key, _)| key.starts_with(prefix))
+    });
+    tags.flat_map(|(_, names)| names.split('\t').skip(1))
 }
 
 /// Visits the values of the latest attempt of a step.
@@ -162,6 +205,7 @@ fn for_each_value(
 
 impl Series {
     fn add(&mut self, value: &MetricValue<'_>) {
+        self.is_partial |= value.index > self.count;
         self.count = value.index + 1;
         let step = value.position();
         let Some(number) = step_metrics::number(value.json) else {
@@ -185,11 +229,57 @@ impl Series {
     }
 }
 
+/// What Dagmar has logged to an earlier MLflow run.
+struct EarlierDelivery<'a> {
+    run: &'a MlflowRun,
+    claimed: BTreeSet<Fingerprint>,
+}
+
+impl<'a> EarlierDelivery<'a> {
+    fn of(run: &'a MlflowRun) -> Self {
+        let claimed = claims::delivered_to(run);
+        EarlierDelivery { run, claimed }
+    }
+
+    fn points(&self, client: &Client, key: &str, count: u64) -> Result<Vec<Point>, MlflowError> {
+        let is_exclusive = self.claimed.contains(&Fingerprint::series(key));
+        // This spares a request for each item of a map.
+        if is_exclusive && count == 1 {
+            return Ok(Vec::from_iter(self.run.metrics.get(key).copied()));
+        }
+        let mut points = client.history(self.run, key)?;
+        if !is_exclusive {
+            points.retain(|point| self.claimed.contains(&Fingerprint::point(key, *point)));
+        }
+        Ok(points)
+    }
+
+    fn texts(&self, key: &str) -> BTreeMap<i64, String> {
+        let parameters = &self.run.parameters;
+        let prefix = format!("{key}_");
+        let mut texts = BTreeMap::new();
+        for (name, start) in parameters.range(prefix.clone()..) {
+            let Some(position) = name.strip_prefix(&prefix) else {
+                break;
+            };
+            if let Ok(position) = position.parse::<i64>()
+                && self.claimed.contains(&Fingerprint::parameter(name, start))
+            {
+                let rest = (2..).map_while(|part| parameters.get(&format!("{name}.part{part}")));
+                let mut text = start.clone();
+                text.extend(rest.map(String::as_str));
+                texts.insert(position, text);
+            }
+        }
+        texts
+    }
+}
+
 /// Writes entries in batches, each after its claim.
 struct Writer<'a> {
     client: &'a Client,
     target: MlflowRun,
-    earlier: &'a [&'a MlflowRun],
+    earlier: Vec<EarlierDelivery<'a>>,
     claimed: BTreeSet<Fingerprint>,
     batch: Batch,
 }
@@ -203,15 +293,8 @@ struct Batch {
 }
 
 impl Writer<'_> {
-    fn add_series(&mut self, key: &MetricKey, mut series: Series) -> Result<(), MlflowError> {
+    fn add_series(&mut self, key: &MetricKey, series: &Series) -> Result<(), MlflowError> {
         self.record_name(&key.actual, &key.wanted);
-        if let [last] = series.points[..]
-            && series.texts.is_empty()
-            && series.count > 1
-            && let Some(whole) = self.delivered_series(&key.actual, last, series.count)?
-        {
-            series.points = whole;
-        }
         self.add_points(&key.actual, &series.points)?;
 
         for (position, text) in &series.texts {
@@ -228,23 +311,30 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The points of a step whose log is not here, as after `send`, from an earlier delivery.
-    fn delivered_series(
-        &self,
-        key: &str,
-        last: Point,
-        count: u64,
-    ) -> Result<Option<Vec<Point>>, MlflowError> {
-        for run in [&self.target]
-            .into_iter()
-            .chain(self.earlier.iter().copied())
-        {
-            let points = self.client.history(run, key)?;
-            let has_last = points
-                .iter()
-                .any(|point| point.stored_bits() == last.stored_bits());
-            if has_last && points.len() as u64 == count {
-                return Ok(Some(points));
+    /// The whole series of a step whose log is not here, as after `send`, from an earlier delivery.
+    /// `known` has at most the last value, without its step.
+    fn delivered_series(&self, key: &str, known: &Series) -> Result<Option<Series>, MlflowError> {
+        for earlier in &self.earlier {
+            let points = earlier.points(self.client, key, known.count)?;
+            let texts = earlier.texts(key);
+
+            // That delivery may have been of another attempt, or incomplete.
+            let numbers = BTreeSet::from_iter(points.iter().map(|point| point.stored_bits()));
+            let has_number = |point: &Point| numbers.contains(&point.stored_bits());
+            let has_text = |text: &String| texts.values().any(|other| other == text);
+            let count = (points.len() + texts.len()) as u64;
+            let is_whole = if known.count == 0 {
+                count > 0
+            } else {
+                count == known.count
+            };
+            if is_whole && known.points.iter().all(has_number) && known.texts.values().all(has_text)
+            {
+                return Ok(Some(Series {
+                    points,
+                    texts,
+                    ..Series::default()
+                }));
             }
         }
         Ok(None)
@@ -294,6 +384,15 @@ impl Writer<'_> {
         self.claim(Fingerprint::parameter(&key, &value));
         self.batch.parameters.insert(key, value);
         self.flush_if_full()
+    }
+
+    fn list_names(&mut self, prefix: &str, keys: &BTreeMap<String, MetricKey>) {
+        let all = Vec::from_iter(keys.keys().map(String::as_str));
+        for (index, chunk) in all.chunks(NAMES_PER_TAG).enumerate() {
+            // The first word tells it from a claim.
+            let value = format!("names\t{}", chunk.join("\t"));
+            self.batch.tags.insert(format!("{prefix}{index}"), value);
+        }
     }
 
     fn record_name(&mut self, key: &str, name: &str) {

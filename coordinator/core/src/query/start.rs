@@ -74,6 +74,7 @@ impl State {
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             outdated_checkpoint,
+            shared_gpu: self.workers.get(lease.worker).gpu_shares.device_of(fence),
             project,
             in_place_snapshot: context.in_place_snapshot,
         })
@@ -92,6 +93,11 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
         origin: context.export_time.unwrap_or(run.submitted),
         tag: run.tag.clone(),
         scheduled_time: context.scheduled_time,
+        tracker_variables: context
+            .tracker
+            .iter()
+            .flat_map(|tracker| tracker.variables.clone())
+            .collect(),
         path,
         node: frame.node(row),
         attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,

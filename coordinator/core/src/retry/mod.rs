@@ -150,6 +150,18 @@ pub fn encode_step_records(nodes: impl Iterator<Item = NodeRecord>) -> Vec<u8> {
     )
 }
 
+/// The steps of an import that have records of their own. `apply` refuses what cannot be decoded.
+pub fn decode_step_records(bytes: &[u8]) -> Vec<NodeRecord> {
+    let steps: Vec<(&str, &[u8])> = dagmar_common::encoding::decode(bytes).unwrap_or_default();
+    let mut nodes = Vec::new();
+    for (_, record) in steps {
+        if let Ok((RunLogEntry::Node(node), _)) = decode_entry(record) {
+            nodes.push(node);
+        }
+    }
+    nodes
+}
+
 fn encode(node: NodeRecord) -> Vec<u8> {
     let mut record = Vec::new();
     encode_entry(&RunLogEntry::Node(node), &mut record);

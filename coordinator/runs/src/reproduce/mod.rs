@@ -22,7 +22,7 @@ use dagmar_common::artifact::PathPattern;
 use dagmar_common::context::{FreshDirectory, ProjectEdit, Reproduction, RunContext};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
 use dagmar_common::record::artifacts::is_unavailable;
 use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
@@ -44,14 +44,6 @@ use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
 
 /// How many names a message lists.
 const LISTED_MAX: usize = 5;
-
-/// The variables through which a submission makes steps log to its MLflow run.
-const TRACKING_VARIABLES: [&str; 4] = [
-    "MLFLOW_TRACKING_URI",
-    "MLFLOW_RUN_ID",
-    "MLFLOW_DAGMAR_RUN",
-    "MLFLOW_DAGMAR_AUTOLOG",
-];
 
 pub(crate) fn reproduce(
     backend: &impl RunBackend,
@@ -94,7 +86,6 @@ pub(crate) fn reproduce(
     }
 
     let mut graph = submission.decode_graph()?;
-    remove_tracking(&mut graph, &submission.context);
     // Steps that must not run again, such as approvals, get their recorded results.
     let is_cluster = backend.working_tree().is_none();
     replayed_results::replay_waits(&mut graph, &reproduction, is_cluster);
@@ -421,17 +412,6 @@ pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> R
         references.recorded_results(blob)?;
     }
     Ok(())
-}
-
-/// Keeps steps from logging to the MLflow run that the submission has set up.
-fn remove_tracking(graph: &mut Graph, context: &RunContext) {
-    if context.tracker.is_some() {
-        for task in &mut graph.tasks {
-            task.environment
-                .env
-                .retain(|(name, _)| !TRACKING_VARIABLES.contains(&name.as_str()));
-        }
-    }
 }
 
 /// Loads a snapshot without which a run cannot start again.

@@ -19,7 +19,6 @@ use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
 use dagmar_common::value::Value;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 
-use super::remove_tracking;
 use crate::archive::Archive;
 use crate::images;
 use crate::package_check::PackageCheck;
@@ -81,8 +80,7 @@ pub(super) fn collect(
     let record = &recording.record;
     let steps = recording.steps()?;
     let labels = frame_labels(archive)?;
-    let mut recorded_graph = images::unpinned(recording.graph.clone());
-    remove_tracking(&mut recorded_graph, &record.context);
+    let recorded_graph = images::unpinned(recording.graph.clone());
     let mut results = RecordedResults {
         run: record.run_id.to_string(),
         parameters: fingerprints(&record.initial_parameters),

@@ -82,6 +82,10 @@ def set_up_process(target: str, aliases: str) -> None:
 
         install_aliases(aliases.split(","))
     has_started = True
+    if b"MLFLOW_DAGMAR_RUN" in ENVIRONMENT:
+        from dagmar.runtime import tracking
+
+        tracking.set_up_process()
     if ENVIRONMENT.get(b"MLFLOW_DAGMAR_AUTOLOG") == b"mlflow":
         import mlflow
 

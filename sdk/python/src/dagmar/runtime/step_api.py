@@ -156,7 +156,8 @@ def get_experiment_tracker_context() -> AbstractContextManager[Any]:
     import mlflow
 
     active = mlflow.active_run()
-    if active is not None and active.info.run_id == run:
+    # The variable holds a placeholder if the server was down when the run started.
+    if active is not None and active.info.run_id == mlflow.get_run(run).info.run_id:
         return contextlib.nullcontext(active)
     started: AbstractContextManager[Any] = mlflow.start_run(run_id=run)
     return started

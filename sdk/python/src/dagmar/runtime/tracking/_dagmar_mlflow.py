@@ -6,8 +6,10 @@ Before an entry is logged, its fingerprint is added to a tag of that run: the en
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
+import inspect
 import json
 import math
 import os
@@ -41,7 +43,8 @@ class Plugin:
     """
 
     def __init__(self) -> None:
-        _wrap_client()
+        with _reporting_mismatch():
+            _wrap_client()
 
     def in_context(self) -> bool:
         return _RUN in os.environ and sys.modules["mlflow"].active_run() is not None
@@ -52,9 +55,31 @@ class Plugin:
 
 def register() -> None:
     """Adds the plugin to a client that was imported without it."""
-    from mlflow.tracking.default_experiment import registry
+    with _reporting_mismatch():
+        from mlflow.tracking.default_experiment import registry
 
-    registry._default_experiment_provider_registry.register(Plugin)
+        registry._default_experiment_provider_registry.register(Plugin)
+
+
+@contextlib.contextmanager
+def _reporting_mismatch() -> Iterator[None]:
+    """A client with other private methods stays as it is, and its entries are unclaimed."""
+    try:
+        yield
+    except (ImportError, AttributeError) as error:
+        print(
+            f"dagmar: warning: this version of MLflow does not fit Dagmar's plugin ({error}), so"
+            " a retry may copy what a failed attempt logs; use MLflow 2.17 to 3.19",
+            file=sys.stderr,
+        )
+
+
+def _method(owner: Any, name: str, *parameters: str) -> Any:
+    """A method whose first parameters are these."""
+    method = getattr(owner, name)
+    if tuple(inspect.signature(method).parameters)[1 : len(parameters) + 1] != parameters:
+        raise AttributeError(f"{name} has other parameters")
+    return method
 
 
 @functools.cache
@@ -62,9 +87,9 @@ def _wrap_client() -> None:
     from mlflow.store.tracking.rest_store import RestStore
     from mlflow.tracking._tracking_service.client import TrackingServiceClient as Client
 
-    call_endpoint = RestStore._call_endpoint
-    log_artifact = Client.log_artifact
-    log_artifacts = Client.log_artifacts
+    call_endpoint = _method(RestStore, "_call_endpoint", "api", "json_body")
+    log_artifact = _method(Client, "log_artifact", "run_id", "local_path", "artifact_path")
+    log_artifacts = _method(Client, "log_artifacts", "run_id", "local_dir", "artifact_path")
 
     def call(store: Any, api: Any, json_body: Any = None, *args: Any, **options: Any) -> Any:
         run = _run_in(store, json_body) if isinstance(json_body, str) else None
@@ -81,17 +106,31 @@ def _wrap_client() -> None:
             journal.claim(store, run, [_fingerprint("child", response.run.info.run_id)])
         return response
 
-    def log_path(client: Any, run_id: str, local_path: Any, artifact_path: Any = None) -> Any:
+    def log_path(
+        client: Any,
+        run_id: str,
+        local_path: Any,
+        artifact_path: Any = None,
+        *args: Any,
+        **options: Any,
+    ) -> Any:
         if run := _run_in(client.store, run_id):
             name = os.path.basename(os.path.normpath(local_path))
             files = _files(local_path, posixpath.join(artifact_path or "", name))
             _journal().claim(client.store, run, files)
-        return log_artifact(client, run_id, local_path, artifact_path)
+        return log_artifact(client, run_id, local_path, artifact_path, *args, **options)
 
-    def log_contents(client: Any, run_id: str, local_dir: Any, artifact_path: Any = None) -> Any:
+    def log_contents(
+        client: Any,
+        run_id: str,
+        local_dir: Any,
+        artifact_path: Any = None,
+        *args: Any,
+        **options: Any,
+    ) -> Any:
         if run := _run_in(client.store, run_id):
             _journal().claim(client.store, run, _files(local_dir, artifact_path or ""))
-        return log_artifacts(client, run_id, local_dir, artifact_path)
+        return log_artifacts(client, run_id, local_dir, artifact_path, *args, **options)
 
     RestStore._call_endpoint = call
     Client.log_artifact = log_path
