@@ -174,6 +174,7 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         origin: Default::default(),
         tag: tag.as_str().into(),
         scheduled_time: None,
+        tracker_variables: Vec::new(),
         path: Arc::default(),
         node: NodeNo(0),
         attempt: 1,
@@ -194,6 +195,7 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

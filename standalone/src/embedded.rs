@@ -5,6 +5,7 @@
 //! store the files of each attempt; a *fence* is the token of an attempt's lease.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,6 +38,7 @@ use dagmar_integrations::destinations::{Destinations, notifier_variable};
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
+use dagmar_worker::executor::gpus::GpuRegistry;
 use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
@@ -89,6 +91,8 @@ pub struct ProcessShare {
     pub owns: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Receives the paths of ready steps that belong to other processes.
     pub foreign_steps: Sender<Arc<str>>,
+    /// Variables that steps get in place of those of this process.
+    pub variables: Vec<(OsString, OsString)>,
     pub secrets: SecretVariables,
 }
 
@@ -139,6 +143,7 @@ pub struct EmbeddedCluster {
     /// The directory of the mutexes that this run shares with others.
     mutexes: PathBuf,
     blockers: Blockers,
+    gpus: Arc<GpuRegistry>,
     fault: HostFault,
     notices: Receiver<String>,
     notice_sender: Sender<String>,
@@ -186,14 +191,21 @@ impl EmbeddedCluster {
         // Start the worker first: the coordinator needs to know which leases it still holds.
         let mutexes = settings.state_dir().join(MUTEXES);
         let blockers = Blockers::default();
-        let executor = executor_config(settings, &mutexes);
+        let (notice_sender, notices) = unbounded();
+        let gpus = GpuRegistry::new(notice_sender.clone())
+            .map(Arc::new)
+            .map_err(|error| cannot_start("get a random number", &error))?;
+        let mut executor = executor_config(settings, &mutexes);
+        // The container of an exported step has its GPUs to itself.
+        if settings.share.is_none() {
+            executor.gpus.registry = Some(gpus.clone());
+        }
         let stages = stages(settings, blockers.clone())?;
         let blobs = stages.blob_source();
         let driver = start_worker(settings, identity.clone(), executor, stages, handle.clone())?;
         let segments = driver.logs().clone();
         let held = driver.held_fences();
 
-        let (notice_sender, notices) = unbounded();
         let alerts = LocalAlerts::new(notice_sender.clone());
         let alert_mode = match settings.share {
             None => AlertMode::Local(alerts.clone()),
@@ -232,6 +244,7 @@ impl EmbeddedCluster {
             segments,
             mutexes,
             blockers,
+            gpus,
             fault,
             notices,
             notice_sender,
@@ -295,11 +308,13 @@ impl EmbeddedCluster {
         let segments = self.segments.clone();
         let mutexes = self.mutexes.clone();
         let blockers = self.blockers.clone();
+        let gpus = self.gpus.clone();
         let fault = self.fault.clone();
         self.coordinator.live_runs(Arc::new(WorkerLogs {
             segments,
             mutexes,
             blockers,
+            gpus,
             fault,
         }))
     }
@@ -340,7 +355,13 @@ fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig 
 
     match &settings.share {
         None => config.shared_python = shared_library_dir(&config.environment),
-        Some(share) => config.hide(&share.secrets.hidden),
+        Some(share) => {
+            config.hide(&share.secrets.hidden);
+            for (name, value) in &share.variables {
+                config.environment.retain(|(other, _)| other != name);
+                config.environment.push((name.clone(), value.clone()));
+            }
+        }
     }
     config
 }
@@ -577,6 +598,7 @@ struct WorkerLogs {
     segments: Arc<LogStore>,
     mutexes: PathBuf,
     blockers: Blockers,
+    gpus: Arc<GpuRegistry>,
     fault: HostFault,
 }
 
@@ -621,6 +643,10 @@ impl LogReader for WorkerLogs {
 
     fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {
         Some(pool_locks::occupancy(&self.mutexes, pool))
+    }
+
+    fn gpu_holders(&self, step: &str) -> Vec<String> {
+        self.gpus.blockers(step)
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::amount_of;
+use dagmar_common::graph::{GPU_SHARE, GPUS, WHOLE_GPU, amount_of};
 use dagmar_common::ids::{Fence, RequestId, RunId, RunNo, WorkerId};
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, ToWorker, TrialStatus};
 use dagmar_common::limits::CRASH_LIMIT;
@@ -97,6 +97,7 @@ impl LeaseChecker {
         );
 
         let mut used: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut shared_gpus = BTreeMap::new();
         for (start, _) in leases {
             assert!(
                 start.task.placement.allows(worker.labels),
@@ -104,8 +105,18 @@ impl LeaseChecker {
                 worker.name
             );
             for (name, amount) in &start.task.placement.amounts {
-                *used.entry(name).or_default() += amount;
+                if name == GPU_SHARE {
+                    let device = (start.shared_gpu, &start.name.namespace);
+                    *shared_gpus.entry(device).or_insert(0) += amount;
+                } else {
+                    *used.entry(name).or_default() += amount;
+                }
             }
+        }
+
+        for millis in shared_gpus.into_values() {
+            assert!(millis <= WHOLE_GPU, "{} overfills a GPU", worker.name);
+            *used.entry(GPUS).or_default() += 1;
         }
 
         for (name, amount) in used {

@@ -1,6 +1,6 @@
 //! Random pipelines as YAML: chains, needs, handlers, composites, conditions, retries, time limits.
 
-use dagmar_common::graph::{self, Function, GPUS, Graph, PythonFunction, TaskCommand};
+use dagmar_common::graph::{self, Function, GPU_SHARE, GPUS, Graph, PythonFunction, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::time::Span;
 
@@ -57,6 +57,8 @@ fn draw_graph(random: &mut Random) -> Graph {
         let gpus = Fence(text.len() as u64 * 31 + number).hash() % 12;
         if (1..=2).contains(&gpus) {
             task.placement.amounts = vec![(GPUS.to_owned(), gpus)];
+        } else if gpus == 3 {
+            task.placement.amounts = vec![(GPU_SHARE.to_owned(), 300 + number % 2 * 300)];
         }
         let function = Fence(text.len() as u64 * 37 + number).hash() % 6;
         if function < 2 && task.function != Function::Noop && !task.guarantees.exclusive {

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 
+use crate::container_gpus::StandIns;
 use crate::containers::Engine;
 use crate::out_of_memory::{MemoryCgroup, oom_killer};
 use crate::support::assertions::{assert_exit, assert_success};
@@ -22,7 +23,7 @@ const HOLD: &str = "echo ready; until [ -e HOST/go ]; do sleep 0.05; done";
 const SYSTEM_PATH: (&str, &str) = ("PATH", "/usr/bin:/bin");
 
 /// A cluster with one worker. Runs are written `NAMESPACE/ID`, and have one step.
-struct Teams(Cluster);
+pub struct Teams(Cluster);
 
 impl Teams {
     fn only_default(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
@@ -33,7 +34,7 @@ impl Teams {
         ))
     }
 
-    fn start(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
+    pub fn start(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
         let teams = Teams::only_default(flags, variables);
         teams.create_namespaces();
         teams
@@ -51,11 +52,11 @@ impl Teams {
         assert_success(run(&self.0, &pipeline.to_string(), &flags));
     }
 
-    fn submit(&self, name: &str, step: Json) {
+    pub fn submit(&self, name: &str, step: Json) {
         self.submit_pipeline(name, &json!({"steps": {"a": step}}));
     }
 
-    fn dagmar(&self, command: &str, name: &str) -> CommandOutput {
+    pub fn dagmar(&self, command: &str, name: &str) -> CommandOutput {
         let (namespace, id) = name.split_once('/').expect("it has a namespace");
         self.0.dagmar(&[command, id, "--namespace", namespace])
     }
@@ -69,7 +70,7 @@ impl Teams {
 
     /// Waits for a run to succeed, and returns its output.
     #[track_caller]
-    fn finish(&self, name: &str) -> String {
+    pub fn finish(&self, name: &str) -> String {
         let ended = self.dagmar("wait", name);
         let logs = self.dagmar("logs", &format!("{name}/a"));
         assert_eq!(ended.code, Some(0), "{name}: {ended:?} {logs:?}");
@@ -77,12 +78,12 @@ impl Teams {
     }
 
     #[track_caller]
-    fn shell(&self, name: &str, script: &str) -> String {
+    pub fn shell(&self, name: &str, script: &str) -> String {
         self.submit(name, json!({"command": script}));
         self.finish(name)
     }
 
-    fn restart_worker(&mut self) {
+    pub fn restart_worker(&mut self) {
         Cluster::kill(&mut self.0.worker);
         start_worker(&mut self.0, &AS_NOBODY);
     }
@@ -469,6 +470,29 @@ fn namespaces_never_hold_the_same_gpu() {
     });
     assert_eq!(gpus, ["0\nready\n", "1\nready\n"]);
     assert!(fs::metadata(format!("/proc/{pid}")).is_err());
+}
+
+#[test]
+fn the_broker_gives_a_container_the_gpu_of_its_lease() {
+    let gpus = StandIns::new("broker");
+    let engine = Engine::start();
+    let host = format!("unix://{}", engine.project.path("socket").display());
+    let teams = Teams::start(
+        &[],
+        &[
+            ("DOCKER_HOST", &host),
+            ("CUDA_VISIBLE_DEVICES", &gpus.names[1]),
+        ],
+    );
+    let command = "echo $CUDA_VISIBLE_DEVICES /dev/stand-in*";
+    teams.submit(
+        "ml/r",
+        json!({"container": "tools:1", "command": command, "resources": {"gpus": 0.5}}),
+    );
+    assert_eq!(
+        teams.await_text("logs", "ml/r", "stand-in"),
+        "0 /dev/stand-in-1\n"
+    );
 }
 
 #[test]

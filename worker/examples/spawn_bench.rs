@@ -264,6 +264,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
             origin: Default::default(),
             tag: "".into(),
             scheduled_time: None,
+            tracker_variables: Vec::new(),
             path: "step".into(),
             node: NodeNo(number as u32),
             attempt: 1,
@@ -281,6 +282,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

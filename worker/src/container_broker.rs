@@ -1,8 +1,9 @@
 //! The broker runs the containers of a namespace, whose user must not reach the engine's socket.
 //!
 //! A client chooses the image and the process. The broker chooses everything that gives access to
-//! the host: the user, the privileges, the limits, and the only mount, which is the directory of the
-//! namespace. No path of a client is mounted, since a step could replace it with a link.
+//! the host: the user, the privileges, the limits, and the mounts, which are the directory of the
+//! namespace and those that the operator has named. No path of a client is mounted, since a step
+//! could replace it with a link.
 //!
 //! This is the daemon's part. `container/brokered.rs` has the protocol and both of its ends.
 
@@ -18,8 +19,12 @@ use dagmar_common::error::{Code, Error};
 use dagmar_daemon::spawn_thread;
 use serde_json::json;
 
-use crate::container::{ARGUMENT, ContainerLimits, Grant, SERVE_ARGUMENT};
+use crate::container::{
+    ARGUMENT, ContainerAccess, ContainerLimits, ContainerUser, Grant, LOGIN_VARIABLE,
+    SERVE_ARGUMENT,
+};
 use crate::executor::StepLimits;
+use crate::executor::gpus::GpuClaims;
 use crate::limits::LINGERING_CONTAINERS_MAX;
 use crate::run_as::{self, RunAs, set_mode};
 use crate::stages::Attempts;
@@ -32,15 +37,18 @@ const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.s
 pub struct Broker {
     socket: StepSocket,
     root: PathBuf,
-    user: String,
+    user: ContainerUser,
+    access: ContainerAccess,
 }
 
 /// Decides which connections get a process.
 struct Gatekeeper {
     root: PathBuf,
-    user: String,
+    user: ContainerUser,
+    access: ContainerAccess,
     attempts: Attempts,
     limits: StepLimits,
+    gpus: GpuClaims,
     processes: Slots,
 }
 
@@ -50,7 +58,7 @@ impl Broker {
     }
 
     /// Opens the socket of this thread's tenant. Fails if its steps could bypass it.
-    pub fn bind(root: &Path, user: &RunAs) -> Result<Broker, Error> {
+    pub fn bind(root: &Path, user: &RunAs, access: ContainerAccess) -> Result<Broker, Error> {
         let is_open =
             |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
         if let Some(socket) = engine_sockets().find(is_open) {
@@ -66,17 +74,20 @@ impl Broker {
         Ok(Broker {
             socket,
             root: root.to_owned(),
-            user: format!("{}:{}", user.uid, user.gid),
+            user: ContainerUser::of_namespace(user),
+            access,
         })
     }
 
     /// Starts to serve the clients of these attempts.
-    pub fn serve(&self, attempts: Attempts, limits: StepLimits) -> io::Result<()> {
+    pub fn serve(&self, attempts: Attempts, limits: StepLimits, gpus: GpuClaims) -> io::Result<()> {
         let gatekeeper = Gatekeeper {
             root: self.root.clone(),
+            access: self.access.clone(),
             user: self.user.clone(),
             attempts,
             limits,
+            gpus,
             processes: Slots::default(),
         };
         self.socket.serve("broker", move |connection, token| {
@@ -104,11 +115,27 @@ impl Gatekeeper {
             !holders.contains(&fence) && lingering.count() < LINGERING_CONTAINERS_MAX
         })?;
         let limits = ContainerLimits::new(task, self.limits.for_task(task));
+        // The names are resolved again, because a client could claim any mounts.
+        let selected = match self.access.select(task) {
+            Ok(selected) => selected,
+            Err(error) => {
+                step_socket::send_first_reply(connection, &json!({"error": error.message}));
+                return Ok(());
+            }
+        };
+        let login = selected
+            .login
+            .map(|login| login.to_variable())
+            .unwrap_or_default();
         let grant = Grant {
+            gpus: self.gpus.allocated_to(fence),
+            extra_mounts: selected.mounts,
+            credentials: task.environment.registry_credentials.clone(),
+            private_images: self.access.private_images.clone(),
             user: self.user.clone(),
             limits,
         };
-        let mut child = self.spawn(connection, &grant).map_err(|error| {
+        let mut child = self.spawn(connection, &grant, &login).map_err(|error| {
             tracing::warn!("cannot start a container: {error}; retrying");
             Refusal::Busy
         })?;
@@ -126,11 +153,12 @@ impl Gatekeeper {
         clippy::disallowed_methods,
         reason = "the process needs the daemon's access to the engine"
     )]
-    fn spawn(&self, connection: &UnixStream, grant: &Grant) -> io::Result<Child> {
+    fn spawn(&self, connection: &UnixStream, grant: &Grant, login: &str) -> io::Result<Child> {
         Command::new(current_exe())
             .arg0("dagmar-broker")
             .args([ARGUMENT, SERVE_ARGUMENT, &serde_json::to_string(grant)?])
             .arg(&self.root)
+            .env(LOGIN_VARIABLE, login)
             .process_group(0)
             .stdin(OwnedFd::from(connection.try_clone()?))
             .stdout(Stdio::null())

@@ -742,7 +742,7 @@ impl WorkerDriver {
         // responds does this itself, and may hold them again for new trials.
         if self.tenants.get(id).is_some_and(TenantHandle::is_stalled) {
             self.room.set_holdings(id.clone(), Holdings::default());
-            self.host.gpus.of_tenant(id).set(Vec::new());
+            self.host.gpus.of_tenant(id).clear();
         }
     }
 

@@ -8,6 +8,8 @@ use dagmar_common::graph::{
     GPUS, MEMORY, RESOURCE_NAME_RULE, is_label_value, is_resource_name, parse_bytes,
 };
 use dagmar_common::time::Span;
+use rustix::fs::Access;
+use rustix::io::Errno;
 
 /// The prefix of NVIDIA's device files, as in `/dev/nvidia0`.
 const GPU_DEVICE_PREFIX: &str = "nvidia";
@@ -15,10 +17,33 @@ const GPU_DEVICE_PREFIX: &str = "nvidia";
 /// tasks.
 pub const VISIBLE_GPUS: &str = "CUDA_VISIBLE_DEVICES";
 
+/// The order in which CUDA numbers GPUs. Its default, fastest first, differs from that of
+/// `nvidia-smi` and of container engines.
+pub const GPU_ORDER: &str = "CUDA_DEVICE_ORDER";
+pub const BUS_ORDER: &str = "PCI_BUS_ID";
+
+const DEVICES_DIR: &str = "/dev";
+/// Has a directory for each GPU of the host, named by its address on the bus.
+const DRIVER_DIR: &str = "/proc/driver/nvidia/gpus";
+
 /// The GPUs that tasks here may use, by the names that [`VISIBLE_GPUS`] takes.
 pub fn detect_gpus() -> Vec<String> {
     let visible = std::env::var(VISIBLE_GPUS).ok();
-    visible_gpus(visible.as_deref(), device_numbers(Path::new("/dev")))
+    visible_gpus(visible.as_deref(), cuda_indices(Path::new(DEVICES_DIR)))
+}
+
+/// The name of a GPU that means the same to all processes of this host: its UUID, if the driver
+/// tells it. An index does not, because each container and each Slurm job counts from 0.
+pub fn gpu_identity(name: &str) -> String {
+    let uuids = uuids_in_bus_order(Path::new(DEVICES_DIR), Path::new(DRIVER_DIR));
+    let uuid = match name.parse::<usize>() {
+        Ok(index) => uuids.get(index),
+        // CUDA accepts the start of a UUID.
+        Err(_) => uuids.iter().find(|uuid| uuid.starts_with(name)),
+    };
+    // The driver prints question marks for a device that it has not initialized.
+    let known = uuid.filter(|uuid| !uuid.contains('?'));
+    known.map_or(name, String::as_str).to_owned()
 }
 
 /// The number of `gpus` and the host's memory in bytes, sorted by resource name. An amount of 0 is
@@ -116,20 +141,43 @@ fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
         .collect()
 }
 
-fn device_numbers(devices: &Path) -> Vec<String> {
+/// CUDA counts the GPUs that a process can use from 0. In a container that has only
+/// `/dev/nvidia5`, that device is number 0.
+fn cuda_indices(devices: &Path) -> Vec<String> {
+    let count = usable_minors(devices).len();
+    (0..count).map(|index| index.to_string()).collect()
+}
+
+/// The N of each `/dev/nvidiaN`, except those that a cgroup denies, as in a job of Slurm.
+fn usable_minors(devices: &Path) -> Vec<u32> {
     let entries = fs::read_dir(devices).into_iter().flatten().flatten();
-    let mut numbers: Vec<u32> = entries
+    entries
         .filter_map(|entry| {
-            entry
-                .file_name()
-                .to_str()?
-                .strip_prefix(GPU_DEVICE_PREFIX)?
-                .parse::<u32>()
-                .ok()
+            let name = entry.file_name().into_string().ok()?;
+            let minor = name.strip_prefix(GPU_DEVICE_PREFIX)?.parse().ok()?;
+            let is_denied = rustix::fs::access(entry.path(), Access::READ_OK) == Err(Errno::PERM);
+            (!is_denied).then_some(minor)
         })
-        .collect();
-    numbers.sort_unstable();
-    numbers.iter().map(u32::to_string).collect()
+        .collect()
+}
+
+fn uuids_in_bus_order(devices: &Path, driver: &Path) -> Vec<String> {
+    let usable = usable_minors(devices);
+    let mut by_address = BTreeMap::new();
+    for entry in fs::read_dir(driver).into_iter().flatten().flatten() {
+        let text = fs::read_to_string(entry.path().join("information")).unwrap_or_default();
+        let field = |label: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(label))
+                .map(str::trim)
+        };
+        let minor = field("Device Minor:").and_then(|minor| minor.parse().ok());
+        if minor.is_some_and(|minor| usable.contains(&minor)) {
+            let uuid = field("GPU UUID:").unwrap_or("?");
+            by_address.insert(entry.file_name(), uuid.to_owned());
+        }
+    }
+    by_address.into_values().collect()
 }
 
 /// The memory of the host, or the container's limit if that is lower; 0 if unknown.
@@ -151,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpus_are_devices_with_a_number() {
+    fn gpus_are_counted_from_zero_whatever_their_files_are_called() {
         let directory = TempDir::new().unwrap();
         for name in [
             "nvidia10",
@@ -163,8 +211,25 @@ mod tests {
         ] {
             fs::write(directory.path().join(name), "").unwrap();
         }
-        assert_eq!(device_numbers(directory.path()), ["0", "2", "10"]);
-        assert!(device_numbers(&directory.path().join("none")).is_empty());
+        assert_eq!(cuda_indices(directory.path()), ["0", "1", "2"]);
+        assert!(cuda_indices(&directory.path().join("none")).is_empty());
+    }
+
+    #[test]
+    fn an_index_counts_the_usable_gpus_along_the_bus() {
+        let devices = TempDir::new().unwrap();
+        for name in ["nvidia1", "nvidia5"] {
+            fs::write(devices.path().join(name), "").unwrap();
+        }
+        let driver = TempDir::new().unwrap();
+        for (address, minor) in [("0000:0a", 5), ("0000:1b", 0), ("0000:2c", 1)] {
+            let directory = driver.path().join(address);
+            fs::create_dir(&directory).unwrap();
+            let text = format!("GPU UUID: \t GPU-{minor}\nDevice Minor: \t {minor}\n");
+            fs::write(directory.join("information"), text).unwrap();
+        }
+        let uuids = uuids_in_bus_order(devices.path(), driver.path());
+        assert_eq!(uuids, ["GPU-5", "GPU-1"]);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
             origin: Default::default(),
             tag: "nightly".into(),
             scheduled_time: None,
+            tracker_variables: Vec::new(),
             path: "map.3.step".into(),
             node: NodeNo(0),
             attempt: 2,
@@ -50,6 +51,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

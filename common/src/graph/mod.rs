@@ -63,9 +63,9 @@ pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use pass_env::{PassEnvError, PassedVariables, has_pass_env};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
-    GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement, RESOURCE_NAME_RULE,
-    SecretLocation, TERMINATION_TIME, amount_of, is_label_value, is_resource_name, label_of,
-    parse_bytes, parse_thousandths,
+    GPU_SHARE, GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement,
+    RESOURCE_NAME_RULE, SecretLocation, TERMINATION_TIME, WHOLE_GPU, amount_of, is_label_value,
+    is_resource_name, label_of, parse_bytes, parse_thousandths,
 };
 pub use project_defaults::ProjectDefaults;
 pub use replay::{Replay, ReplayMode};

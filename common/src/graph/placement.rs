@@ -12,6 +12,11 @@ use crate::time::Span;
 pub const MEMORY: &str = "memory";
 /// The name of the resource whose units are single devices.
 pub const GPUS: &str = "gpus";
+/// The name under which a task asks for a part of one GPU, instead of [`GPUS`]. No worker offers
+/// it, and users cannot write it, because it contains spaces.
+pub const GPU_SHARE: &str = "thousandths of a GPU";
+/// One device, in the unit of [`GPU_SHARE`].
+pub const WHOLE_GPU: u64 = 1_000;
 /// The name of the resource in which a worker with a deadline advertises how many microseconds it
 /// has left. Users cannot write this name, because it contains a space.
 pub const LIFETIME: &str = "time left";
@@ -118,8 +123,8 @@ const UNITS: [(&str, u64); 16] = [
 /// The requirements of a task besides its CPUs. Without any, each worker fits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Placement {
-    /// [`MEMORY`] in bytes, [`GPUS`], and resources that operators name. Sorted by name; no amount
-    /// is 0.
+    /// [`MEMORY`] in bytes, [`GPUS`] or [`GPU_SHARE`], and resources that operators name. Sorted by
+    /// name; no amount is 0.
     pub amounts: Vec<(String, u64)>,
     /// Labels that the worker must have, sorted by key. [`Self::with_lifetime`] adds an entry that
     /// is not a label, so use [`Self::required_labels`] to match workers.
@@ -160,10 +165,38 @@ pub fn label_of<'a>(labels: &'a [(String, String)], key: &str) -> Option<&'a str
 impl Placement {
     /// Whether a worker with these amounts and labels could run the task while it is idle.
     pub fn fits(&self, amounts: &[(String, u64)], labels: &[(String, String)]) -> bool {
+        self.whole_amounts()
+            .all(|(name, required)| amount_of(amounts, name) >= required)
+            && self.allows(labels)
+    }
+
+    /// What the task takes from a worker that runs nothing else: a share of a GPU takes a device.
+    pub fn whole_amounts(&self) -> impl Iterator<Item = (&str, u64)> {
         self.amounts
             .iter()
-            .all(|(name, required)| amount_of(amounts, name) >= *required)
-            && self.allows(labels)
+            .map(|(name, amount)| match name.as_str() {
+                GPU_SHARE => (GPUS, 1),
+                name => (name, *amount),
+            })
+    }
+
+    /// One of [`Self::whole_amounts`], or 0.
+    pub fn whole_amount(&self, resource: &str) -> u64 {
+        self.whole_amounts()
+            .find(|(name, _)| *name == resource)
+            .map_or(0, |(_, amount)| amount)
+    }
+
+    /// The thousandths of a GPU that the task asks for; None unless it shares a device.
+    pub fn gpu_share(&self) -> Option<u64> {
+        let share = amount_of(&self.amounts, GPU_SHARE);
+        (share > 0).then_some(share)
+    }
+
+    /// The task's `gpus`, in thousandths.
+    pub fn gpu_millis(&self) -> u64 {
+        self.gpu_share()
+            .unwrap_or_else(|| amount_of(&self.amounts, GPUS).saturating_mul(WHOLE_GPU))
     }
 
     /// Whether a worker with these labels may run the task.
@@ -233,9 +266,10 @@ impl Placement {
             return Err("too many resources and labels");
         }
 
-        let has_valid_amounts = amounts
-            .iter()
-            .all(|(name, amount)| is_resource_name(name) && *amount > 0);
+        let has_valid_amounts = amounts.iter().all(|(name, amount)| match name.as_str() {
+            GPU_SHARE => (1..WHOLE_GPU).contains(amount) && amount_of(amounts, GPUS) == 0,
+            name => is_resource_name(name) && *amount > 0,
+        });
         if !has_valid_amounts || !amounts.is_sorted_by(|(name, _), (next, _)| name < next) {
             return Err("invalid resource request");
         }

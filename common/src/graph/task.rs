@@ -13,19 +13,16 @@ use serde_json::{Value as Json, json};
 use super::task_fields::FieldEffect::{Computation, Inherited, Input, Observation, Policy};
 use super::task_fields::{FieldList, TaskField, without_unset};
 use super::{
-    Backoff, CachePolicy, ParameterKind, PassedVariables, Placement, PollPolicy, SecretLocation,
-    StepArgument,
+    Backoff, CachePolicy, GPU_SHARE, GPUS, ParameterKind, PassedVariables, Placement, PollPolicy,
+    SecretLocation, StepArgument,
 };
 use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::limits::WARM_MODULE_BYTES_MAX;
 use crate::plugin::Plugin;
+use crate::record::display::format_thousandths;
 use crate::time::Span;
+use crate::tracker_variables;
 use crate::value::Value;
-
-/// The MLflow run to which a step logs. Either the user or a tracker sets it in `env`.
-const MLFLOW_RUN_VARIABLE: &str = "MLFLOW_RUN_ID";
-/// A tracker repeats its run id in this variable, which tells its id from one that the user has set.
-const TRACKER_RUN_VARIABLE: &str = "MLFLOW_DAGMAR_RUN";
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -267,6 +264,9 @@ impl Task {
             // A task with either has no resident process.
             container: _,
             executor: _,
+            // These need a container.
+            mounts: _,
+            registry_credentials: _,
         } = environment;
 
         if let Function::Process(TaskCommand::Python(function)) = function {
@@ -408,24 +408,17 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         working_dir,
         base_dir,
         container,
+        mounts,
+        registry_credentials,
         python,
         executor,
     } = environment;
 
-    let tracker_run = env
-        .iter()
-        .find(|(name, _)| name == TRACKER_RUN_VARIABLE)
-        .map(|(_, run)| run);
     for (name, value) in env {
-        let effect = match name.as_str() {
-            // Left out, because it only records what `container` resolved to.
-            PINNED_IMAGE_VARIABLE => continue,
-            // The tracker's own run id does not affect the result. An id that the user has set
-            // does, because the step may read that MLflow run.
-            MLFLOW_RUN_VARIABLE | TRACKER_RUN_VARIABLE if tracker_run == Some(value) => Observation,
-            _ => Computation,
-        };
-        fields.set_entry(effect, "env", name, Value::text(value));
+        // The pinned image only records what `container` resolved to.
+        if name != PINNED_IMAGE_VARIABLE && !tracker_variables::is_injected(env, name) {
+            fields.set_entry(Computation, "env", name, Value::text(value));
+        }
     }
     if let Some(passed) = pass_env {
         describe_pass_env(passed, fields);
@@ -435,6 +428,8 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         fields.set_hidden(Computation, "base_dir", json!(base_dir));
     }
     fields.set(Input, "container", json!(container));
+    fields.set(Computation, "mounts", json!(mounts));
+    fields.set(Policy, "registry_credentials", json!(registry_credentials));
 
     if let Some(python) = python {
         let PythonEnvironment {
@@ -532,8 +527,13 @@ fn describe_requirements<'t>(
     let cpus = (f64::from(cpu_millis) / 1_000.0).to_string();
     fields.set_entry(Policy, "resources", "cpus", Value::from_raw_json(cpus));
     for (name, amount) in amounts {
-        let amount = Value::from_raw_json(amount.to_string());
-        fields.set_entry(Policy, "resources", name, amount);
+        if name == GPU_SHARE {
+            let share = Value::from_raw_json(format_thousandths(*amount));
+            fields.set_entry(Policy, "resources", GPUS, share);
+        } else {
+            let amount = Value::from_raw_json(amount.to_string());
+            fields.set_entry(Policy, "resources", name, amount);
+        }
     }
 
     if !requires.is_empty() {
@@ -731,6 +731,10 @@ pub struct TaskEnvironment {
     pub base_dir: String,
     /// The image of the container in which the process runs; None: it runs on the worker itself.
     pub container: Option<String>,
+    /// The names of the container's extra mounts, which workers define. Sorted, without duplicates.
+    pub mounts: Vec<String>,
+    /// The name of the worker's credentials with which the image is pulled.
+    pub registry_credentials: Option<String>,
     /// The virtual environment for a Python function; None to use an existing interpreter.
     pub python: Option<PythonEnvironment>,
     /// The plugin that launches the process. It is then also responsible for `container`.

@@ -7,7 +7,7 @@ use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunState, RunStatus};
 use crate::artifact::Artifact;
 use crate::data::{self, DataRef, TreeRef, display_path};
-use crate::graph::{GPUS, MEMORY, Placement, SecretLocation};
+use crate::graph::{GPU_SHARE, GPUS, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
 use crate::python_objects;
 use crate::step_path::format_step_path;
@@ -108,22 +108,30 @@ pub fn attempt_status_label(status: AttemptStatus) -> &'static str {
     }
 }
 
-/// Formats milli-cpus: 1000 as "1 CPU", 500 as "0.5 CPUs".
-pub fn format_cpus(millis: u64) -> String {
+/// Formats thousandths as a decimal number: 2000 as "2", 500 as "0.5".
+pub fn format_thousandths(millis: u64) -> String {
     let integer = millis / 1_000;
-    let fraction = millis % 1_000;
-    let number = match fraction {
+    match millis % 1_000 {
         0 => integer.to_string(),
-        _ => format!("{integer}.{fraction:03}")
+        fraction => format!("{integer}.{fraction:03}")
             .trim_end_matches('0')
             .to_owned(),
-    };
-
-    if millis == 1_000 {
-        "1 CPU".to_owned()
-    } else {
-        format!("{number} CPUs")
     }
+}
+
+/// Formats milli-cpus: 1000 as "1 CPU", 500 as "0.5 CPUs".
+pub fn format_cpus(millis: u64) -> String {
+    format_fractional_count(millis, "CPU")
+}
+
+/// Formats thousandths of GPUs: 1000 as "1 GPU", 500 as "0.5 GPUs".
+pub fn format_gpus(millis: u64) -> String {
+    format_fractional_count(millis, "GPU")
+}
+
+fn format_fractional_count(millis: u64, noun: &str) -> String {
+    let suffix = if millis == 1_000 { "" } else { "s" };
+    format!("{} {noun}{suffix}", format_thousandths(millis))
 }
 
 /// Formats an amount of a resource besides CPUs: `2 GPUs`, `4.0 GB of memory`, `3 licences`.
@@ -131,6 +139,7 @@ pub fn format_amount(name: &str, amount: u64) -> String {
     match name {
         MEMORY => format!("{} of memory", format_bytes(amount)),
         GPUS => format_count(amount, "GPU"),
+        GPU_SHARE => format_gpus(amount),
         name => format!("{amount} {name}"),
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::WHOLE_GPU;
 use dagmar_common::member::Role;
 use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSettings, WEIGHT_MAX};
 use dagmar_coordinator_core::State;
@@ -151,7 +152,7 @@ fn summary(role: Role, status: NamespaceStatus) -> v1::NamespaceSummary {
         }),
         usage: Some(v1::NamespaceUsage {
             cpu_millis: status.used.cpu_millis,
-            gpus: status.used.gpus,
+            gpus: status.used.gpu_millis.div_ceil(WHOLE_GPU),
             memory_bytes: status.used.memory,
             runs: status.runs,
             queued_runs: status.queued_runs,

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
-use dagmar_common::graph::{GPUS, MEMORY, SecretLocation};
+use dagmar_common::graph::{MEMORY, SecretLocation};
 use dagmar_common::pool::{self, PoolId, PoolOccupancy};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::display::{
-    self, format_amount, format_count, format_cpus, format_requirements,
+    self, format_amount, format_count, format_cpus, format_gpus, format_requirements,
 };
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
@@ -31,12 +31,15 @@ pub struct LockHolders<'a> {
     pub of_pool: &'a dyn Fn(&PoolId) -> Option<PoolOccupancy>,
     /// Given the path of a step that waits for files, returns their holder and its file pattern.
     pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
+    /// Given the path of a step that waits for GPUs, returns their holders.
+    pub of_gpus: &'a dyn Fn(&str) -> Vec<String>,
 }
 
 impl LockHolders<'static> {
     pub const NONE: Self = LockHolders {
         of_pool: &|_| None,
         of_paths: &|_| None,
+        of_gpus: &|_| Vec::new(),
     };
 }
 
@@ -161,7 +164,7 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
 fn format_quota_amount(resource: QuotaResource, amount: u64) -> String {
     match resource {
         QuotaResource::Cpus => format_cpus(amount),
-        QuotaResource::Gpus => format_amount(GPUS, amount),
+        QuotaResource::Gpus => format_gpus(amount),
         QuotaResource::Memory => format_amount(MEMORY, amount),
     }
 }
@@ -224,6 +227,17 @@ fn render_reason(
             details,
             ..Explanation::new(path, message)
         };
+    }
+
+    if let WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. } = &reason {
+        let steps = (holders.of_gpus)(&path);
+        if !steps.is_empty() {
+            let message = format!("attempt {attempt} is waiting for a GPU in use by another run");
+            return Explanation {
+                details: steps.iter().map(|step| format!("held by {step}")).collect(),
+                ..Explanation::new(path, message)
+            };
+        }
     }
 
     let details = reason_details(&reason, now, liveness, holders);
@@ -580,6 +594,7 @@ mod tests {
                 })
             },
             of_paths: &|_| None,
+            of_gpus: &|_| Vec::new(),
         };
         let now = LogTime(5_000_000);
         let rendered = &render_reasons(Some("fit"), vec![reason], now, Liveness::Live, holders)[0];

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use crossbeam_channel::bounded;
 use dagmar_common::error::sanitize;
-use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
+use dagmar_common::graph::{GPU_SHARE, GPUS, MEMORY, Placement, amount_of};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::display::format_thousandths;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
@@ -266,9 +267,13 @@ fn write_queue(out: &mut Gauges, demand: &[WorkerDemand]) {
             0 => String::new(),
             amount => amount.to_string(),
         };
+        let gpus = match kind.placement.gpu_share() {
+            Some(share) => format_thousandths(share),
+            None => amount(GPUS),
+        };
         let named: Vec<_> = amounts
             .iter()
-            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name))
+            .filter(|(name, _)| ![MEMORY, GPUS, GPU_SHARE].contains(&&**name))
             .map(|(name, amount)| format!("{name}={amount}"))
             .collect();
         let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
@@ -277,7 +282,7 @@ fn write_queue(out: &mut Gauges, demand: &[WorkerDemand]) {
                 ("dagmar_namespace", &kind.namespace.to_field()),
                 ("cpus", &(f64::from(kind.cpu_millis) / 1_000.0).to_string()),
                 ("memory", &amount(MEMORY)),
-                ("gpus", &amount(GPUS)),
+                ("gpus", &gpus),
                 ("resources", &named.join(",")),
                 ("labels", &required.join(",")),
             ],
@@ -295,7 +300,7 @@ fn write_namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
     for status in all {
         let used = &status.used;
         sample_resource(out, status, "cpus", cpus(used.cpu_millis));
-        sample_resource(out, status, "gpus", used.gpus as f64);
+        sample_resource(out, status, "gpus", used.gpu_millis as f64 / 1_000.0);
         sample_resource(out, status, "memory", used.memory as f64);
         sample_resource(out, status, "runs", status.runs as f64);
     }

@@ -173,6 +173,7 @@ fn trial_to_wire(start: &StartTrial, task_slot: u32, base_slot: Option<u32>) -> 
         origin_micros: name.origin.0,
         tag: name.tag.to_string(),
         scheduled_micros: name.scheduled_time.map(|time| time.0),
+        tracker_variables: name.tracker_variables.iter().cloned().collect(),
         path: name.path.to_string(),
         node: name.node.0,
         attempt: name.attempt,
@@ -192,6 +193,7 @@ fn trial_to_wire(start: &StartTrial, task_slot: u32, base_slot: Option<u32>) -> 
         project: start.project.to_string(),
         has_namespaces: start.has_namespaces,
         may_have_checkpoint: start.may_have_checkpoint,
+        shared_gpu: start.shared_gpu,
         outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
         reuse: i32::from(match start.reuse {
             Reuse::Cache => v1::Reuse::Unspecified,
@@ -290,6 +292,7 @@ impl StartDecoder {
                 origin: WallTime(trial.origin_micros),
                 tag: trial.tag.into(),
                 scheduled_time: trial.scheduled_micros.map(WallTime),
+                tracker_variables: trial.tracker_variables.into_iter().collect(),
                 path: trial.path.into(),
                 node: NodeNo(trial.node),
                 attempt: trial.attempt,
@@ -310,6 +313,7 @@ impl StartDecoder {
             in_place_snapshot: optional_digest(&trial.in_place_snapshot)?,
             has_namespaces: trial.has_namespaces,
             may_have_checkpoint: trial.may_have_checkpoint,
+            shared_gpu: trial.shared_gpu,
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,

@@ -211,18 +211,3 @@ fn a_worker_is_drained_and_removed() {
         "the other one takes steps"
     );
 }
-
-#[test]
-fn a_local_run_is_limited_to_the_gpus_of_its_host() {
-    let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
-    let run = project.start_run("r");
-    wait_until("the reason is known", || {
-        project
-            .dagmar(&["why", "r"])
-            .out
-            .contains("local: has no `gpus` resource")
-            .then_some(())
-    });
-    assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
-    assert!(run.wait().err.contains("E0217"));
-}

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretLocation, amount_of};
+use dagmar_common::graph::{
+    GPU_SHARE, GPUS, MEMORY, Placement, SecretLocation, WHOLE_GPU, amount_of,
+};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::{format_requirements, format_span_short};
 use dagmar_common::time::{BootTime, Span};
@@ -397,7 +399,7 @@ impl ScalingGroup {
         let mut custom_resources = placement
             .amounts
             .iter()
-            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
+            .filter(|(name, _)| ![MEMORY, GPUS, GPU_SHARE].contains(&&**name));
         placement.allows(&self.labels)
             && custom_resources.all(|(name, need)| amount_of(&self.resources, name) >= *need)
     }
@@ -409,7 +411,10 @@ impl ScalingGroup {
             name,
             cpus: demand.cpus_for(steps),
             memory_mib: (amount(MEMORY) * steps).div_ceil(1 << 20),
-            gpus: amount(GPUS) * steps,
+            gpus: match demand.placement.gpu_share() {
+                Some(share) => steps.div_ceil((WHOLE_GPU / share).max(1)),
+                None => amount(GPUS) * steps,
+            },
             // A step may start at the very end of the worker's lifetime.
             time_limit: demand
                 .time_limit

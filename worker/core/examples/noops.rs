@@ -113,6 +113,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         origin: Default::default(),
         tag: "".into(),
         scheduled_time: None,
+        tracker_variables: Vec::new(),
         path: format!("wide.{fence}").into(),
         node: NodeNo(0),
         attempt: 1,
@@ -133,6 +134,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

@@ -233,6 +233,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         origin: Default::default(),
         tag: "".into(),
         scheduled_time: None,
+        tracker_variables: Vec::new(),
         path: path.into(),
         node: NodeNo(0),
         attempt: 1,
@@ -253,6 +254,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

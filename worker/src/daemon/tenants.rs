@@ -28,7 +28,7 @@ use super::cluster_store::ClusterStore;
 use super::users::TaskUsers;
 use super::{DaemonEvent, WorkerArguments};
 use crate::confinement::Confinement;
-use crate::container;
+use crate::container::{self, ContainerAccess, PrivateImages};
 use crate::container_broker::Broker;
 use crate::driver::{DaemonTenants, TenantParts, TenantSource, WorkerDriver};
 use crate::executor::StepLimits;
@@ -135,6 +135,7 @@ impl Tenants {
         let max_processes = arguments.max_processes;
         let min_free_bytes = arguments.min_free_space;
         let mut limits = StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes);
+        let containers = self.container_access(&namespace)?;
         let mut broker = None;
         if id.is_confined() {
             // Errors are ignored: steps own the parent directory, and must not be able to keep the
@@ -142,7 +143,7 @@ impl Tenants {
             let _ = run_as::impersonate(|| create_private_dir(&root.join(CACHE_DIR)));
             if let Some(user) = &rights.user {
                 secrets.check_files_are_private()?;
-                broker = Some(Broker::bind(&root, user)?);
+                broker = Some(Broker::bind(&root, user, containers.clone())?);
                 limits.group_cpu_time();
                 limits.cap_processes();
             }
@@ -157,10 +158,12 @@ impl Tenants {
                 .is_confined()
                 .then(|| Arc::new(RunHomes::open(root.join(HOMES_DIR)))),
             limits: Some(limits),
+            containers,
             on_disconnect: keep_running(&root),
             gpus: GpuOffer {
                 names: self.gpus.clone(),
                 default_visible,
+                registry: None,
             },
             ..ExecutorConfig::in_place(root.clone(), root.join(WORK_DIR))
         };
@@ -198,6 +201,19 @@ impl Tenants {
         Ok(StepRights {
             user: user.map(Arc::new),
             confinement,
+        })
+    }
+
+    fn container_access(&self, namespace: &Namespace) -> Result<ContainerAccess, Error> {
+        let private_images = if self.users.can_separate() {
+            Some(PrivateImages::open(&self.data_dir, namespace)?)
+        } else {
+            None
+        };
+        Ok(ContainerAccess {
+            grants: Some(self.arguments.containers.clone()),
+            namespace: namespace.clone(),
+            private_images,
         })
     }
 

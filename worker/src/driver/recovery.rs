@@ -74,20 +74,20 @@ impl Recovery {
             supervisor: leftovers.mark().cloned(),
             ..Recovery::default()
         };
-        let mut held_gpus = Vec::new();
+        let mut running = Vec::new();
         for (fence, open) in leftovers.open {
             if open.outcome.is_none()
                 && let Some(entry) = starts.remove(&fence)
             {
-                recovery.tasks.insert(fence, entry.start.task);
-                held_gpus.extend(entry.gpus);
+                recovery.tasks.insert(fence, entry.start.task.clone());
+                running.push(entry);
             }
             let cause = Some(ExitCause::Natural);
             recovery
                 .leases
                 .push(recovered_lease(fence, tenant.clone(), open, cause));
         }
-        gpus.set(held_gpus);
+        gpus.restore(running.iter());
         Ok(recovery)
     }
 }

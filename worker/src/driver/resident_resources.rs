@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use dagmar_common::graph::{Task, amount_of};
+use dagmar_common::graph::{GPU_SHARE, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::TenantId;
 
@@ -138,7 +138,10 @@ impl Room {
         };
         let mut has_room = true;
         for (resource, _) in &task.placement.amounts {
-            has_room &= self.shrink_idle(resource, requests);
+            // No total says whether a share fits; see `TrialRunner::yield_idle_gpus`.
+            if resource != GPU_SHARE {
+                has_room &= self.shrink_idle(resource, requests);
+            }
         }
         has_room
     }

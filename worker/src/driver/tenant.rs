@@ -39,6 +39,7 @@ use crate::task::start_failure::spawn_failure_outcome;
 
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
+const GPU_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NO_SUPERVISOR: &str =
     "the supervisor process exits on startup; check the process limit (`ulimit -u`)";
 /// The stack size of a main thread, for values and directories that are deeply nested.
@@ -116,6 +117,7 @@ struct ReportSender {
 /// The requests of one turn to the executor, in batches.
 #[derive(Default)]
 struct ExecutorRequests {
+    /// A trial whose GPUs are in use stays here for the next turn.
     starts: Vec<StartTrial>,
     cancels: Vec<Fence>,
     kills: Vec<Fence>,
@@ -217,7 +219,8 @@ impl Tenant {
 
         // The broker starts only after adoption, or it would refuse the adopted attempts.
         if let Some(broker) = &broker {
-            broker.serve(stages.attempts(), config.limits.clone().unwrap_or_default())?;
+            let limits = config.limits.clone().unwrap_or_default();
+            broker.serve(stages.attempts(), limits, config.gpu_claims.clone())?;
         }
 
         let recovery = Recovery::take_from(&mut runner, &id);
@@ -253,13 +256,14 @@ impl Tenant {
             if Instant::now() >= next_chores {
                 next_chores = self.host.logs.flush_if_due(Instant::now());
                 self.runner.sample_oom_kills();
+                self.runner.refresh_gpu_registrations();
                 self.expire_homes(HOME_IDLE_TIME);
             }
             if let Some(exit) = self.turn()? {
                 break exit;
             }
             if self.inputs.is_empty() {
-                self.mailbox.wait(next_chores);
+                self.mailbox.wait(self.next_turn(next_chores));
             }
         };
 
@@ -272,6 +276,14 @@ impl Tenant {
             Exit::Disconnect => {}
         }
         Ok(())
+    }
+
+    /// Nothing wakes this thread when another tenant or run frees a GPU, or starts to wait for one.
+    fn next_turn(&self, next_chores: Instant) -> Instant {
+        if self.batch.starts.is_empty() && !self.runner.has_idle_gpus() {
+            return next_chores;
+        }
+        next_chores.min(Instant::now() + GPU_POLL_INTERVAL)
     }
 
     fn turn(&mut self) -> io::Result<Option<Exit>> {
@@ -522,7 +534,7 @@ impl Tenant {
         let starts = &mut self.batch.starts;
         if let Some(index) = starts.iter().position(|start| start.fence == fence) {
             starts.remove(index);
-            self.runner.discard_workspace(fence);
+            self.runner.discard(fence);
             return true;
         }
         self.deferred.remove(&fence).is_some() || self.runner.withdraw(fence)
@@ -573,6 +585,12 @@ impl Tenant {
     /// returns every trial that it is given.
     fn replace_supervisor(&mut self) -> io::Result<()> {
         use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
+
+        // The workspaces of the trials that wait for GPUs end with the old runner.
+        for StartTrial { fence, .. } in std::mem::take(&mut self.batch.starts) {
+            self.runner.discard(fence);
+            self.inputs.push(AgentInput::ProcessNotStarted { fence });
+        }
 
         let listener = self.report_sender.clone().listener();
         let logs = self.host.logs.clone();
@@ -666,6 +684,9 @@ impl Tenant {
             cancels,
             kills,
         } = &mut self.batch;
+        let awaiting_gpus: Vec<StartTrial> = starts
+            .extract_if(.., |start| self.runner.must_await_gpus(start))
+            .collect();
         if !starts.is_empty() {
             // These starts show whether an earlier fault persists: if so, it is set again below.
             if !self.needs_supervisor {
@@ -679,6 +700,8 @@ impl Tenant {
             }
             starts.clear();
         }
+        starts.extend(awaiting_gpus);
+        self.runner.yield_idle_gpus();
 
         if !cancels.is_empty() {
             self.runner.cancel(cancels);

@@ -22,6 +22,10 @@ fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
         project,
         python,
         limits,
+        gpus,
+        init,
+        is_traced,
+        extra_mounts,
     } = launch;
     let recorded = task
         .environment
@@ -38,7 +42,11 @@ fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
         library_source: python
             .library_to_mount()
             .unwrap_or_else(|_| python.library().to_owned()),
+        gpus: gpus.to_vec(),
         tools: None,
+        init: init.cloned(),
+        extra_mounts: extra_mounts.to_vec(),
+        is_traced: is_traced && init.is_some(),
         variables: variables::declared_by(task),
         limits: ContainerLimits::new(task, limits),
     }

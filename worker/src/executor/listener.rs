@@ -173,10 +173,9 @@ impl Listener {
                 info!("warm starts are disabled for Python steps: {reason}")
             }
             Event::ProcessSetReleased { process_set } => {
-                self.shared
-                    .trials()
-                    .released_process_sets
-                    .remove(&process_set);
+                let mut trials = self.shared.trials();
+                trials.released_process_sets.remove(&process_set);
+                trials.gpus.release_process_set(process_set);
             }
             Event::Welcome { .. } => {}
         }

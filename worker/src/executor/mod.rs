@@ -27,6 +27,8 @@ use dagmar_supervisor::protocol::Limits;
 pub use step_limits::StepLimits;
 pub use trials::TrialReport;
 
+use crate::container::NamedMount;
+use crate::container::ProgramCopy;
 use crate::task::python::PythonSdk;
 
 /// A task that is about to start.
@@ -38,6 +40,13 @@ pub struct TaskLaunch<'a> {
     pub python: &'a PythonSdk,
     /// For a launcher whose command is not one of its descendants.
     pub limits: Limits,
+    /// The names of the trial's GPUs.
+    pub gpus: &'a [String],
+    /// For a step in a container.
+    pub init: Option<&'a ProgramCopy>,
+    /// Whether the command runs under the tracer.
+    pub is_traced: bool,
+    pub extra_mounts: &'a [NamedMount],
 }
 
 /// A way to run the command of a task.

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
-use dagmar_common::graph::{GPUS, MEMORY, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY};
 use dagmar_common::plugin::Plugin;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
 use dagmar_supervisor::variables::{Variables, drop_deferred};
@@ -25,7 +25,7 @@ pub const ARGUMENT: &str = "__executor";
 
 impl Executor for Plugin {
     fn launcher(&self, TaskLaunch { task, project, .. }: TaskLaunch<'_>) -> Vec<String> {
-        let amount = |name| amount_of(&task.placement.amounts, name);
+        let amount = |name| task.placement.whole_amount(name);
         let params = json!({
             "directory": task_directory(task, project).to_string_lossy(),
             "variables": variables::declared_by(task),

@@ -42,19 +42,22 @@ use tracing::{debug, warn};
 use super::backlog::BacklogGuard;
 use super::command_line::{CommandLine, command_line};
 use super::disk_use::{DiskCulprit, TrialFiles};
-use super::gpus::GpuAllocator;
+use super::gpus::{GpuAllocator, GpuClaims};
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::resident_assignment::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use super::{TaskLaunch, exit_recovery};
+use crate::container::ProgramInstaller;
+use crate::container::{ContainerAccess, LOGIN_VARIABLE, SelectedAccess};
+use crate::error_text::single_line;
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data};
 use crate::supervisor::{SupervisorClient, SupervisorMark, wait_for_unread_file};
 use crate::task::environment::TrialEnvironment;
 use crate::task::homes::{RunHome, RunHomes};
-use crate::task::location::{runs_directly, task_directory};
+use crate::task::location::task_directory;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::TaskSecrets;
@@ -75,11 +78,14 @@ pub struct TrialRunner {
     /// `project` in the form in which it is sent to the supervisor.
     packed_project: PackedStrings,
     python: PythonSdk,
+    containers: ContainerAccess,
+    container_program: ProgramInstaller,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
     secret_caches: Arc<SecretCaches>,
     /// Code that needs both locks must lock the trials in `shared` first.
     residents: Arc<Mutex<Residents>>,
+    gpu_claims: GpuClaims,
     attempts: Option<Attempts>,
     homes: Option<Arc<RunHomes>>,
     mutexes: Option<PathBuf>,
@@ -102,6 +108,7 @@ struct SpawnPlan<'a> {
     workspace: Option<&'a Workspace>,
     /// The project, or the trial's copy of it.
     project: &'a Path,
+    access: SelectedAccess,
     line: CommandLine,
     /// None if the trial does not run under the tracer.
     tracer_report: Option<PathBuf>,
@@ -178,7 +185,7 @@ impl TrialRunner {
         };
 
         // The processes that held GPUs are gone.
-        trials.gpus.update_claims();
+        config.gpu_claims.clear();
         let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
         // This must precede the start of the supervisor, which replaces the file of unread events.
@@ -228,9 +235,12 @@ impl TrialRunner {
             project,
             packed_project,
             python,
+            containers: config.containers.clone(),
+            container_program: ProgramInstaller::new(&config.root),
             environment: config.secret_variables(),
             secret_caches: config.secret_caches.clone(),
             residents: config.residents.clone(),
+            gpu_claims: config.gpu_claims.clone(),
             attempts: config.attempts.clone(),
             homes: config.homes.clone(),
             mutexes: config.mutexes.clone(),
@@ -286,9 +296,11 @@ impl TrialRunner {
         self.shared.trials().workspaces.insert(fence, workspace);
     }
 
-    /// Gives up the workspace of a trial that will not be run after all.
-    pub fn discard_workspace(&self, fence: Fence) {
-        self.shared.trials().workspaces.remove(&fence);
+    /// Gives up the workspace and the GPUs of a trial that will not be run after all.
+    pub fn discard(&self, fence: Fence) {
+        let mut trials = self.shared.trials();
+        trials.workspaces.remove(&fence);
+        trials.gpus.release(fence);
     }
 
     /// Takes the trial of [`TrialReport::NeedsPublishing`], to store its files.
@@ -399,9 +411,12 @@ impl TrialRunner {
             return Err(StartRefusal::Returned);
         }
 
+        // The command line of a container names its GPUs.
+        self.allocate(trials, start)
+            .map_err(|error| StartRefusal::no_gpus(fence, &error))?;
         let plan = self.plan_spawn(trials, start, command, workspace.as_ref())?;
         let (secrets, masks) = self.resolve_secrets(&plan)?;
-        let reservation = self.reserve(trials, &plan)?;
+        let reservation = self.reserve(&plan)?;
         let mut environment = self.prepare_environment(trials, &plan, &reservation, &secrets)?;
 
         let fork_step = self.request_fork(trials, &plan, &reservation, &mut environment, spawns);
@@ -448,12 +463,17 @@ impl TrialRunner {
         command: &TaskCommand,
         workspace: Option<&'a Workspace>,
     ) -> Result<SpawnPlan<'a>, StartRefusal> {
+        let access = self.containers.select(&start.task).map_err(|error| {
+            StartRefusal::permanent(start.fence, single_line(&error), Errno::INVAL)
+        })?;
         let tracer_report = self.prepare_tracer_report(trials, start);
-        let line = self.command_line_for(start, command, workspace, tracer_report.as_deref())?;
+        let line =
+            self.command_line_for(start, command, workspace, &access, tracer_report.as_deref())?;
         Ok(SpawnPlan {
             start,
             workspace,
             project: self.base_dir(workspace),
+            access,
             line,
             tracer_report,
         })
@@ -480,15 +500,8 @@ impl TrialRunner {
         Ok((secrets, masks))
     }
 
-    fn reserve(
-        &self,
-        trials: &mut Trials,
-        plan: &SpawnPlan<'_>,
-    ) -> Result<Reservation, StartRefusal> {
+    fn reserve(&self, plan: &SpawnPlan<'_>) -> Result<Reservation, StartRefusal> {
         let start = plan.start;
-        if !self.allocate(trials, start) {
-            return Err(StartRefusal::Returned);
-        }
         let pool_lock = self.pool_lock(start)?;
 
         let mut attempt_variables = Variables::default();
@@ -550,7 +563,10 @@ impl TrialRunner {
             additions.extend(&environment.passed);
         }
         additions.extend(&reservation.attempt_variables);
-        trials.gpus.add_variable(start, additions);
+        trials.gpus.add_variables(start, additions);
+        if let Some(login) = &plan.access.login {
+            additions.set(LOGIN_VARIABLE, login.to_variable().as_bytes());
+        }
         if let Some(report) = &plan.tracer_report {
             additions.set(TRACED, b"1");
             if is_resident {
@@ -646,8 +662,9 @@ impl TrialRunner {
     /// trial does not run under the tracer.
     fn prepare_tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
         let task = &start.task;
-        // A step on a terminal is not traced, because its debugger may need ptrace.
-        if !task.is_traced() || !runs_directly(task) || self.terminal.is_some() {
+        // A step on a terminal is not traced, because its debugger may need ptrace. Neither is
+        // that of a plugin, which may run on a host whose files this worker cannot check.
+        if !task.is_traced() || task.environment.executor.is_some() || self.terminal.is_some() {
             return None;
         }
         let output = trials.environments.output_path(start.name.run, start.fence);
@@ -661,6 +678,7 @@ impl TrialRunner {
         start: &StartTrial,
         command: &TaskCommand,
         workspace: Option<&Workspace>,
+        access: &SelectedAccess,
         report: Option<&Path>,
     ) -> Result<CommandLine, StartRefusal> {
         let task = &start.task;
@@ -668,11 +686,21 @@ impl TrialRunner {
         let project = self.base_dir(workspace);
         let terminal = self.terminal.as_deref();
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
+        let program = if task.environment.container.is_some() {
+            self.container_program.get()
+        } else {
+            None
+        };
+        let gpus = self.gpu_claims.allocated_to(start.fence);
         let launch = TaskLaunch {
+            gpus: &gpus,
             task,
             project,
             python,
             limits: self.shared.limits_of(task),
+            init: program,
+            is_traced: report.is_some(),
+            extra_mounts: &access.mounts,
         };
         let environment = environment
             .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::INVAL))?;

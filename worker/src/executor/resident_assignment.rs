@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
 
-use dagmar_common::graph::{PythonFunction, Task, amount_of};
+use dagmar_common::graph::{GPU_SHARE, PythonFunction, Task, amount_of};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::IDLE_RESIDENT_GROUPS_MAX;
@@ -182,6 +182,10 @@ impl Residents {
             .filter(|(fence, _)| !self.assigned.contains_key(fence))
             .collect();
         for (name, _) in &task.placement.amounts {
+            // No total says whether a share fits; see `TrialRunner::yield_idle_gpus`.
+            if name == GPU_SHARE {
+                continue;
+            }
             let held_by_trials = fresh
                 .iter()
                 .map(|(_, task)| amount_of(&task.placement.amounts, name))
@@ -342,6 +346,8 @@ impl Residents {
         let environment = &task.environment;
         task.hash_resident_process(&mut hasher);
         (start.code_snapshot, start.in_place_snapshot, uses_workspace).hash(&mut hasher);
+        // A process cannot move to another device.
+        start.shared_gpu.hash(&mut hasher);
         for (name, value) in process_arguments(task, &start.scope) {
             (name, value.raw_json()).hash(&mut hasher);
         }

@@ -269,7 +269,6 @@ impl Trials {
     pub(super) fn release_process_sets(&mut self, process_sets: Vec<Arc<ResidentFiles>>) {
         for files in process_sets {
             let process_set = files.process_set;
-            self.gpus.release_process_set(process_set);
             self.pending_requests
                 .push(&Request::ReleaseProcessSet { process_set });
             self.released_process_sets.insert(process_set, files);
@@ -288,7 +287,7 @@ impl Trials {
     /// Records trials for the next daemon.
     pub(super) fn journal_starts(&mut self, starts: &[StartTrial], segment: u32) -> io::Result<()> {
         let entries = starts.iter().map(|start| {
-            let gpus = self.gpus.allocated_to(start.fence).to_vec();
+            let gpus = self.gpus.allocated_to(start.fence);
             let process_set = self
                 .running
                 .get(&start.fence)

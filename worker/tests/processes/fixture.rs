@@ -259,6 +259,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
             origin: Default::default(),
             tag: "nightly".into(),
             scheduled_time: None,
+            tracker_variables: Vec::new(),
             path: "square.2.step".into(),
             node: NodeNo(0),
             attempt: 1,
@@ -285,6 +286,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        shared_gpu: None,
         outdated_checkpoint: None,
     }
 }

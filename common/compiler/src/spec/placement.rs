@@ -4,7 +4,8 @@
 //! resource can have any name that workers offer. CPUs are read in `retry_and_limits`.
 
 use dagmar_common::graph::{
-    self, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, amount_of, is_resource_name, parse_bytes,
+    self, GPU_SHARE, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, WHOLE_GPU, amount_of,
+    is_resource_name, parse_bytes, parse_thousandths,
 };
 use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 use dagmar_common::record::display::format_amount;
@@ -60,7 +61,11 @@ pub(crate) fn read_amounts(
         let amount = match name {
             "cpus" => continue,
             MEMORY => read_memory(field, report),
-            GPUS => field.unsigned(0, u64::from(u32::MAX), report),
+            // `places` compares GPUs with those of this machine.
+            GPUS => {
+                read_gpus(field, placement, report);
+                continue;
+            }
             _ if name.starts_with("x-") => continue,
             _ if !check_resource_name(field, report) => continue,
             _ => field.unsigned(0, u64::from(u32::MAX), report),
@@ -119,6 +124,33 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
         report
             .warning(DiagnosticCode::ExceedsCapacity, field.span(), message)
             .help(help);
+    }
+}
+
+fn read_gpus(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_>) {
+    let millis = match field.value.view() {
+        View::Invalid => return,
+        View::Scalar(scalar) => parse_thousandths(scalar.text),
+        View::List(_) | View::Map(_) => None,
+    };
+
+    match millis {
+        Some(0) => {}
+        Some(share @ 1..WHOLE_GPU) => placement.amounts.push((GPU_SHARE.to_owned(), share)),
+        Some(millis) if millis % WHOLE_GPU == 0 && millis / WHOLE_GPU <= u64::from(u32::MAX) => {
+            placement
+                .amounts
+                .push((GPUS.to_owned(), millis / WHOLE_GPU));
+        }
+        _ => {
+            let found = describe_value(field.value);
+            let message = format!(
+                "`gpus` must be a whole number, or a share from 0.001 to 0.999, found {found}"
+            );
+            report
+                .error(DiagnosticCode::Number, field.span(), message)
+                .help("for example, `2`, or `0.333` for a third of one GPU");
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The resources of a pod, from the configuration, an override and the step.
 
-use dagmar_common::graph::{GPUS, MEMORY, Task, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY, Task};
 use dagmar_compiler::kubernetes_quantity as quantity;
 use serde_json::{Value as Json, json};
 
@@ -58,10 +58,11 @@ pub fn of_task(task: &Task) -> Option<Json> {
     if task.resources.cpu_millis != 1_000 {
         resources["requests"]["cpu"] = format!("{}m", task.resources.cpu_millis).into();
     }
-    let amount = |name| Some(amount_of(&task.placement.amounts, name)).filter(|value| *value > 0);
+    let amount = |name| Some(task.placement.whole_amount(name)).filter(|value| *value > 0);
     if let Some(bytes) = amount(MEMORY) {
         resources["requests"]["memory"] = bytes.to_string().into();
     }
+    // Kubernetes has no fractions of a device, so a share gets a whole one.
     if let Some(gpus) = amount(GPUS) {
         resources["limits"][GPU] = gpus.to_string().into();
     }

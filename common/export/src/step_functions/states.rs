@@ -1,19 +1,21 @@
 //! The states of a section, and the containers in which its steps run.
 
-use dagmar_common::graph::{MEMORY, NodeKind, Task, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY, NodeKind, Task, amount_of};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
 use super::{PathContext, Writer, chain, nest};
-use crate::{escape_name, is_finalizer, is_step};
+use crate::{INPUTS_VARIABLE, delivery_option, escape_name, is_finalizer, is_step};
 
 /// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
+/// Fewer for the first container, because one that refuses the inputs looks like a lost one.
+const START_RESTARTS_MAX: u32 = 2;
 
 /// What a container does. A `path` is an expression.
 #[derive(Clone, Copy)]
 pub enum ContainerJob<'a> {
+    StartRun,
     ExecuteStep {
         path: &'a str,
         task: &'a Task,
@@ -26,13 +28,13 @@ pub enum ContainerJob<'a> {
 }
 
 impl ContainerJob<'_> {
-    /// A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
-    /// failed run must not exit with 0, so a retry would run its finalizers again.
+    /// A retry rule cannot match on the exit code, so a failed step exits with 0. The first and
+    /// the last container must be able to fail the execution.
     fn is_retried(self) -> bool {
         match self {
             ContainerJob::ExecuteStep { task, .. } => !task.guarantees.at_most_once,
             ContainerJob::FindFrames { .. } => true,
-            ContainerJob::FinalizeRun => false,
+            ContainerJob::StartRun | ContainerJob::FinalizeRun => false,
         }
     }
 }
@@ -145,7 +147,7 @@ impl Writer<'_> {
         let mut container = json!({
             "Name": self.settings.container,
             "Command.$": self.container_command(job),
-            "Environment": self.parameter_variables(),
+            "Environment": self.variables(),
         });
         if let ContainerJob::ExecuteStep { task, .. } = job {
             if task.resources.cpu_millis != 1_000 {
@@ -154,6 +156,12 @@ impl Writer<'_> {
             let memory = amount_of(&task.placement.amounts, MEMORY);
             if memory > 0 {
                 container["Memory"] = memory.div_ceil(1 << 20).into();
+            }
+            // ECS has no fractions of a device, so a share gets a whole one.
+            let gpus = task.placement.whole_amount(GPUS);
+            if gpus > 0 {
+                container["ResourceRequirements"] =
+                    json!([{ "Type": "GPU", "Value": gpus.to_string() }]);
             }
         }
 
@@ -176,8 +184,10 @@ impl Writer<'_> {
             "End": true,
         });
         if job.is_retried() {
+            state["Retry"] = retry_rules();
+        } else if let ContainerJob::StartRun = job {
             state["Retry"] =
-                json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": RESTARTS_MAX }]);
+                json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": START_RESTARTS_MAX }]);
         }
         state
     }
@@ -190,6 +200,9 @@ impl Writer<'_> {
             .map(quote)
             .to_vec();
         args.push("$$.Execution.Name".to_owned());
+        if self.has_stored_inputs() {
+            args.extend([quote("--inputs"), quote(&self.inputs_directory())]);
+        }
         if self.graph.time_limit.is_some() {
             args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
         }
@@ -203,25 +216,34 @@ impl Writer<'_> {
                 args.extend([quote("--frames-name"), "$.answer".to_owned()]);
                 args.extend([quote("--"), path.to_owned()]);
             }
-            ContainerJob::FinalizeRun => {}
+            ContainerJob::StartRun => {
+                args.extend([quote("--start"), "$$.Execution.StartTime".to_owned()]);
+            }
+            ContainerJob::FinalizeRun => {
+                if let Some(timeout) = self.settings.delivery_timeout {
+                    args.push(quote(&delivery_option(timeout)));
+                }
+            }
         }
         format!("States.Array({})", args.join(", "))
     }
 
-    /// The environment variables that carry the parameters of the run.
-    fn parameter_variables(&self) -> Vec<Json> {
-        let variables = self.graph.parameters.iter().map(|input| {
-            let name = &input.name;
-            let field = if name.contains('-') {
-                format!("['{name}']")
-            } else {
-                format!(".{name}")
-            };
-            let value = format!("States.Format('{{}}', $.parameters{field})");
-            json!({ "Name": variable(&input.name), "Value.$": value })
-        });
-        variables.collect()
+    /// A state machine can write to no other store than S3.
+    fn has_stored_inputs(&self) -> bool {
+        self.request.store.starts_with("s3://")
     }
+
+    fn variables(&self) -> Vec<Json> {
+        if self.has_stored_inputs() {
+            return Vec::new();
+        }
+        let inputs = "States.JsonToString($$.Execution.Input)";
+        vec![json!({ "Name": INPUTS_VARIABLE, "Value.$": inputs })]
+    }
+}
+
+pub fn retry_rules() -> Json {
+    json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": RESTARTS_MAX }])
 }
 
 /// The path of a step, as an expression.

@@ -21,6 +21,7 @@ use crate::rules::EntryContext;
 use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
+use crate::state::gpu_shares::GpuShares;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
 /// What a new incarnation of a worker knows of the trials of the previous one.
@@ -221,6 +222,7 @@ impl State {
             certificate: None,
             resources: Arc::default(),
             used_resources: BTreeMap::new(),
+            gpu_shares: GpuShares::default(),
         });
         worker
     }

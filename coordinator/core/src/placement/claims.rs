@@ -12,7 +12,7 @@
 
 use std::cmp::Reverse;
 
-use dagmar_common::graph::amount_of;
+use dagmar_common::graph::{GPUS, amount_of};
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::{LogTime, Span};
 
@@ -166,12 +166,16 @@ impl State {
         if own_cpu_millis + self.claimed_by(claim).cpu_millis > u64::from(worker.cpu_millis) {
             return false;
         }
-        class.placement.amounts.iter().all(|(name, needed)| {
-            let held = own
+        class.placement.whole_amounts().all(|(name, _)| {
+            let mut held = own
                 .iter()
                 .map(|other| amount_of(&other.placement.amounts, name))
                 .fold(0, u64::saturating_add);
-            held.saturating_add(*needed) <= amount_of(&worker.resources, name)
+            if name == GPUS {
+                held = held.saturating_add(worker.gpu_shares.device_count_of(&class.namespace));
+            }
+            let free = amount_of(&worker.resources, name).saturating_sub(held);
+            class.slots_in(worker, name, free) > 0
         })
     }
 
@@ -221,12 +225,16 @@ impl State {
             .map(|claimant| u64::from(claimant.cpu_millis()))
             .fold(worker.free_cpu_millis(), u64::saturating_sub);
         let mut slots = unclaimed_cpu_millis / u64::from(class.cpu_millis());
-        for (name, _) in &class.placement.amounts {
-            let unclaimed = claimants
+        for (name, _) in class.placement.whole_amounts() {
+            let claimed = claimants
                 .clone()
-                .map(|claimant| amount_of(&claimant.placement.amounts, name))
-                .fold(worker.free_resource(name), u64::saturating_sub);
-            slots = slots.min(unclaimed / amount_of(&class.placement.amounts, name));
+                .map(|claimant| claimant.placement.whole_amount(name))
+                .fold(0, u64::saturating_add);
+            // While a claim is unmet, not even a shared GPU is refilled, or it would never be free.
+            let Some(unclaimed) = worker.free_resource(name).checked_sub(claimed) else {
+                return 0;
+            };
+            slots = slots.min(class.slots_in(worker, name, unclaimed));
         }
         slots
     }

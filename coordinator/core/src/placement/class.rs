@@ -103,11 +103,10 @@ impl SchedulingClass {
 
     /// What one trial counts towards the quota and the share of its namespace.
     pub fn allocation(&self) -> Allocation {
-        let amount = |name| amount_of(&self.placement.amounts, name);
         Allocation {
             cpu_millis: self.cpu_millis().into(),
-            gpus: amount(GPUS),
-            memory: amount(MEMORY),
+            gpu_millis: self.placement.gpu_millis(),
+            memory: amount_of(&self.placement.amounts, MEMORY),
         }
     }
 
@@ -115,12 +114,16 @@ impl SchedulingClass {
     pub fn fits(&self, worker: &WorkerRow) -> bool {
         worker.namespaces.contains(&self.namespace)
             && self.cpu_millis() <= worker.cpu_millis
-            && self
-                .placement
-                .amounts
-                .iter()
-                .all(|(name, amount)| amount_of(&worker.resources, name) >= *amount)
+            && self.lacking_resource(worker).is_none()
             && self.mismatched_label(worker).is_none()
+    }
+
+    /// The first resource of which a worker has too little even when it is idle.
+    pub fn lacking_resource(&self, worker: &WorkerRow) -> Option<&str> {
+        let lacking = self.placement.whole_amounts().find(|(name, amount)| {
+            amount_of(&worker.resources, name) < *amount && !worker.fails_request(name, *amount)
+        });
+        lacking.map(|(name, _)| name)
     }
 
     /// The key of the first required label that a worker does not match, and the worker's value for
@@ -146,10 +149,24 @@ impl SchedulingClass {
     /// The number of trials of the class that a worker has free CPUs and resources for.
     pub fn free_slots(&self, worker: &WorkerRow) -> u64 {
         let mut slots = worker.free_cpu_millis() / u64::from(self.cpu_millis());
-        for (name, amount) in &self.placement.amounts {
-            slots = slots.min(worker.free_resource(name) / amount);
+        for (name, _) in self.placement.whole_amounts() {
+            slots = slots.min(self.slots_in(worker, name, worker.free_resource(name)));
         }
         slots
+    }
+
+    /// The number of trials that fit into the `free` amount of a resource that the class needs.
+    pub fn slots_in(&self, worker: &WorkerRow, resource: &str, free: u64) -> u64 {
+        let amount = self.placement.whole_amount(resource);
+        if worker.fails_request(resource, amount) {
+            return u64::MAX;
+        }
+        match self.placement.gpu_share() {
+            Some(share) if resource == GPUS => {
+                worker.gpu_shares.slots(&self.namespace, share, free)
+            }
+            _ => free / amount,
+        }
     }
 
     /// Updates the exponential moving average of the run time, in integers so that replicas agree.

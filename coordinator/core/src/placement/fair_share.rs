@@ -9,7 +9,7 @@
 //! them 50 at every moment. With a single slot, the second rule gives each half of the time.
 //! Changing the constants below needs a new rule level.
 
-use dagmar_common::graph::{GPUS, MEMORY, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY, WHOLE_GPU, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
@@ -174,7 +174,7 @@ impl State {
             capacity.leases += u64::from(self.ruleset.worker_leases);
             capacity.resources = capacity.resources.plus(Allocation {
                 cpu_millis: worker.cpu_millis.into(),
-                gpus: amount_of(&worker.resources, GPUS),
+                gpu_millis: amount_of(&worker.resources, GPUS).saturating_mul(WHOLE_GPU),
                 memory: amount_of(&worker.resources, MEMORY),
             });
         }

@@ -1,5 +1,6 @@
 //! Quotas on resources: what the leases of a namespace may request at once.
 
+use dagmar_common::graph::WHOLE_GPU;
 use dagmar_common::namespace::{Namespace, Quota};
 use dagmar_common::time::LogTime;
 
@@ -18,7 +19,7 @@ pub enum QuotaResource {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allocation {
     pub cpu_millis: u64,
-    pub gpus: u64,
+    pub gpu_millis: u64,
     /// In bytes.
     pub memory: u64,
 }
@@ -41,7 +42,7 @@ impl QuotaResource {
     pub fn limit(self, quota: &Quota) -> Option<u64> {
         match self {
             Self::Cpus => quota.cpu_millis,
-            Self::Gpus => quota.gpus,
+            Self::Gpus => quota.gpus.map(|count| count.saturating_mul(WHOLE_GPU)),
             Self::Memory => quota.memory,
         }
     }
@@ -51,7 +52,7 @@ impl Allocation {
     pub fn of(self, resource: QuotaResource) -> u64 {
         match resource {
             QuotaResource::Cpus => self.cpu_millis,
-            QuotaResource::Gpus => self.gpus,
+            QuotaResource::Gpus => self.gpu_millis,
             QuotaResource::Memory => self.memory,
         }
     }
@@ -67,7 +68,7 @@ impl Allocation {
     pub(crate) fn times(self, count: u64) -> Allocation {
         Allocation {
             cpu_millis: self.cpu_millis.saturating_mul(count),
-            gpus: self.gpus.saturating_mul(count),
+            gpu_millis: self.gpu_millis.saturating_mul(count),
             memory: self.memory.saturating_mul(count),
         }
     }
@@ -75,7 +76,7 @@ impl Allocation {
     fn combine(self, other: Allocation, operation: impl Fn(u64, u64) -> u64) -> Allocation {
         Allocation {
             cpu_millis: operation(self.cpu_millis, other.cpu_millis),
-            gpus: operation(self.gpus, other.gpus),
+            gpu_millis: operation(self.gpu_millis, other.gpu_millis),
             memory: operation(self.memory, other.memory),
         }
     }

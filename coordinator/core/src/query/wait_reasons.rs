@@ -695,12 +695,11 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Reserved
     } else if let Some((name, _)) = class
         .placement
-        .amounts
-        .iter()
-        .find(|(name, need)| worker.free_resource(name) < *need)
+        .whole_amounts()
+        .find(|(name, _)| class.slots_in(worker, name, worker.free_resource(name)) == 0)
     {
         UnschedulableReason::ResourceInUse {
-            name: name.clone(),
+            name: name.to_owned(),
             free: worker.free_resource(name),
         }
     } else if class.free_slots(worker) == 0
@@ -717,18 +716,16 @@ pub(super) fn unschedulable_reason(
 
 /// Why a worker cannot run a trial of this class even when idle; None if it can.
 fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<UnschedulableReason> {
-    let amounts = &class.placement.amounts;
     if class.cpu_millis() > worker.cpu_millis {
         return Some(UnschedulableReason::InsufficientCpu {
             cpu_millis: worker.cpu_millis,
         });
     }
 
-    let amount = |name: &str| amount_of(&worker.resources, name);
-    if let Some((name, _)) = amounts.iter().find(|(name, need)| amount(name) < *need) {
+    if let Some(name) = class.lacking_resource(worker) {
         return Some(UnschedulableReason::InsufficientResource {
-            name: name.clone(),
-            amount: amount(name),
+            name: name.to_owned(),
+            amount: amount_of(&worker.resources, name),
         });
     }
 

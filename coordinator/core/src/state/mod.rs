@@ -13,6 +13,7 @@ pub(crate) mod cow_table;
 pub(crate) mod fifo;
 pub(crate) mod footprint;
 pub(crate) mod frame;
+pub(crate) mod gpu_shares;
 pub(crate) mod graph;
 pub(crate) mod imported;
 pub(crate) mod lease;
@@ -33,6 +34,7 @@ use std::sync::{Arc, Weak};
 use archived::{ArchivedRunSummary, RecentArchives};
 use budget::NamespaceUsage;
 use cow_table::Column;
+use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
@@ -83,6 +85,7 @@ pub struct State {
     /// Shared with the threads that authenticate callers, and copied on each change.
     pub(crate) members: Arc<MemberTable>,
     pub(crate) alerts: Alerts,
+    pub(crate) deliveries: PerNamespace<DeliveryLedger>,
     pub(crate) deployments: PerNamespace<Deployments>,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
@@ -145,6 +148,7 @@ impl State {
             scheduler: Scheduler::default(),
             members: Arc::default(),
             alerts: Alerts::default(),
+            deliveries: PerNamespace::default(),
             deployments: PerNamespace::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),

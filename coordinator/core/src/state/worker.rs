@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{TERMINATION_TIME, amount_of};
+use dagmar_common::graph::{GPU_SHARE, GPUS, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
+use super::gpu_shares::GpuShares;
 use super::lease::{Leases, NO_FENCE};
 use crate::placement::{ClassNo, SchedulingClass};
 
@@ -69,6 +70,8 @@ pub(crate) struct WorkerRow {
     pub resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.
     pub used_resources: BTreeMap<String, u64>,
+    /// Each of these devices is also one of the GPUs in `used_resources`.
+    pub gpu_shares: GpuShares,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +137,14 @@ impl WorkerRow {
         amount_of(&self.resources, name).saturating_sub(used)
     }
 
+    /// Whether the worker takes a request that it cannot meet, in order to fail its step. The worker
+    /// of a local run does so for GPUs, because no larger worker will ever join.
+    pub fn fails_request(&self, resource: &str, amount: u64) -> bool {
+        resource == GPUS
+            && amount > amount_of(&self.resources, GPUS)
+            && amount_of(&self.resources, PLACEMENT_WILDCARD) > 0
+    }
+
     /// The log time at which an external scheduler terminates the worker, if any.
     pub fn terminates_at(&self) -> Option<LogTime> {
         // The time is stored as the amount of a pseudo-resource.
@@ -192,17 +203,32 @@ impl WorkerRow {
         self.last_lease = fence.0;
         self.leases += 1;
         if is_charged {
-            self.charge(class);
+            self.charge(fence, class);
         } else if self.first_prefetched == NO_FENCE {
             self.first_prefetched = fence.0;
         }
     }
 
-    fn charge(&mut self, class: &SchedulingClass) {
+    fn charge(&mut self, fence: Fence, class: &SchedulingClass) {
         self.charged += 1;
         self.used_cpu_millis += u64::from(class.cpu_millis());
         for (name, amount) in &class.placement.amounts {
-            *self.used_resources.entry(name.clone()).or_default() += amount;
+            if name != GPU_SHARE {
+                self.add_used(name, *amount);
+            } else if self.gpu_shares.add(fence, &class.namespace, *amount) {
+                self.add_used(GPUS, 1);
+            }
+        }
+    }
+
+    fn add_used(&mut self, resource: &str, amount: u64) {
+        let used = self.used_resources.entry(resource.to_owned()).or_default();
+        *used = used.saturating_add(amount);
+    }
+
+    fn subtract_used(&mut self, resource: &str, amount: u64) {
+        if let Some(used) = self.used_resources.get_mut(resource) {
+            *used = used.saturating_sub(amount);
         }
     }
 
@@ -235,8 +261,10 @@ impl WorkerRow {
             self.charged -= 1;
             self.used_cpu_millis -= u64::from(class.cpu_millis());
             for (name, amount) in &class.placement.amounts {
-                if let Some(used) = self.used_resources.get_mut(name) {
-                    *used -= amount;
+                if name != GPU_SHARE {
+                    self.subtract_used(name, *amount);
+                } else if self.gpu_shares.remove(fence) {
+                    self.subtract_used(GPUS, 1);
                 }
             }
         }
@@ -255,7 +283,7 @@ impl WorkerRow {
                 return;
             }
             row.is_charged = true;
-            self.charge(class);
+            self.charge(Fence(self.first_prefetched), class);
             self.first_prefetched = row.next;
         }
     }
@@ -263,6 +291,10 @@ impl WorkerRow {
     /// Recomputes the resources that the charged leases occupy.
     pub fn recount(&mut self, leases: &Leases, classes: &[SchedulingClass]) {
         self.used_resources.clear();
+        if self.gpu_shares.device_count() > 0 {
+            self.add_used(GPUS, self.gpu_shares.device_count());
+        }
+
         let mut fence = Fence(self.first_lease);
         let mut previous = NO_FENCE;
 
@@ -274,7 +306,9 @@ impl WorkerRow {
             && lease.previous == previous
         {
             for (name, amount) in &classes[lease.class.0 as usize].placement.amounts {
-                *self.used_resources.entry(name.clone()).or_default() += amount;
+                if name != GPU_SHARE {
+                    self.add_used(name, *amount);
+                }
             }
             previous = fence.0;
             fence = Fence(lease.next);

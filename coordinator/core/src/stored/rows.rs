@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
 use dagmar_common::member::MemberName;
@@ -37,6 +38,7 @@ use crate::state::composite::{
     GroupRow, ItemCursors, ItemRange, ItemsScope, MergeState, MergedValue, Phase,
 };
 use crate::state::frame::{FrameFlags, FrameRow};
+use crate::state::gpu_shares::{GpuShares, SharedGpu};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::lost_process::{LostProcesses, StepKey};
@@ -108,7 +110,7 @@ numbered!(EndReason {
 });
 
 encoded!(MemberName, MemberTable, MemberRefusal);
-encoded!(Alerts, LimitExceeded);
+encoded!(Alerts, DeliveryLedger, LimitExceeded);
 encoded!(DeploymentRows, PipelineRefusal);
 
 fields!(ApprovalDecision {
@@ -373,9 +375,11 @@ fields!(WorkerRow {
     protocol_version,
     resources,
     unhealthy_reason;
-    2: certificate;
+    2: certificate, gpu_shares;
     derived: used_resources
 });
+fields!(GpuShares { devices });
+fields!(SharedGpu { namespace, shares });
 fields!(LeaseRow {
     slot,
     node,
@@ -421,7 +425,7 @@ fields!(Account {
 });
 fields!(Allocation {
     cpu_millis,
-    gpus,
+    gpu_millis,
     memory
 });
 fields!(Claim { class, worker });

@@ -1,6 +1,6 @@
 //! Tests of placement: resources besides CPUs, labels, and priorities.
 
-use dagmar_common::graph::{LIFETIME, Placement};
+use dagmar_common::graph::{GPU_SHARE, LIFETIME, Placement};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::Span;
 
@@ -302,4 +302,47 @@ fn prefetched_leases_count_as_waiting() {
         harness.running_paths()
     );
     assert_eq!(harness.state.demand()[0].steps, 7);
+}
+
+#[test]
+fn a_share_of_a_gpu_must_fit_on_one_device() {
+    let mut harness = with_gpus();
+    let share = |name, millis| task(name).cpus(100).resource(GPU_SHARE, millis);
+    harness.submit(
+        &graph(&[share("a", 600), share("b", 600), share("c", 600)]),
+        &[],
+    );
+    assert_eq!(harness.running_paths(), ["a", "b"]);
+
+    harness.submit(&graph(&[share("d", 400)]), &[]);
+    let device = |path| harness.running[&harness.fence(path)].shared_gpu;
+    assert_eq!(["a", "b", "d"].map(device), [Some(0), Some(1), Some(0)]);
+
+    harness.succeed("a", &[]);
+    assert_eq!(harness.running_paths(), ["b", "d", "c"]);
+}
+
+#[test]
+fn halves_of_two_gpus_are_not_a_whole_one() {
+    let mut harness = with_gpus();
+    let halves = ["a", "b", "c", "d"].map(|name| task(name).cpus(100).resource(GPU_SHARE, 500));
+    harness.submit(&graph(&halves), &[]);
+    harness.submit(&graph(&[task("whole").resource("gpus", 1)]), &[]);
+
+    harness.succeed("a", &[]);
+    harness.succeed("c", &[]);
+    assert_eq!(harness.running_paths(), ["b", "d"]);
+    harness.succeed("b", &[]);
+    assert_eq!(harness.running_paths(), ["d", "whole"]);
+}
+
+#[test]
+fn namespaces_do_not_share_a_gpu() {
+    let mut harness = with_gpus();
+    for name in ["ml", "etl", "web"] {
+        harness.submit_to(name, &[task(name).cpus(100).resource(GPU_SHARE, 100)]);
+    }
+    assert_eq!(harness.running_paths(), ["ml", "etl"]);
+    harness.succeed("ml", &[]);
+    assert_eq!(harness.running_paths(), ["etl", "web"]);
 }

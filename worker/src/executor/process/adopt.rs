@@ -196,12 +196,8 @@ fn unfinished_trials(
 }
 
 fn restore_gpus(config: &ExecutorConfig, starts: &BTreeMap<Fence, JournalEntry>) -> GpuAllocator {
-    let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
-    for (fence, entry) in starts {
-        gpus.restore(*fence, entry.gpus.clone());
-    }
-    gpus.update_claims();
-    gpus
+    config.gpu_claims.restore(starts.values());
+    GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone())
 }
 
 fn adopt_trial(

@@ -10,6 +10,7 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
+use crate::container::ContainerAccess;
 use crate::executor::StepLimits;
 use crate::executor::gpus::{GpuClaims, GpuOffer};
 use crate::executor::resident_assignment::Residents;
@@ -31,6 +32,7 @@ pub struct ExecutorConfig {
     pub directory: PathBuf,
     /// Variables that tasks inherit from their worker.
     pub environment: Vec<(OsString, OsString)>,
+    pub containers: ContainerAccess,
     pub pass_env: PassEnvRules,
     /// Further variables of the worker, visible only to steps that declare them as secrets.
     pub secrets: Vec<(OsString, OsString)>,
@@ -82,8 +84,10 @@ impl ExecutorConfig {
             gpus: GpuOffer {
                 names: resources::detect_gpus(),
                 default_visible,
+                registry: None,
             },
             gpu_claims: GpuClaims::default(),
+            containers: ContainerAccess::default(),
             pass_env: PassEnvRules::default(),
             secrets: Vec::new(),
             supervisor_binary: current_exe(),

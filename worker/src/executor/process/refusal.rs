@@ -6,6 +6,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use rustix::io::Errno;
 
+use crate::executor::gpus::GpuError;
 use crate::executor::trials::TrialReport;
 use crate::task::start_failure::spawn_failure_outcome;
 
@@ -30,6 +31,15 @@ impl StartRefusal {
         match error.kind() {
             io::ErrorKind::InvalidData => StartRefusal::permanent(fence, error, Errno::IO),
             _ => StartRefusal::write_failed("the parameter files", error),
+        }
+    }
+
+    pub fn no_gpus(fence: Fence, error: &GpuError) -> StartRefusal {
+        match error {
+            GpuError::InUse => StartRefusal::Returned,
+            GpuError::TooFew { .. } | GpuError::Registry(_) => {
+                StartRefusal::permanent(fence, error, Errno::NODEV)
+            }
         }
     }
 

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
-use dagmar_common::graph::Task;
+use dagmar_common::graph::{GPU_SHARE, GPUS, Task};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
 use super::TrialRunner;
+use crate::executor::gpus::GpuError;
 use crate::executor::resident_assignment::{Assignment, Residents};
 use crate::executor::trials::Trials;
 use crate::stages::Stages;
@@ -97,13 +98,53 @@ impl TrialRunner {
         Some(trials.running.get(&fence)?.task.clone())
     }
 
+    /// Allocates the GPUs of a trial ahead of [`run`](Self::run). Returns true if they are in use,
+    /// so that the caller has to ask again later. `run` reports any other problem.
+    pub fn must_await_gpus(&self, start: &StartTrial) -> bool {
+        if start.task.placement.gpu_millis() == 0 {
+            return false;
+        }
+        let mut trials = self.shared.trials();
+        let allocated = self.allocate(&mut trials, start);
+        self.send(&std::mem::take(&mut trials.pending_requests));
+        matches!(allocated, Err(GpuError::InUse))
+    }
+
+    pub fn has_idle_gpus(&self) -> bool {
+        self.shared.trials().gpus.has_idle_holder()
+    }
+
+    /// Ends one idle resident process with GPUs, if any trial on this host waits for a GPU.
+    pub fn yield_idle_gpus(&self) {
+        let trials = self.shared.trials();
+        // A process that is already exiting may free enough.
+        let should_yield = trials.released_process_sets.is_empty()
+            && trials.gpus.has_idle_holder()
+            && trials.gpus.is_contended();
+        drop(trials);
+        if !should_yield {
+            return;
+        }
+
+        let mut residents = self.residents();
+        if !residents.release_oldest_holder(GPU_SHARE) {
+            residents.release_oldest_holder(GPUS);
+        }
+        drop(residents);
+        self.send_releases();
+    }
+
+    pub fn refresh_gpu_registrations(&self) {
+        self.shared.trials().gpus.refresh_registrations();
+    }
+
     /// Releases the idle resident processes that hold resources which this trial needs, and
-    /// allocates its GPUs. Returns false if too few GPUs are free.
-    pub(super) fn allocate(&self, trials: &mut Trials, start: &StartTrial) -> bool {
+    /// allocates its GPUs.
+    pub(super) fn allocate(&self, trials: &mut Trials, start: &StartTrial) -> Result<(), GpuError> {
         let fence = start.fence;
         let task = &*start.task;
         if task.placement.amounts.is_empty() {
-            return true;
+            return Ok(());
         }
 
         let mut residents = self.residents();
@@ -113,12 +154,7 @@ impl TrialRunner {
             .map(|(fence, trial)| (*fence, &*trial.task));
         residents.make_room(fence, task, running);
         trials.release_process_sets(residents.take_released());
-        match residents.process_set_of(fence) {
-            Some(process_set) => trials
-                .gpus
-                .allocate_in_process_set(fence, task, process_set),
-            None => trials.gpus.allocate(fence, task),
-        }
+        trials.gpus.allocate(start, residents.process_set_of(fence))
     }
 
     pub(super) fn residents(&self) -> MutexGuard<'_, Residents> {

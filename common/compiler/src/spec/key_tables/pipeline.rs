@@ -190,6 +190,8 @@ pub const PIPELINE: Keys = Keys {
             .guide("guides/caching"),
         key("container", Either(&[Text, Null]), "The default container image of all tasks.")
             .guide("guides/containers"),
+        key("registry_credentials", Either(&[Text, Null]), "The default of `registry_credentials` for all tasks.")
+            .guide("guides/containers"),
         key("pool", Text, "The default pool of all tasks that have no `mutex`.").guide("guides/pools"),
         key("shell", SHELL, "The default shell of all tasks.").default("`sh`"),
         key(
@@ -392,6 +394,20 @@ pub const TASK: Keys = Keys {
             Either(&[Text, Null]),
             "The container image in which the command runs, with Docker, Podman or Apptainer. `false` turns \
              off the pipeline's default image.",
+        )
+        .guide("guides/containers"),
+        key(
+            "mounts",
+            List(&Text),
+            "The names of extra mounts for the container, which its host defines. A step with \
+             mounts is not cached.",
+        )
+        .guide("guides/containers"),
+        key(
+            "registry_credentials",
+            Either(&[Text, Null]),
+            "The name of the credentials with which the image is pulled, which its host defines. \
+             `false` turns off the pipeline's default.",
         )
         .guide("guides/containers"),
         key(
@@ -901,6 +917,8 @@ pub const WAIT: Keys = Keys {
         poll_key("with", Named(&Any)),
         poll_key("working_dir", Text),
         poll_key("container", Either(&[Text, Null])),
+        poll_key("mounts", List(&Text)),
+        poll_key("registry_credentials", Either(&[Text, Null])),
         poll_key("secrets", List(&Text)),
         poll_key("returns", RETURNS),
         poll_key("catalog", Mapping(&CATALOG)),
@@ -1295,8 +1313,9 @@ pub const RESOURCES: Keys = Keys {
         ),
         key(
             "gpus",
-            Integer,
-            "The number of GPUs to reserve. The step finds its devices in `CUDA_VISIBLE_DEVICES`.",
+            Number,
+            "The number of GPUs to reserve, or a share of one, such as `0.5`. The step \
+             finds its devices in `CUDA_VISIBLE_DEVICES`.",
         )
         .default("`0`"),
     ],

@@ -367,6 +367,18 @@ impl State {
             "used resources should be {:?}",
             counted.used_resources
         );
+
+        for device in worker.gpu_shares.devices.values() {
+            for (fence, share) in &device.shares {
+                let lease = self.leases.live(*fence);
+                let class = lease.map(|lease| &self.scheduler.classes[lease.class]);
+                let is_leased = class.is_some_and(|class| {
+                    class.namespace == device.namespace
+                        && class.placement.gpu_share() == Some(*share)
+                });
+                holds!(is_leased, "lease {fence} has no such share of a GPU");
+            }
+        }
         Ok(())
     }
 

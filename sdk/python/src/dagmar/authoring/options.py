@@ -46,8 +46,8 @@ class TaskDefaults(TaskKeys, PythonKeys, total=False):
     "The number of CPUs to reserve."
     memory: int | str
     "The memory to reserve, such as `4GB`."
-    gpus: int
-    "The number of GPUs to reserve."
+    gpus: float
+    "The number of GPUs to reserve, or a share of one, such as `0.5`."
 
 
 class TaskOptions(TaskDefaults, total=False):
