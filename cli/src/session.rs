@@ -21,13 +21,13 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::step_path::format_step_path;
-use dagmar_compiler::Diagnostics;
+use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::web_ui::UiBackend;
 use dagmar_standalone::{Project, StandaloneBackend};
 use dagmar_submission::python::{PythonLoader, PythonRuntime};
-use dagmar_submission::{ProjectDir, SubmissionBuilder};
+use dagmar_submission::{PlaceCheck, ProjectDir, SubmissionBuilder};
 use dagmar_worker::task::python::{PythonSdk, shared_library_dir};
 
 use crate::failure::Failure;
@@ -271,6 +271,19 @@ impl BaseSession {
             ui: backend,
             bundle: None,
             pipelines: None,
+        }
+    }
+
+    pub fn place_check<'a>(
+        &'a self,
+        source: &'a PipelineSource,
+        pipeline: &'a CompiledPipeline,
+    ) -> PlaceCheck<'a> {
+        PlaceCheck {
+            project: &self.project,
+            source,
+            pipeline,
+            notices: self.notices(),
         }
     }
 

@@ -5,10 +5,11 @@
 //! of this process or of an ancestor.
 
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, NodeKind, Wait};
-use dagmar_common::ids::SectionNo;
+use dagmar_common::graph::{self, Wait};
 use dagmar_common::pool::PoolId;
 use dagmar_common::record::Submission;
+use dagmar_compiler::Configuration;
+use dagmar_compiler::places::{self, Place, Workload};
 use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_worker::{parent_processes, pool_locks};
 
@@ -111,7 +112,8 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
         .with_help(format!("change or remove `{key}` in one of the two steps")))
 }
 
-/// Refuses a pipeline with a step of `type: run`: a directory has no deployed pipelines.
+/// Refuses a pipeline with a step of `type: run`: a directory has no deployed pipelines. Clients
+/// check this too, but not for a recorded graph.
 pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     let is_child = |wait: &Wait| matches!(wait, Wait::Run { .. });
     // Most graphs have no such step, so decode only the waits at first. A malformed graph is
@@ -122,26 +124,17 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     }
 
     let graph = submission.decode_graph()?;
-    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        // A disabled node has a condition without an expression.
-        let is_enabled = |node| {
-            graph
-                .condition(number, node)
-                .is_none_or(|condition| condition.when.is_some())
-        };
-
-        let starts_child =
-            |node| matches!(section.kind(node), NodeKind::Wait(wait) if is_child(graph.wait(wait)));
-        if let Some(node) = section
-            .nodes()
-            .find(|node| starts_child(*node) && is_enabled(*node))
-        {
-            let name = section.name(node);
-            let message = format!("step `{name}` has `type: run`, which needs a coordinator");
-            return Err(Error::new(Code::Usage, message)
-                .with_detail("it starts a deployed pipeline, and this directory has none")
-                .with_help("dagmar dev    starts a coordinator on this machine"));
+    let workload = Workload {
+        graph: &graph,
+        configuration: &Configuration::default(),
+        parameters: &[],
+        is_precompiled: true,
+    };
+    let place = Place::Local { gpus: None };
+    match places::review(workload, place).refused.first() {
+        Some(refused) => {
+            Err(Error::new(Code::Usage, refused.message(place)).with_help(refused.limitation.help))
         }
+        None => Ok(()),
     }
-    Ok(())
 }

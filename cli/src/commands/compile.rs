@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display;
+use dagmar_compiler::places::Place;
 use dagmar_compiler::{CompiledPipeline, PipelineSource, graph_file};
 use dagmar_storage::files;
 
@@ -73,12 +74,26 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
 
     let output = arguments.output.as_deref();
     let engine = match arguments.to {
-        CompileTarget::Graph => return write_graph_file(session, &compiled, output),
+        CompileTarget::Graph => {
+            let check = session.place_check(&source, &compiled);
+            check.for_place(Place::Any).map_err(Failure::Rejected)?;
+            return write_graph_file(session, &compiled, output);
+        }
         CompileTarget::Argo => "Argo",
         CompileTarget::StepFunctions => "Step Functions",
     };
     let format = OutputFormat::Table;
-    export(session, &source, &compiled, Some(engine), output, format)
+    let local = session.local()?;
+    let builder = local.submission_builder();
+    export(
+        session,
+        builder,
+        &source,
+        &compiled,
+        Some(engine),
+        output,
+        format,
+    )
 }
 
 fn write_graph_file(

@@ -52,6 +52,9 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     let builder = session.submission_builder();
     builder.load(&mut source)?;
     let pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    builder
+        .check_place(&source, &pipeline)
+        .map_err(Failure::Rejected)?;
     session.print_warnings(&pipeline.warnings);
     let name = arguments.name.clone();
     let response = pipelines.deploy(v1::DeployPipelineRequest {

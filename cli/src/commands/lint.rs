@@ -1,12 +1,20 @@
 //! `dagmar lint`: checks a pipeline and reports everything found, without running it.
+//!
+//! It refuses what `dagmar run` with the same arguments would refuse.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::decode_settings;
 use dagmar_common::record::display;
-use dagmar_compiler::PipelineSource;
+use dagmar_compiler::places::Place;
+use dagmar_compiler::{
+    CompiledPipeline, Configuration, DiagnosticCode, Diagnostics, PipelineSource,
+};
+use dagmar_standalone::local_capacity;
+use dagmar_submission::code_snapshot::CodeSnapshot;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
@@ -24,12 +32,34 @@ pub struct LintArguments {
     pub file: Option<PathBuf>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
+    /// Check for this place, without contacting it [default: where `dagmar run` would run]
+    #[arg(long = "for", value_name = "PLACE", value_enum)]
+    pub place: Option<LintPlace>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
 
-pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResult {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LintPlace {
+    /// A cluster, whichever services it allows
+    Cluster,
+    /// Report only what no place could run
+    Any,
+}
+
+/// The cluster that `--on` or the environment selects.
+#[derive(Clone, Copy)]
+pub struct SelectedCluster<'a> {
+    pub address: &'a str,
+    pub token_file: Option<&'a Path>,
+}
+
+pub fn execute(
+    session: &BaseSession,
+    arguments: &LintArguments,
+    cluster: Option<SelectedCluster<'_>>,
+) -> CommandResult {
     let file = arguments.file.as_deref();
     let source = source::collect(session, "lint", file, &arguments.parameters);
     let source = source.map(|source| PipelineSource {
@@ -38,14 +68,73 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
     });
     // The two formats differ in which errors of `collect` end the command.
     match arguments.output {
-        OutputFormat::Table => lint_as_text(session, arguments, source),
-        OutputFormat::Json => lint_as_json(arguments, source),
+        OutputFormat::Table => lint_as_text(session, arguments, cluster, source),
+        OutputFormat::Json => lint_as_json(session, arguments, cluster, source),
+    }
+}
+
+/// Compiles the pipeline, and checks it for its place.
+fn check(
+    session: &BaseSession,
+    place: Option<LintPlace>,
+    cluster: Option<SelectedCluster<'_>>,
+    source: &PipelineSource,
+) -> Result<CompiledPipeline, Failure> {
+    let pipeline = source.compile().map_err(Failure::Rejected)?;
+    let check = session.place_check(source, &pipeline);
+    let (verdict, is_uploaded) = match (place, cluster) {
+        (Some(LintPlace::Any), _) => (check.for_place(Place::Any), false),
+        (Some(LintPlace::Cluster), _) | (None, Some(_)) => (check.for_place(Place::Cluster), true),
+        (None, None) => (
+            check.without_cluster(&local_capacity(None)),
+            pipeline.configuration.export_target().is_some(),
+        ),
+    };
+    verdict.map_err(|errors| Failure::Rejected(errors.merge(pipeline.warnings.clone())))?;
+
+    if is_uploaded {
+        let snapshot = CodeSnapshot::list(&session.project, &pipeline.graph, &pipeline.context)?;
+        for warning in snapshot.warnings() {
+            session.notices().warn(warning);
+        }
+    }
+    if let (None, Some(cluster)) = (place, cluster) {
+        check_services(session, cluster, &pipeline)?;
+    }
+    Ok(pipeline)
+}
+
+/// Asks the cluster whether it allows the services of a run, if the run selects any.
+fn check_services(
+    session: &BaseSession,
+    cluster: SelectedCluster<'_>,
+    pipeline: &CompiledPipeline,
+) -> Result<(), Failure> {
+    let settings = decode_settings(&pipeline.graph).unwrap_or_default();
+    if *pipeline.configuration == Configuration::default() && settings.notify.is_empty() {
+        return Ok(());
+    }
+
+    let session = session.select(Some(cluster.address), cluster.token_file)?;
+    let submission = session
+        .submission_builder()
+        .without_code(pipeline.clone())?;
+    match session.service.plan_run(submission, None) {
+        Ok(_) => Ok(()),
+        // An outage says nothing about the pipeline.
+        Err(error) if error.code.is_transient() => Err(error.into()),
+        Err(Error { message, help, .. }) => {
+            let help = (!help.is_empty()).then(|| help.join("; "));
+            let errors = Diagnostics::file_error(DiagnosticCode::Unsupported, message, help);
+            Err(Failure::Rejected(errors))
+        }
     }
 }
 
 fn lint_as_text(
     session: &BaseSession,
     arguments: &LintArguments,
+    cluster: Option<SelectedCluster<'_>>,
     source: Result<PipelineSource, Error>,
 ) -> CommandResult {
     if let Some(config) = &arguments.parameters.config {
@@ -61,7 +150,7 @@ fn lint_as_text(
     }
 
     let source = source?;
-    let compiled = source.compile().map_err(Failure::Rejected)?;
+    let compiled = check(session, arguments.place, cluster, &source)?;
     let warnings = terminal::colored(session.out.has_color, |color| {
         compiled.warnings.render(color)
     });
@@ -75,7 +164,12 @@ fn lint_as_text(
     Ok(Exit::Success)
 }
 
-fn lint_as_json(arguments: &LintArguments, source: Result<PipelineSource, Error>) -> CommandResult {
+fn lint_as_json(
+    session: &BaseSession,
+    arguments: &LintArguments,
+    cluster: Option<SelectedCluster<'_>>,
+    source: Result<PipelineSource, Error>,
+) -> CommandResult {
     let source = match source {
         Ok(source) => source,
         // A Python program that cannot be loaded is a finding like any other, so JSON readers get
@@ -89,9 +183,10 @@ fn lint_as_json(arguments: &LintArguments, source: Result<PipelineSource, Error>
         Err(error) => return Err(error.into()),
     };
 
-    let (diagnostics, steps, exit) = match source.compile() {
+    let (diagnostics, steps, exit) = match check(session, arguments.place, cluster, &source) {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count), Exit::Success),
-        Err(diagnostics) => (diagnostics, None, Exit::Usage),
+        Err(Failure::Rejected(diagnostics)) => (diagnostics, None, Exit::Usage),
+        Err(failure) => return Err(failure),
     };
     let file = source.file.display().to_string();
     let findings = json_of_diagnostics(&diagnostics);
@@ -105,7 +200,7 @@ fn json_report(file: Option<&str>, steps: Option<usize>, findings: &[Json]) -> J
 }
 
 /// Prints the services that a configuration selects.
-fn print_services(session: &BaseSession, file: &std::path::Path) -> Result<(), Failure> {
+fn print_services(session: &BaseSession, file: &Path) -> Result<(), Failure> {
     let source = dagmar_submission::source::configuration(&session.project, Some(file));
     let (configuration, diagnostics) = source.read();
     if diagnostics.has_errors() {

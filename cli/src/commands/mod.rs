@@ -14,6 +14,7 @@ mod compile;
 mod completion;
 mod context;
 mod convert;
+mod deliver;
 mod deploy;
 mod detached;
 mod dev;
@@ -159,6 +160,8 @@ pub enum Command {
     Import(import::ImportArguments),
     /// Continue a stopped local run on a cluster
     Send(send::SendArguments),
+    /// Deliver finished runs to their stores, catalogs and trackers again
+    Deliver(deliver::DeliverArguments),
     /// Delete finished runs, with their logs and artifacts
     Rm(rm::RemoveArguments),
     /// Deploy a pipeline to a cluster, to run it by name or on its triggers
@@ -294,7 +297,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     check_namespace(session, command, on)?;
     let bundle = redirect_to_bundle(command);
     let ignores_cluster = matches!(command.scope(), CommandScope::Directory);
-    // Lazy, so that commands such as `lint` neither connect nor open the state directory.
+    // Lazy, so that commands such as `compile` neither connect nor open the state directory.
     let with_runs = || match &bundle {
         Some(file) => session.on_bundle(file),
         None if ignores_cluster => session.select(None, token_file),
@@ -303,7 +306,13 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
 
     match &*command {
         Command::Init(arguments) => init::execute(&with_runs()?, arguments),
-        Command::Lint(arguments) => lint::execute(session, arguments),
+        Command::Lint(arguments) => {
+            let cluster = on.map(|address| lint::SelectedCluster {
+                address,
+                token_file,
+            });
+            lint::execute(session, arguments, cluster)
+        }
         Command::Graph(arguments) => graph::execute(&with_runs()?, arguments),
         Command::Compile(arguments) => compile::execute(session, arguments),
         Command::Convert(arguments) => convert::execute(session, arguments),
@@ -326,6 +335,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Shell(arguments) => shell::execute(&with_runs()?, arguments),
         Command::Export(arguments) => export::execute(&with_runs()?, arguments),
         Command::Send(arguments) => send::execute(session, arguments, token_file),
+        Command::Deliver(arguments) => deliver::execute(&with_runs()?, arguments),
         Command::Rm(arguments) => rm::execute(&with_runs()?, arguments),
         Command::Deploy(arguments) => deploy::execute(&with_runs()?, arguments),
         Command::Pipeline(arguments) => pipeline::execute(&with_runs()?, arguments),
@@ -427,7 +437,7 @@ impl Command {
             Run(_) | Wait(_) | Cancel(_) | Pause(_) | Resume(_) | Retry(_) | Approve(_) | Ls(_)
             | Show(_) | Logs(_) | Why(_) | Diff(_) | Metrics(_) | Top(_) | Ui(_) | Graph(_)
             | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_)
-            | Pool(_) => CommandScope::Either,
+            | Deliver(_) | Pool(_) => CommandScope::Either,
             Deploy(_) | Pipeline(_) | Backfill(_) => CommandScope::Cluster,
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)

@@ -123,7 +123,16 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
     // If the configuration selects another engine, such as Argo, write its workflow instead.
     if builder.needs_export(&pipeline) && !arguments.dry_run {
-        return export(session, &source, &pipeline, None, None, arguments.output);
+        check_export_flags(session, arguments)?;
+        return export(
+            session,
+            builder,
+            &source,
+            &pipeline,
+            None,
+            None,
+            arguments.output,
+        );
     }
 
     let step = arguments.step.as_deref();
@@ -135,6 +144,9 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
+    builder
+        .check_place(&source, &pipeline)
+        .map_err(Failure::Rejected)?;
 
     // A command or a function on the command line becomes an inline pipeline of one step. The
     // pipeline of a program is inline too, but can have any number of steps.
@@ -187,6 +199,27 @@ fn deployed_name<'a>(
         }
         _ => Ok(None),
     }
+}
+
+/// Refuses the flags that an export cannot honour, if they would change which steps run.
+fn check_export_flags(session: &Session, arguments: &RunArguments) -> Result<(), Error> {
+    let flags = [
+        ("--step", arguments.step.is_some()),
+        ("--debug", arguments.debug),
+        ("--use-cached", arguments.use_cached.is_some()),
+    ];
+    for (flag, is_given) in flags {
+        if is_given {
+            let message = format!("{flag} does not apply to an exported pipeline");
+            let help = format!("omit {flag}, or use a configuration with a local executor");
+            return Err(Error::new(Code::Usage, message).with_help(help));
+        }
+    }
+    if arguments.run_id.is_some() {
+        let notice = "--run-id has no effect: a run has the name of its workflow or execution";
+        session.notices().info(notice);
+    }
+    Ok(())
 }
 
 fn run_options(arguments: &RunArguments) -> Result<RunOptions, Failure> {

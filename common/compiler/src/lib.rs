@@ -16,6 +16,7 @@ mod locate;
 mod nested_pipelines;
 mod parameters;
 mod pipeline;
+pub mod places;
 mod project;
 pub mod reference;
 mod schema;

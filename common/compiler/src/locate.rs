@@ -15,6 +15,8 @@ pub enum PipelineElement {
     Parameter(String),
     /// A key about the whole pipeline, such as `deadline` or `on.success`.
     Setting(&'static str),
+    /// A key of the configuration, such as `catalog`.
+    Service(&'static str),
 }
 
 impl PipelineElement {
@@ -23,7 +25,7 @@ impl PipelineElement {
         match self {
             PipelineElement::Step(path) => path.rsplit('.').next().unwrap_or_default(),
             PipelineElement::Parameter(name) => name,
-            PipelineElement::Setting(key) => key,
+            PipelineElement::Setting(key) | PipelineElement::Service(key) => key,
         }
     }
 
@@ -33,20 +35,24 @@ impl PipelineElement {
         let source = Source::new(file, text);
         let mut report = Report::new(&source);
         let tree = yaml::load(text, &mut report)?;
-        let span = match self {
-            PipelineElement::Step(path) => find_step(tree.root(), tree.root(), path),
+        self.span(tree.root()).map(|span| report.location_of(span))
+    }
+
+    pub(crate) fn span(&self, root: Yaml<'_>) -> Option<SourceSpan> {
+        match self {
+            PipelineElement::Service(_) => None,
+            PipelineElement::Step(path) => find_step(root, root, path),
             PipelineElement::Parameter(name) => {
-                entry_in(tree.root(), "parameters", name).map(|(span, _)| span)
+                entry_in(root, "parameters", name).map(|(span, _)| span)
             }
             PipelineElement::Setting(key) => {
-                let top = entry(tree.root(), "dag").map_or(tree.root(), |(_, dag)| dag);
+                let top = entry(root, "dag").map_or(root, |(_, dag)| dag);
                 let nested = key
                     .split_once('.')
                     .and_then(|(group, key)| entry_in(top, group, key));
                 nested.or_else(|| entry(top, key)).map(|(span, _)| span)
             }
-        };
-        span.map(|span| report.location_of(span))
+        }
     }
 }
 

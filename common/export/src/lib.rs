@@ -5,15 +5,21 @@
 
 mod argo;
 mod step_functions;
+#[cfg(test)]
+mod testing;
 
-use dagmar_common::graph::{
-    Composite, Graph, NodeKind, Parameter, ParameterKind, PipelineSettings, Task, Wait,
-};
+use std::collections::BTreeMap;
+
+use dagmar_common::graph::{Graph, NodeKind, Parameter, ParameterKind, Wait};
 use dagmar_common::ids::{Digest, NodeNo, SectionNo};
-use dagmar_common::markers::has_markers;
+use dagmar_common::parameter::is_hidden;
 use dagmar_common::step_path::{format_frame_key, format_step_path};
+use dagmar_common::time::Span;
 use dagmar_common::value::Value;
-use dagmar_compiler::{ExportTarget, PipelineElement};
+use dagmar_compiler::ExportTarget;
+
+/// The variable in which a container gets the inputs of its run, unless they are in the store.
+pub const INPUTS_VARIABLE: &str = "DAGMAR_RUN_INPUTS";
 
 /// A pipeline to export, and where its steps find their plan.
 #[derive(Clone, Copy, Debug)]
@@ -26,126 +32,16 @@ pub struct ExportRequest<'a> {
     pub plan: Digest,
 }
 
-/// A step, a parameter or a setting that an engine cannot express.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unsupported {
-    pub element: PipelineElement,
-    pub limitation: Limitation,
-}
-
-/// Why something cannot be exported, and what to use instead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limitation {
-    pub reason: &'static str,
-    pub help: &'static str,
-}
-
 /// The translation of pipelines for one engine.
 pub trait Exporter {
-    /// Writes the definition of a pipeline that has passed all checks.
+    /// Writes the definition of a pipeline that `dagmar_compiler::places` has accepted.
     fn render(&self, request: ExportRequest<'_>) -> String;
 
     /// The command that submits the written file.
     fn submit_command(&self, file: &str, is_scheduled: bool) -> String;
 
-    fn check_task(&self, task: &Task) -> Option<Limitation>;
-
-    fn check_composite(&self, _composite: &Composite, _store: &str) -> Option<Limitation> {
-        None
-    }
-
-    /// Whether the engine can give a run its partition and its scheduled time, and limit a pipeline
-    /// to one run at a time.
-    fn manages_runs(&self) -> bool {
-        false
-    }
-
-    /// Checks what concerns several steps at once.
-    fn check_graph(&self, _graph: &Graph) -> Vec<Unsupported> {
-        Vec::new()
-    }
-
-    /// Whether a parameter becomes an input of the engine.
-    fn is_input(&self, _parameter: &Parameter) -> bool {
-        true
-    }
-
-    /// Writes the definition, or lists everything in the pipeline that the engine cannot express.
-    fn export(&self, request: ExportRequest<'_>) -> Result<String, Vec<Unsupported>> {
-        let graph = request.graph;
-        let mut unsupported = Vec::new();
-        let mut reject = |element, limitation| {
-            unsupported.push(Unsupported {
-                element,
-                limitation,
-            })
-        };
-
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-        for (key, limitation) in unsupported_settings(&graph.settings, self.manages_runs()) {
-            reject(PipelineElement::Setting(key), limitation);
-        }
-        for parameter in &graph.parameters {
-            if parameter.is_bound && graph.settings.partition.is_none() && !self.manages_runs() {
-                reject(
-                    PipelineElement::Parameter(parameter.name.clone()),
-                    LOGICAL_TIME,
-                );
-            }
-
-            if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
-                reject(
-                    PipelineElement::Parameter(parameter.name.clone()),
-                    PARAMETER_NAME,
-                );
-            }
-
-            if parameter.kind.is_data() {
-                reject(
-                    PipelineElement::Parameter(parameter.name.clone()),
-                    DATA_PARAMETER,
-                );
-            } else if parameter.default.as_ref().is_some_and(has_markers) {
-                reject(
-                    PipelineElement::Parameter(parameter.name.clone()),
-                    UPLOADED_VALUE,
-                );
-            }
-        }
-
-        for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-            for node in section.nodes() {
-                let limitation = match section.kind(node) {
-                    NodeKind::Task(item) if graph.task(item).environment.executor.is_some() => {
-                        Some(EXECUTOR)
-                    }
-                    NodeKind::Task(task) if graph.task(task).poll.is_some() => Some(POLL),
-                    NodeKind::Task(task) => self.check_task(graph.task(task)),
-                    NodeKind::Wait(wait) => check_wait(graph, number, node, graph.wait(wait)),
-                    NodeKind::Composite(item) if graph.composite(item).is_dynamic() => {
-                        Some(GENERATED)
-                    }
-                    NodeKind::Composite(item) => {
-                        self.check_composite(graph.composite(item), request.store)
-                    }
-                    _ => None,
-                };
-                if let Some(limitation) = limitation {
-                    reject(
-                        PipelineElement::Step(graph.path(number, node, &[])),
-                        limitation,
-                    );
-                }
-            }
-        }
-
-        unsupported.extend(self.check_graph(graph));
-        if unsupported.is_empty() {
-            Ok(self.render(request))
-        } else {
-            Err(unsupported)
-        }
-    }
+    /// The parameters that a run can set, each with the text that the engine passes otherwise.
+    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>>;
 }
 
 /// The exporter for the engine that a configuration selects.
@@ -153,71 +49,6 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
     match target {
         ExportTarget::Argo(argo) => argo,
         ExportTarget::StepFunctions(settings) => settings,
-    }
-}
-
-fn unsupported_settings(
-    settings: &PipelineSettings,
-    manages_runs: bool,
-) -> impl Iterator<Item = (&'static str, Limitation)> {
-    let PipelineSettings {
-        partition,
-        triggers,
-        max_runs,
-        deadline,
-        notify,
-    } = settings;
-    let catches_up = triggers
-        .schedule
-        .as_ref()
-        .is_some_and(|schedule| schedule.catch_up.is_some());
-    let keys = [
-        (
-            "partition",
-            partition.is_some() && !manages_runs,
-            LOGICAL_TIME,
-        ),
-        ("on.schedule", catches_up, CATCH_UP),
-        ("on.success", !triggers.success.is_empty(), COORDINATOR),
-        ("on.objects", triggers.objects.is_some(), COORDINATOR),
-        (
-            "max_runs",
-            max_runs.is_some_and(|count| count > 1 || !manages_runs),
-            COORDINATOR,
-        ),
-        ("deadline", deadline.is_some(), COORDINATOR),
-        ("notify", !notify.is_empty(), COORDINATOR),
-    ];
-    keys.into_iter()
-        .filter_map(|(key, is_used, limitation)| is_used.then_some((key, limitation)))
-}
-
-const COORDINATOR: Limitation = Limitation {
-    reason: "needs a Dagmar coordinator",
-    help: "remove the key, or run the pipeline on a cluster with `dagmar deploy`",
-};
-const CATCH_UP: Limitation = Limitation {
-    reason: "has `catch_up`, which needs a Dagmar coordinator",
-    ..COORDINATOR
-};
-const LOGICAL_TIME: Limitation = Limitation {
-    reason: "needs the logical time of a run, which the engine does not provide",
-    help: "parameters: {day: {type: date}}    to pass the date with each run",
-};
-
-/// The engines wait for a duration by themselves, so they cannot apply a condition to it.
-fn check_wait(graph: &Graph, section: SectionNo, node: NodeNo, wait: &Wait) -> Option<Limitation> {
-    let condition = graph.condition(section, node);
-    let mut enclosing_steps = std::iter::successors(Some((section, node)), |(section, _)| {
-        graph.section(*section).parent()
-    });
-    let is_in_finalizer = enclosing_steps.any(|(section, node)| is_finalizer(graph, section, node));
-    match wait {
-        _ if condition.is_some_and(|condition| condition.when.is_none()) => None,
-        Wait::Approval { .. } => Some(APPROVAL),
-        Wait::Time(_) => Some(WAIT_FOR_TIME),
-        Wait::Run { .. } => Some(CHILD_RUN),
-        Wait::Duration(_) => (condition.is_some() || is_in_finalizer).then_some(CONDITIONAL_WAIT),
     }
 }
 
@@ -247,51 +78,6 @@ fn wait_seconds(graph: &Graph, section: SectionNo, node: NodeNo) -> Option<u64> 
         .is_none()
         .then(|| span.0.div_ceil(1_000_000))
 }
-
-const POLL: Limitation = Limitation {
-    reason: "polls a command, which the engine cannot do without a running container",
-    help: "use a task that loops until the command succeeds",
-};
-
-const WAIT_FOR_TIME: Limitation = Limitation {
-    reason: "waits for a time, which the engine cannot work out",
-    help: "for: 10m    to wait for a duration, or start the workflow at that time",
-};
-
-const CONDITIONAL_WAIT: Limitation = Limitation {
-    reason: "is a wait under a `when`, which the engine cannot evaluate",
-    help: "remove `when`, or use a task with `command: sleep SECONDS`",
-};
-
-const CHILD_RUN: Limitation = Limitation {
-    reason: "starts a deployed pipeline, which needs a coordinator",
-    help: "type: dag    to include the other pipeline's file",
-};
-
-const PARAMETER_NAME: Limitation = Limitation {
-    reason: "is a parameter name that the engine does not accept",
-    help: "use only ASCII letters, digits, `_` and `-` in parameter names",
-};
-const DATA_PARAMETER: Limitation = Limitation {
-    reason: "is a `file` or `dir` parameter, which the engine cannot upload or pin",
-    help: "type: text    to pass a URL, which a step downloads",
-};
-const UPLOADED_VALUE: Limitation = Limitation {
-    reason: "holds a file, a directory or a large Python object, which the engine cannot upload",
-    help: "create the value in a task, and define tasks at the top level of a module",
-};
-const APPROVAL: Limitation = Limitation {
-    reason: "is an approval step",
-    help: "split the pipeline in two, and start the second part after reviewing the first",
-};
-const EXECUTOR: Limitation = Limitation {
-    reason: "was compiled for an executor plugin",
-    help: "export the pipeline file instead of its compiled graph",
-};
-const GENERATED: Limitation = Limitation {
-    reason: "runs steps that are generated at run time",
-    help: "dagmar run    to run the pipeline locally or on a cluster",
-};
 
 /// Characters in names that an engine would interpret.
 const ESCAPES: [(char, &str); 5] = [
@@ -324,6 +110,16 @@ pub fn unescape_path(path: &str) -> String {
     ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| {
         path.replace(from, &to.to_string())
     })
+}
+
+/// The option that tells the last container how long to try to deliver the run.
+fn delivery_option(timeout: Span) -> String {
+    format!("--delivery-timeout={}", timeout.0.div_ceil(1_000_000))
+}
+
+/// Whether a parameter is a constant of the pipeline, which only its plan holds.
+fn is_constant(parameter: &Parameter) -> bool {
+    is_hidden(&parameter.name) && parameter.default.is_some()
 }
 
 /// The shortest text that parses back to this value.

@@ -17,6 +17,7 @@ use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::code_snapshot::check_size;
+use dagmar_storage::credential_files::has_credential_name;
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
@@ -44,6 +45,8 @@ pub struct CodeSnapshot {
     excluded: BTreeSet<PathBuf>,
     /// Well-known credential files, which are also excluded.
     credentials: BTreeSet<PathBuf>,
+    /// Excluded files such as `.env`, from which a step may load variables by itself.
+    dotenv_files: BTreeSet<PathBuf>,
 }
 
 #[derive(Clone)]
@@ -98,7 +101,7 @@ impl CodeSnapshot {
         let ProjectFiles {
             files,
             mut excluded,
-            credentials,
+            mut credentials,
             unreadable,
             index_error,
             is_base_ignored,
@@ -155,7 +158,17 @@ impl CodeSnapshot {
             }
         }
 
+        // A file that the pipeline names as its source of secrets is not missed silently.
+        let dotenv_files: BTreeSet<PathBuf> = excluded
+            .union(&credentials)
+            .filter(|path| is_dotenv(root, path) && !exclusions.is_private(&root.join(path)))
+            .cloned()
+            .collect();
+        excluded.retain(|path| !dotenv_files.contains(path));
+        credentials.retain(|path| !dotenv_files.contains(path));
+
         Ok(CodeSnapshot {
+            dotenv_files,
             root: root.to_owned(),
             files: listed,
             excluded,
@@ -192,8 +205,24 @@ impl CodeSnapshot {
         list_paths(&self.excluded).map(|names| format!("excluded from the code snapshot: {names}"))
     }
 
-    /// A warning that lists the excluded credential files; None if there are none.
-    pub fn credentials_warning(&self) -> Option<String> {
+    /// Warnings about the excluded files that steps may miss.
+    pub fn warnings(&self) -> impl Iterator<Item = String> + use<> {
+        self.dotenv_warning()
+            .into_iter()
+            .chain(self.credentials_warning())
+    }
+
+    fn dotenv_warning(&self) -> Option<String> {
+        list_paths(&self.dotenv_files).map(|names| {
+            format!(
+                "steps do not get {names}, so `load_dotenv()` will find no variables there\n  \
+                 export the settings and list them under `pass_env`, and use `secrets` for \
+                 credentials"
+            )
+        })
+    }
+
+    fn credentials_warning(&self) -> Option<String> {
         list_paths(&self.credentials).map(|names| {
             format!(
                 "untracked credential files are excluded from the code snapshot: {names}\n  use \
@@ -201,6 +230,13 @@ impl CodeSnapshot {
             )
         })
     }
+}
+
+/// `.env`, `.env.local` or `prod.env`, but neither a template nor a virtual environment.
+fn is_dotenv(root: &Path, path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let has_dotenv_name = name.starts_with(".env.") || name.ends_with(".env");
+    has_dotenv_name && has_credential_name(path) && root.join(path).is_file()
 }
 
 /// An ignored directory is uploaded only if the user runs the command in it. In a retry, `base_dir`
@@ -251,7 +287,7 @@ pub fn record(
 
 /// Makes steps run in copies of the snapshot with the digest `root`, and records its commit.
 /// `started_at` must be a time before the files were listed, so that later edits are detected.
-pub fn set_code(
+fn set_code(
     project: &ProjectDir,
     graph: &Graph,
     context: &mut RunContext,
@@ -300,7 +336,7 @@ pub fn upload(
     if let Some(line) = &snapshot.exclusion_notice() {
         notices.info(line);
     }
-    if let Some(line) = &snapshot.credentials_warning() {
+    for line in snapshot.warnings() {
         notices.warn(line);
     }
 

@@ -11,6 +11,7 @@
 //!
 //! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`, and
 //! [`SubmissionBuilder::build_deployment`] for `PipelineService::deploy`.
+//! [`SubmissionBuilder::build_export`] builds the submission for another engine.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -19,11 +20,13 @@ pub mod code_changes;
 pub mod code_snapshot;
 mod data_parameters;
 pub mod deployment;
+mod export;
 pub mod git;
 mod in_place_conflicts;
 pub mod in_place_snapshot;
 pub mod pass_env;
 pub mod pipeline_files;
+mod place_check;
 mod project_dir;
 mod project_files;
 pub mod python;
@@ -36,7 +39,8 @@ pub mod single_step;
 pub mod source;
 mod uv_workspace;
 
-pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};
+pub use builder::{RunOptions, SubmissionBuilder, local_images};
+pub use place_check::PlaceCheck;
 pub use project_dir::{ProjectDir, STATE_DIR};
 pub use project_files::Exclusions;
 pub use record_trust::{Foreign, Origin, OwnRecord};

@@ -87,6 +87,7 @@ pub(crate) fn plan(
     submission: &Submission,
     use_cached: Option<&RunId>,
 ) -> Result<v1::RunPlan, Error> {
+    backend.check_services(submission)?;
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
         Some(source) => {

@@ -95,7 +95,9 @@ impl Pipeline {
         let project = ProjectDir::current()?;
         let notices = stderr_notices();
         let builder = SubmissionBuilder::new(service, &project, notices.clone());
-        let pipeline = builder.compile(&self.source(&project))?;
+        let source = self.source(&project);
+        let pipeline = builder.compile(&source)?;
+        builder.check_place(&source, &pipeline)?;
         notices.info(pipeline.warnings.render(false));
         let started = service.submit(builder.build(pipeline)?.into())?;
         let run = &started.run;

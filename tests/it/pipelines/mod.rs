@@ -14,6 +14,7 @@ pub mod mutexes;
 pub mod partitions;
 pub mod pass_env;
 pub mod path_locks;
+pub mod places;
 pub mod pools;
 pub mod python_values;
 pub mod resident_release;

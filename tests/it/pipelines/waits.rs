@@ -76,7 +76,7 @@ fn a_local_run_cannot_start_a_deployed_pipeline() {
     let project = TestProject::with("steps: {report: {type: run, pipeline: report}}");
     let run = project.dagmar(&["run"]);
     assert!(
-        run.err.contains("needs a coordinator") && run.err.contains("dagmar dev"),
+        run.err.contains("has `type: run`") && run.err.contains("dagmar dev"),
         "{run:?}"
     );
     assert_eq!(project.live_runs(), [""; 0]);

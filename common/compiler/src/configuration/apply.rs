@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
     Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task, TaskCommand,
+    TaskEnvironment,
 };
 use dagmar_common::plugin::Plugin;
 
@@ -107,10 +108,8 @@ impl Configuration {
         task.environment.executor = self.executor_plugin().cloned();
         match &self.executor {
             Some(Executor::Mocked(patches)) => mock(task, patches.get(name)),
-            Some(Executor::Local(local)) => {
-                if let Some(containers) = &local.containers {
-                    containers.apply(&mut task.environment, overrides, report);
-                }
+            Some(Executor::Local(_)) => {
+                self.apply_containers(&mut task.environment, overrides, report);
             }
             Some(Executor::ExportTarget(engine)) => {
                 if let ExportTarget::Argo(argo) = &**engine {
@@ -118,6 +117,20 @@ impl Configuration {
                 }
             }
             Some(Executor::Plugin(_)) | None => {}
+        }
+    }
+
+    /// Applies the executor `local-container`, if it is selected.
+    pub(crate) fn apply_containers(
+        &self,
+        environment: &mut TaskEnvironment,
+        overrides: Option<Field<'_>>,
+        report: &mut Report<'_>,
+    ) {
+        if let Some(Executor::Local(local)) = &self.executor
+            && let Some(containers) = &local.containers
+        {
+            containers.apply(environment, overrides, report);
         }
     }
 

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::context::ExecutorConfig;
-use dagmar_common::graph::{Task, TaskEnvironment};
+use dagmar_common::graph::{Parameter, Task, TaskEnvironment};
+use dagmar_common::time::Span;
 use serde_json::{Map as JsonMap, Value as Json};
 
 use super::apply::selected_override;
@@ -34,6 +35,8 @@ pub struct ArgoSettings {
     /// The prefix of workflow names; defaults to the name of the pipeline.
     pub name: Option<String>,
     pub output_file: String,
+    /// How long the last container tries to deliver the run.
+    pub delivery_timeout: Option<Span>,
     /// Whether declared parameters can be given when a workflow is submitted.
     pub has_inputs: bool,
     /// The store that all steps share; defaults to the run log store.
@@ -112,6 +115,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let store = text("store");
     let dagmar_image = text("dagmar_image").unwrap_or_else(|| DAGMAR_IMAGE.to_owned());
     let output_file = text("output_file").unwrap_or_else(|| OUTPUT_FILE.to_owned());
+    let delivery_timeout = get("delivery_timeout").and_then(|field| field.duration(report));
     let inputs = get("expose_parameters_as_inputs");
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
     let metadata = read_renamed(&get, &METADATA.map(|name| (name, name)), report);
@@ -140,6 +144,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         dagmar_image,
         name,
         output_file,
+        delivery_timeout,
         has_inputs,
         store,
         metadata,
@@ -252,6 +257,11 @@ impl ArgoSettings {
             .iter()
             .find(|(variable, _)| variable == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
+    }
+
+    /// Whether a parameter can be given when a workflow is submitted.
+    pub fn is_input(&self, parameter: &Parameter) -> bool {
+        self.has_inputs || parameter.default.is_none()
     }
 
     /// The executor as run logs show it.

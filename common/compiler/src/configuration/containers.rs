@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::graph::{TaskEnvironment, is_env_name, is_image};
+use dagmar_common::graph::{PythonEnvironment, TaskEnvironment, is_env_name, is_image};
 use dagmar_common::template::Template;
 
 use super::LocalSettings;
@@ -20,7 +20,7 @@ pub(super) const NAME: &str = "local-container";
 pub(super) struct ContainerSettings {
     pub image: Option<String>,
     /// Runs outside containers.
-    run_in_local: Option<bool>,
+    pub run_in_local: Option<bool>,
     environment: BTreeMap<String, String>,
     overrides: BTreeMap<String, ContainerSettings>,
 }
@@ -58,9 +58,17 @@ impl ContainerSettings {
 
         let mut environment = BTreeMap::new();
         for variable in variables {
-            if is_env_name(variable.key.value)
-                && let Some(text) = variable.text(report)
-            {
+            if !is_env_name(variable.key.value) {
+                let message = format!(
+                    "`environment` cannot set `{}`",
+                    sanitize(variable.key.value)
+                );
+                let help = "variable names cannot contain `=`, and Dagmar's own variables and \
+                            parameters are reserved";
+                report
+                    .error(DiagnosticCode::Variable, variable.key.span, message)
+                    .help(help);
+            } else if let Some(text) = variable.text(report) {
                 environment.insert(variable.key.value.to_owned(), text.value.to_owned());
             }
         }
@@ -105,8 +113,12 @@ impl ContainerSettings {
             .or(self.image.clone());
         environment.container = environment.container.take().or(image);
 
-        // A container uses the Python of its image.
-        environment.python = None;
+        // The image replaces the packages that a cluster takes from the project. An environment
+        // that the pipeline asks for stays, so that `places` refuses it.
+        let of_project = report.packages_file.clone();
+        if environment.python == of_project.map(PythonEnvironment::from_packages_file) {
+            environment.python = None;
+        }
         // The first definition wins: the step's `env`, then the override, then the defaults.
         let variables = selected
             .iter()

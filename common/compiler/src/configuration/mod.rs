@@ -45,18 +45,18 @@ const DO_NOTHING: &str = "do-nothing";
 /// The services that configuration files select. Unspecified services use Dagmar's built-ins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    executor: Option<Executor>,
-    run_log_store: Option<Store>,
-    catalog: Option<Store>,
+    pub(crate) executor: Option<Executor>,
+    pub(crate) run_log_store: Option<Store>,
+    pub(crate) catalog: Option<Store>,
     /// The default base directory of catalog patterns.
     pub(crate) data_folder: Option<String>,
-    secrets: Option<SecretSource>,
-    tracker: Option<Tracker>,
-    notifier: Option<Notifier>,
+    pub(crate) secrets: Option<SecretSource>,
+    pub(crate) tracker: Option<Tracker>,
+    pub(crate) notifier: Option<Notifier>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Executor {
+pub(crate) enum Executor {
     Local(LocalSettings),
     /// Another engine orchestrates the steps.
     ExportTarget(Box<ExportTarget>),
@@ -99,7 +99,7 @@ impl ExportTarget {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct LocalSettings {
+pub(crate) struct LocalSettings {
     /// False: branches and items run one at a time.
     enable_parallel: Option<bool>,
     /// The same setting for each named override.
@@ -110,7 +110,7 @@ struct LocalSettings {
 
 /// A command that a step runs instead of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Patch {
+pub(crate) struct Patch {
     command: PatchCommand,
     /// None: the values that the step itself declares.
     returns: Option<Vec<Return>>,
@@ -124,18 +124,18 @@ enum PatchCommand {
 
 /// A store of run logs or files. It gets a copy; Dagmar keeps the original in its own storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Store {
+pub(crate) struct Store {
     /// The type as the file names it.
     kind: String,
     /// The directory, or the URL of the bucket, that receives a copy when a run ends.
     location: Option<String>,
     /// The database or plugin that receives a copy.
-    target: Option<ServiceAddress>,
+    pub(crate) target: Option<ServiceAddress>,
 }
 
 /// An MLflow tracking server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Tracker {
+pub(crate) enum Tracker {
     /// Defined by the cluster's operator.
     Named(String),
     Server {
@@ -147,7 +147,7 @@ enum Tracker {
 
 /// The recipient of a notification when a run ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Notifier {
+pub(crate) struct Notifier {
     address: ServiceAddress,
     failures_only: bool,
 }
@@ -176,6 +176,15 @@ impl Configuration {
             Some(Executor::ExportTarget(engine)) => Some(engine),
             _ => None,
         }
+    }
+
+    /// Whether the executor puts a task into a container unless the task says otherwise.
+    pub(crate) fn has_default_container(&self) -> bool {
+        let Some(Executor::Local(local)) = &self.executor else {
+            return false;
+        };
+        let containers = local.containers.as_ref();
+        containers.is_some_and(|containers| containers.run_in_local != Some(true))
     }
 
     /// The URL of the store that pods share; defaults to the run log store if that has a URL.
@@ -373,7 +382,7 @@ impl Store {
         })
     }
 
-    fn to_config(&self) -> StoreConfig {
+    pub(crate) fn to_config(&self) -> StoreConfig {
         StoreConfig {
             kind: self.kind.clone(),
             location: self.location.clone(),
@@ -391,7 +400,7 @@ impl Tracker {
         TrackerConfig {
             target: Some(address.into()),
             autolog,
-            mlflow_run_id: None,
+            ..TrackerConfig::default()
         }
     }
 }

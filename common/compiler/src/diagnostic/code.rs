@@ -208,6 +208,11 @@ codes! {
     fix: "Use the name of another deployed pipeline, the name of a notifier, or a URL such as \
           `s3://bucket/incoming/`.";
 
+    /// The place where the run would execute cannot honour a setting, so that results would differ
+    /// or data would be lost.
+    Unsupported = "E0170",
+    fix: "Follow the help of the message, or run the pipeline in another place.";
+
     /// A step never runs, because no other step leads to it.
     Unreachable = "E0201",
     fix: "Connect it with `needs`, `next` or `on_failure`, or remove it.";

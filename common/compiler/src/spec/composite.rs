@@ -90,9 +90,17 @@ impl<'t> CompositeReader<'_, 't> {
     fn reducer(&self, field: Field<'t>, report: &mut Report<'_>) -> Option<BodySpec<'t>> {
         let defaults = self.defaults;
         let function = command::read_reducer(field, defaults, report)?;
+        let mut environment = defaults.environment.clone();
+        // A container uses the Python of its image.
+        if environment.container.is_some() {
+            environment.python = None;
+        }
+        let configuration = report.configuration.clone();
+        configuration.apply_containers(&mut environment, None, report);
+
         let task = Task {
             function,
-            environment: defaults.environment.clone(),
+            environment,
             cache: defaults.caching.cache.clone(),
             trace: defaults.caching.trace,
             ..Task::default()

@@ -10,14 +10,20 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{Graph, Parameter, Task};
 use dagmar_common::ids::SectionNo;
-use dagmar_compiler::{ArgoSettings, PipelineElement, write_yaml};
+use dagmar_compiler::{ArgoSettings, write_yaml};
 use serde_json::{Value as Json, json};
 
-use crate::{ExportRequest, Exporter, Limitation, Unsupported, as_text};
+use self::pod_templates::PodJob;
+use crate::{ExportRequest, Exporter, as_text, is_constant};
+
+/// A longer default stays in the plan, because Argo copies the parameters into every pod.
+const DEFAULT_BYTES_MAX: usize = 1 << 10;
+/// What a workflow shows in place of such a default.
+const LARGE_DEFAULT: &str = "(the default of the pipeline)";
 
 impl Exporter for ArgoSettings {
     fn render(&self, request: ExportRequest<'_>) -> String {
@@ -35,59 +41,34 @@ impl Exporter for ArgoSettings {
         )
     }
 
-    fn check_task(&self, task: &Task) -> Option<Limitation> {
-        if task.pool.as_ref().is_some_and(|name| !name.is_ascii()) {
-            return Some(Limitation {
-                reason: "uses a pool whose name cannot be a key of a ConfigMap",
-                help: "use only ASCII characters in the name of the pool",
-            });
-        }
-        let has_all_secrets = task
-            .secrets
-            .variables()
-            .iter()
-            .all(|name| self.secrets.iter().any(|secret| secret.variable == *name));
-        if has_all_secrets {
-            return None;
-        }
-        Some(Limitation {
-            reason: "needs a secret that is not available to pods",
-            help: "secrets_from_k8s: …    in the executor options, listing each secret of the step",
-        })
-    }
-
-    fn manages_runs(&self) -> bool {
-        true
-    }
-
-    /// Rejects finalizers with different pod settings, because all finalizers share one pod.
-    fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
-        let pod = |task: &Task| {
-            (
-                task.environment.container.clone(),
-                task.mutex.clone(),
-                task.pool.clone(),
-                self.override_for(task),
-            )
-        };
-
-        let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
-        let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);
-        let limitation = Limitation {
-            reason: "needs different pod settings than the other finalizers",
-            help: "use the same `container`, `mutex`, `pool` and `overrides` for all finalizers",
-        };
-        others
-            .map(|(path, _)| Unsupported {
-                element: PipelineElement::Step(path),
-                limitation,
-            })
+    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>> {
+        input_parameters(self, graph)
+            .map(|parameter| (parameter.name.clone(), default_text(parameter)))
             .collect()
     }
+}
 
-    fn is_input(&self, parameter: &Parameter) -> bool {
-        self.has_inputs || parameter.default.is_none()
+/// The parameters that a user can give when the workflow is submitted.
+fn input_parameters<'a>(
+    argo: &'a ArgoSettings,
+    graph: &'a Graph,
+) -> impl Iterator<Item = &'a Parameter> {
+    // A run derives its logical time from the scheduled time, or else from the partition's key.
+    let is_scheduled = graph.settings.triggers.schedule.is_some();
+    let partition = graph.settings.partition.as_ref();
+    graph.parameters.iter().filter(move |parameter| {
+        let is_key = !is_scheduled
+            && partition.is_some_and(|partitioning| partitioning.name == parameter.name);
+        (is_key || !parameter.is_bound) && !is_constant(parameter) && argo.is_input(parameter)
+    })
+}
+
+fn default_text(parameter: &Parameter) -> Option<String> {
+    let text = as_text(parameter.kind, parameter.default.as_ref()?);
+    if text.len() > DEFAULT_BYTES_MAX {
+        return Some(LARGE_DEFAULT.to_owned());
     }
+    Some(text)
 }
 
 /// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule.
@@ -135,10 +116,14 @@ fn annotate(template: &mut Json, description: Option<&str>) {
     let Some(description) = description else {
         return;
     };
-    // Argo would substitute the text between double braces, and has no escape for them. The second
-    // pass is for three or more in a row.
-    let text = description.replace("{{", "{ {").replace("{{", "{ {");
+    let text = without_double_braces(description);
     template["metadata"]["annotations"]["workflows.argoproj.io/description"] = text.into();
+}
+
+/// Argo would substitute the text between double braces, and has no escape for them.
+fn without_double_braces(text: &str) -> String {
+    // The second pass is for three or more in a row.
+    text.replace("{{", "{ {").replace("{{", "{ {")
 }
 
 /// The tasks that can run in the exit handler, with their paths. After a stop, these include the
@@ -162,6 +147,9 @@ impl Writer<'_> {
     /// Adds the template `run`, and those of all steps.
     fn add_entrypoint(&mut self) {
         let steps = self.section(SectionNo(0), "steps");
+        let pod = self.pod("start", PodJob::Start);
+        self.templates.push(pod);
+        let start = json!({ "name": "start", "template": "start" });
 
         // A failed step must not end the workflow before the finalizers; the exit handler reports
         // the result.
@@ -170,15 +158,17 @@ impl Writer<'_> {
         // A terminated workflow skips its exit handler. It fails at this step; otherwise it would
         // count as succeeded.
         let last = json!({ "name": "not-terminated", "template": "pause" });
-        self.templates
-            .insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
+        self.templates.insert(
+            0,
+            json!({ "name": "run", "steps": [[start], [all], [last]] }),
+        );
         self.templates
             .push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
     }
 
     /// Adds the template `exit`, and that of its pod.
     fn add_exit_handler(&mut self) {
-        let pod = self.pod("end", None);
+        let pod = self.pod("end", PodJob::End);
         self.templates.push(pod);
 
         // A workflow takes the message of its exit handler. The pod is wrapped in a step, because
@@ -221,28 +211,15 @@ impl Writer<'_> {
         candidate
     }
 
-    /// The parameters that a user can give when the workflow is submitted.
-    fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        // Pods derive their logical time from the scheduled time, or else from the partition's key.
-        let settings = &self.graph.settings;
-        let is_scheduled = settings.triggers.schedule.is_some();
-        let partition = settings.partition.as_ref();
-        self.graph.parameters.iter().filter(move |parameter| {
-            let is_key = !is_scheduled
-                && partition.is_some_and(|partitioning| partitioning.name == parameter.name);
-            (is_key || !parameter.is_bound) && self.argo.is_input(parameter)
-        })
-    }
-
     fn arguments(&self) -> Vec<Json> {
         let mut arguments = Vec::new();
-        for parameter in self.inputs() {
+        for parameter in input_parameters(self.argo, self.graph) {
             let mut input = json!({ "name": parameter.name });
-            if let Some(default) = &parameter.default {
-                input["value"] = as_text(parameter.kind, default).into();
+            if let Some(default) = default_text(parameter) {
+                input["value"] = default.into();
             }
             if !parameter.description.is_empty() {
-                input["description"] = parameter.description.as_str().into();
+                input["description"] = without_double_braces(&parameter.description).into();
             }
             arguments.push(input);
         }

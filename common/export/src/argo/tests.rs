@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
+use dagmar_compiler::places::Unsupported;
 use dagmar_compiler::{compile_file, read_configuration};
 use serde_json::{Value as Json, json};
 
-use crate::{ExportRequest, Unsupported, exporter};
+use crate::{ExportRequest, testing};
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
@@ -16,7 +17,7 @@ fn exported(steps: &str, options: &str) -> Json {
 }
 
 fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
-    let text = format!("executor: {{type: argo, image: tools, {options}}}");
+    let text = format!("executor: {{type: argo, image: tools, store: s3://runs, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
     let (configuration, diagnostics) = read_configuration(&files, &BTreeMap::new());
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
@@ -32,13 +33,15 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
 
     let graph = &graph;
     let plan = Digest([7; 32]);
-    let argo = exporter(configuration.export_target().expect("an export target"));
-    argo.export(ExportRequest {
-        graph,
-        name: "p.yaml",
-        store: "s3://runs",
-        plan,
-    })
+    testing::export(
+        &configuration,
+        ExportRequest {
+            graph,
+            name: "p.yaml",
+            store: "s3://runs",
+            plan,
+        },
+    )
 }
 
 /// The tasks of the first section, with what they wait for.

@@ -9,15 +9,15 @@ mod states;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::graph::{Composite, CompositeMode, Graph, Task};
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
 use dagmar_compiler::StepFunctionsSettings;
 use serde_json::{Map as JsonMap, Value as Json, json};
 
 use self::states::ContainerJob;
-use crate::{ExportRequest, Exporter, Limitation, as_text};
+use crate::{ExportRequest, Exporter, is_constant};
 
 /// How long after the pipeline's time limit AWS aborts the execution. The containers enforce the
 /// limit itself, because no state runs after a machine times out, not even the one that finalizes
@@ -33,41 +33,12 @@ impl Exporter for StepFunctionsSettings {
         format!("aws stepfunctions create-state-machine --definition file://{file} …")
     }
 
-    fn check_task(&self, task: &Task) -> Option<Limitation> {
-        if task.mutex.is_some() {
-            return Some(Limitation {
-                reason: "uses a `mutex`",
-                help: "order the steps with `needs` instead of `mutex`",
-            });
-        }
-        if task.pool.is_some() {
-            return Some(Limitation {
-                reason: "uses a `pool`",
-                help: "limit a map with `max_parallel` instead of `pool`",
-            });
-        }
-        if task.environment.container.is_some() {
-            return Some(Limitation {
-                reason: "sets its own container",
-                help: "task_definition: …    with an image that contains all required tools",
-            });
-        }
-        None
-    }
-
-    fn check_composite(&self, composite: &Composite, store: &str) -> Option<Limitation> {
-        let is_fixed = matches!(
-            composite.mode,
-            CompositeMode::Nested { .. } | CompositeMode::Parallel { .. }
-        );
-        if is_fixed || store.starts_with("s3://") {
-            return None;
-        }
-        Some(Limitation {
-            reason: "needs an S3 store, from which the state machine reads the items or branches \
-                     to run",
-            help: "store: s3://BUCKET/PREFIX    in the executor options",
-        })
+    fn inputs(&self, graph: &Graph) -> BTreeMap<String, Option<String>> {
+        let parameters = graph.parameters.iter();
+        parameters
+            .filter(|parameter| !is_constant(parameter))
+            .map(|parameter| (parameter.name.clone(), None))
+            .collect()
     }
 }
 
@@ -80,31 +51,21 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
         request,
         names: BTreeSet::new(),
     };
-    let defaults = writer.unique_name("defaults");
-    let parameters = writer.unique_name("parameters");
     let steps = writer.section(SectionNo(0), &PathContext::Run);
+    let inputs = writer.unique_name("inputs");
+    let start = writer.unique_name("start");
     let all = writer.unique_name("steps");
     let end = writer.unique_name("end");
     let finalize = writer.container(ContainerJob::FinalizeRun);
-    let mut default_values = JsonMap::new();
-    for parameter in &graph.parameters {
-        // An execution that lacks a parameter without a default fails before its first container.
-        if let Some(default) = &parameter.default {
-            default_values.insert(
-                parameter.name.clone(),
-                as_text(parameter.kind, default).into(),
-            );
-        }
+    let mut start_run = writer.container(ContainerJob::StartRun);
+    start_run["Next"] = all.as_str().into();
+    if let Some(state) = start_run.as_object_mut() {
+        state.remove("End");
     }
 
-    let merged = "States.JsonMerge($.defaults, $.given, false)";
     let states = json!({
-        &defaults: {
-            "Type": "Pass",
-            "Parameters": { "defaults": default_values, "given.$": "$" },
-            "Next": parameters,
-        },
-        &parameters: { "Type": "Pass", "Parameters": { "parameters.$": merged }, "Next": all },
+        &inputs: writer.store_inputs(&start),
+        &start: start_run,
         &all: {
             "Type": "Parallel",
             "Branches": [steps],
@@ -114,7 +75,7 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
         },
         &end: finalize,
     });
-    let mut document = json!({ "Comment": request.name, "StartAt": defaults, "States": states });
+    let mut document = json!({ "Comment": request.name, "StartAt": inputs, "States": states });
     if let Some(limit) = graph.time_limit {
         document["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + TIMEOUT_MARGIN_SECONDS).into();
     }
@@ -141,6 +102,45 @@ struct Writer<'a> {
 const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
+    /// The first state, which writes the input of the execution to the store. No later state
+    /// carries a value: ECS limits the overrides of a task to 8,192 characters, and a map would
+    /// copy the values for each item.
+    fn store_inputs(&self, next: &str) -> Json {
+        let Some(mut object) = self.s3_object(&self.inputs_directory(), "$$.Execution.Name") else {
+            return json!({ "Type": "Pass", "Result": { "path": "" }, "Next": next });
+        };
+        object["Body.$"] = "$".into();
+        json!({
+            "Type": "Task",
+            "Resource": "arn:aws:states:::aws-sdk:s3:putObject",
+            "Parameters": object,
+            "ResultSelector": { "path": "" },
+            "Retry": states::retry_rules(),
+            "Next": next,
+        })
+    }
+
+    /// Includes the plan, because the executions of two state machines can have the same name.
+    fn inputs_directory(&self) -> String {
+        format!("inputs/{}", self.request.plan)
+    }
+
+    /// The bucket and the key of an object in the store; None if the store is not in S3. `name` is
+    /// an expression.
+    fn s3_object(&self, directory: &str, name: &str) -> Option<Json> {
+        let location = self
+            .request
+            .store
+            .strip_prefix("s3://")?
+            .split('?')
+            .next()?;
+        let mut parts = location.split('/').filter(|part| !part.is_empty());
+        let bucket = parts.next()?;
+        let pattern = Vec::from_iter(parts.chain([directory, "{}"])).join("/");
+        let key = format!("States.Format({}, {name})", states::quote(&pattern));
+        Some(json!({ "Bucket": bucket, "Key.$": key }))
+    }
+
     /// Returns a unique state name.
     fn unique_name(&mut self, candidate: &str) -> String {
         let candidate: String = candidate.chars().take(NAME_MAX - 10).collect();

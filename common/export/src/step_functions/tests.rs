@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Digest;
+use dagmar_compiler::places::Unsupported;
 use dagmar_compiler::{Configuration, Diagnostics, PipelineElement, compile, read_configuration};
 use serde_json::Value as Json;
 
-use crate::{ExportRequest, Unsupported, exporter};
+use crate::{ExportRequest, testing};
 
 /// The definition of the machine for a pipeline.
 fn machine(steps: &str) -> Result<String, Vec<Unsupported>> {
@@ -20,17 +21,19 @@ fn read(options: &str) -> (Configuration, Diagnostics) {
 }
 
 fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {
-    let (configuration, diagnostics) = read(options);
+    let (configuration, diagnostics) = read(&format!("store: '{store}', {options}"));
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
     let graph = compile("p.yaml", steps).graph.expect("a valid pipeline");
-    let engine = configuration.export_target().expect("an export target");
     let plan = Digest([7; 32]);
-    exporter(engine).export(ExportRequest {
-        graph: &graph,
-        name: "p",
-        store,
-        plan,
-    })
+    testing::export(
+        &configuration,
+        ExportRequest {
+            graph: &graph,
+            name: "p",
+            store,
+            plan,
+        },
+    )
 }
 
 #[test]

@@ -125,7 +125,10 @@ def to_yaml(document: Mapping[str, Any]) -> str:
 
 
 def compile(document: Mapping[str, Any], path: str | os.PathLike[str] | None) -> None:
-    args = ["lint", "-"] if path is None else ["compile", "-", "--output", os.fspath(path)]
+    if path is None:
+        args = ["lint", "-", "--for", "any"]
+    else:
+        args = ["compile", "-", "--output", os.fspath(path)]
     binary.query(args, _serialize(document))
 
 
