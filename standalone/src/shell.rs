@@ -236,12 +236,11 @@ fn run_shell(shell_dir: &Path) -> io::Result<()> {
         .map(drop)
 }
 
-/// Parses words that each end with NUL.
+/// Parses words that each end with NUL. A word can be empty.
 fn parse_words(words: &[u8]) -> Vec<String> {
-    words
-        .split(|byte| *byte == 0)
-        .filter(|word| !word.is_empty())
-        .map(|word| String::from_utf8_lossy(word).into_owned())
+    String::from_utf8_lossy(words)
+        .split_terminator('\0')
+        .map(str::to_owned)
         .collect()
 }
 

@@ -73,3 +73,23 @@ fn a_step_that_failed_on_a_cluster_is_recreated_locally() {
     drop(cluster);
     check(&other, &["r/last"], EXPECTED_OUTPUT);
 }
+
+#[test]
+fn step_gets_the_empty_arguments_of_its_command() {
+    let project = TestProject::with(
+        "
+parameters: {path: a.csv}
+steps:
+  words: {command: [printf, '<%s>', a, '', b, '']}
+  function: {command_type: python, command: 'flow:show'}
+",
+    );
+    let source = "from pathlib import Path\ndef show(path: Path): print(path.suffix)";
+    project.write("flow.py", source);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+
+    for (step, expected) in [("r/words", "<a><><b><>"), ("r/function", ".csv\n")] {
+        let output = run_with_input(project.command(&["shell", step]), "step && echo ok\n");
+        assert_eq!(output.out, format!("{expected}ok\n"), "{output:?}");
+    }
+}
