@@ -6,21 +6,18 @@ use serde_json::Value as Json;
 
 use crate::support::export::{
     COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES,
-    compare_run_logs, run_locally, run_log_of_pod,
+    compare_run_logs, imported_run_log, large_values, run_locally,
 };
 use crate::support::project::TestProject;
 use crate::support::python::python;
 use crate::tools::require_python;
 
-/// Runs a pipeline locally and as a state machine. Returns the project, the number of the last
-/// container, and the output of all containers.
-fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usize, String) {
-    let project = TestProject::with(pipeline);
+/// Runs the pipeline of a project as a state machine, and returns the report of `aws.py`.
+fn execute(project: &TestProject, parameters: &[(&str, &str)]) -> Json {
     require_python("moto.stepfunctions.parser.api", "moto[server]");
     let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
     let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
     project.write("aws.yaml", &format!("{executor}\n{store}\n"));
-    let local = run_locally(&project, parameters);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("system/step_functions/aws.py");
     let program = project
         .command(&[])
@@ -33,14 +30,22 @@ fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usiz
         .collect();
     let script = script.display().to_string();
     let output = python(
-        &project,
+        project,
         &[&script, &program, "there", &parameters.to_string()],
     )
     .output();
     let output = output.expect("python runs");
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    let execution: Json = serde_json::from_str(&stdout)
-        .unwrap_or_else(|_| panic!("{stdout}\n{}", String::from_utf8_lossy(&output.stderr)));
+    serde_json::from_str(&stdout)
+        .unwrap_or_else(|_| panic!("{stdout}\n{}", String::from_utf8_lossy(&output.stderr)))
+}
+
+/// Runs a pipeline locally and as a state machine. Returns the project, which has both runs,
+/// and the output of all containers.
+fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, String) {
+    let project = TestProject::with(pipeline);
+    let local = run_locally(&project, parameters);
+    let execution = execute(&project, parameters);
     let pods = format!("{execution:#}");
     assert_eq!(
         execution["status"] == "SUCCEEDED",
@@ -48,11 +53,7 @@ fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usiz
         "{pods}"
     );
 
-    (
-        project,
-        execution["pods"].as_array().map_or(0, Vec::len) - 1,
-        pods,
-    )
+    (project, pods)
 }
 
 #[test]
@@ -64,8 +65,8 @@ steps:
   b: {needs: [a], type: loop, max_iterations: 2, branch: {steps: {c: {command: 'true'}}}}
   tell: {command: 'true', when: failure()}
 ";
-    let (project, last, pods) = run_on_aws(pipeline, &[]);
-    let remote = run_log_of_pod(&project, last, &pods);
+    let (project, pods) = run_on_aws(pipeline, &[]);
+    let remote = imported_run_log(&project, &pods);
     let local = project.run_log("here").expect("it ran");
 
     // On a busy machine, the time is over before the first attempt.
@@ -83,8 +84,8 @@ steps:
 
 #[track_caller]
 fn assert_same_run_log(pipeline: &str, parameters: &[(&str, &str)]) {
-    let (project, last, pods) = run_on_aws(pipeline, parameters);
-    compare_run_logs(&project, last, &pods);
+    let (project, pods) = run_on_aws(pipeline, parameters);
+    compare_run_logs(&project, &pods);
 }
 
 #[test]
@@ -106,4 +107,20 @@ fn failures_lead_to_handlers_and_closing_steps() {
 #[test]
 fn parameters_and_names_are_preserved() {
     assert_same_run_log(UNUSUAL_NAMES, &[("my-p", "2")]);
+}
+
+#[test]
+fn large_defaults_inputs_and_items_pass_through_the_store() {
+    assert_same_run_log(&large_values(), &[("given", &"g".repeat(20_000))]);
+}
+
+#[test]
+fn a_misspelled_input_fails_the_execution_before_its_first_step() {
+    let execution = execute(&TestProject::with(VALUES_AND_FILES), &[("dya", "friday")]);
+    assert_eq!(execution["status"], "FAILED", "{execution:#}");
+    for pod in execution["pods"].as_array().expect("a list") {
+        assert!(pod["command"].to_string().contains("--start"), "{pod}");
+    }
+    let message = execution["pods"][0]["err"].to_string();
+    assert!(message.contains("no input `dya`"), "{message}");
 }

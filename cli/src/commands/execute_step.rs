@@ -1,33 +1,36 @@
-//! `dagmar execute-step`: executes one step of an exported run, or finalizes the run.
+//! `dagmar execute-step`: starts an exported run, executes one of its steps, or ends it.
 //!
 //! Users do not call this: it is the command of each container in a workflow exported to Argo or
 //! Step Functions. That engine decides what runs when, and the containers share their state through
-//! an object store. The plan holds the graph and the context that were uploaded at export. Frames
+//! an object store. The plan holds the submission that was uploaded at export. Frames
 //! are the items or branches of a composite step, over which the engine fans out.
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
 use dagmar_common::record::watch::{LogFragment, LogStream};
 use dagmar_common::record::{NodeRecord, NodeStatus, display};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::time::WallTime;
-use dagmar_compiler::PipelineSource;
-use dagmar_standalone::exported::{ExportPlan, ExportStore, ExportedRun, Invocation};
-use dagmar_submission::source;
+use dagmar_export::INPUTS_VARIABLE;
+use dagmar_standalone::exported::{
+    ExportStore, ExportedRun, GivenInputs, Invocation, Patience, parse_inputs,
+};
 
 use crate::exit::Exit;
-use crate::failure::{CommandResult, Failure};
+use crate::failure::CommandResult;
 use crate::follow::{self, FollowOptions, Verbosity};
-use crate::render::progress;
+use crate::render::{self, progress};
 use crate::session::Session;
 use crate::terminal;
 
 #[derive(Clone, Debug, Args)]
 pub struct ExecuteStepArguments {
-    /// Dot path of the step. If omitted, run the finalizers and archive the run
+    /// Dot path of the step. If omitted, run the finalizers, then archive and deliver the run
     pub step: Option<String>,
     /// Write the indices of the step's items or branches to this file instead of running it
     #[arg(long, value_name = "FILE", requires = "step")]
@@ -43,6 +46,15 @@ pub struct ExecuteStepArguments {
     /// Exit with 0 even if the step fails, for engines that retry on any other exit code
     #[arg(long, requires = "step")]
     pub repeated: bool,
+    /// Only start the run, for the workflow or execution that this text identifies
+    #[arg(long, value_name = "EXECUTION", conflicts_with = "step")]
+    pub start: Option<String>,
+    /// Directory in the store that has the inputs, under the run's ID
+    #[arg(long, value_name = "DIRECTORY")]
+    pub inputs: Option<String>,
+    /// How long to try to deliver the run
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    pub delivery_timeout: u32,
     /// Run ID
     #[arg(long, value_name = "ID")]
     pub run: String,
@@ -71,14 +83,27 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
         Some(escaped) => Some(parse_step_path(&dagmar_export::unescape_path(escaped))?),
         None => None,
     };
-    let run = open(session, arguments, step.as_deref())?;
+    // The engine replaces the container of a step, but not always the first and the last one.
+    let timeout = match step {
+        Some(_) => Duration::ZERO,
+        None => Duration::from_secs(arguments.delivery_timeout.into()),
+    };
+    let notices = session.notices();
+    let opened =
+        Patience::new(timeout, &notices).retry(|| open(session, arguments, step.as_deref()));
+    let run = match opened {
+        Ok(run) => run,
+        // Another container would get the same inputs.
+        Err(error) if error.code == Code::Usage => {
+            return Ok(give_up(session, arguments, &[error]));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if arguments.start.is_some() {
+        return Ok(Exit::Success);
+    }
     let Some(path) = &step else {
-        let completion = run.finalize()?;
-        write_termination_message(
-            arguments,
-            &progress::end_line(&completion.summary, &session.err),
-        );
-        return follow::report(session, completion, FollowOptions::new(Verbosity::Normal));
+        return end_run(session, arguments, &run, timeout);
     };
 
     if let Some(file) = &arguments.frames {
@@ -119,38 +144,66 @@ fn open(
     session: &Session,
     arguments: &ExecuteStepArguments,
     step: Option<&str>,
-) -> Result<ExportedRun, Failure> {
-    session.state()?.prepare()?;
-    let store = ExportStore::open(&arguments.store, &session.state()?.catalog())?;
-    let mut plan = ExportPlan::fetch(&store, &arguments.plan)?;
-    // The graph is already compiled. This only binds the parameters, which arrive in environment
-    // variables, and the logical time.
-    let source = PipelineSource {
-        file: plan.download_graph(&store)?,
-        environment: source::environment(),
-        scheduled_time: arguments.scheduled_time.map(WallTime::from),
-        ..PipelineSource::default()
-    };
-    let compiled = source.compile().map_err(Failure::Rejected)?;
-    plan.context.partition = compiled.context.partition;
-    plan.context.scheduled_time = compiled.context.scheduled_time;
+) -> Result<ExportedRun, Error> {
+    let project = session.state()?;
+    project.prepare()?;
+    let store = ExportStore::open(&arguments.store, &project.catalog())?;
     let invocation = Invocation {
         run: check_run_id(&arguments.run)?,
         plan_hash: &arguments.plan,
         step,
-        graph: compiled.graph,
-        parameters: compiled.parameters,
+        inputs: read_inputs(arguments, &store)?,
+        execution: arguments.start.as_deref(),
+        scheduled_time: arguments.scheduled_time.map(WallTime::from),
         masked_variables: &arguments.masked,
-        start_time: arguments
-            .start_time
-            .map(|time| WallTime(time.as_microsecond())),
+        start_time: arguments.start_time.map(WallTime::from),
     };
-    Ok(ExportedRun::open(
-        session.state()?,
-        store,
-        plan,
-        invocation,
-    )?)
+    ExportedRun::open(project, store, &invocation, &session.notices())
+}
+
+fn read_inputs(
+    arguments: &ExecuteStepArguments,
+    store: &ExportStore,
+) -> Result<GivenInputs, Error> {
+    if let Some(directory) = &arguments.inputs {
+        let name = format!("{directory}/{}", arguments.run);
+        return parse_inputs(&store.block_on(store.shared.get_bytes(&name))?);
+    }
+    match std::env::var_os(INPUTS_VARIABLE) {
+        Some(document) => parse_inputs(document.as_encoded_bytes()),
+        None => Ok(GivenInputs::new()),
+    }
+}
+
+/// Ends and delivers the run. A failed delivery fails this process, whatever the run's status.
+fn end_run(
+    session: &Session,
+    arguments: &ExecuteStepArguments,
+    run: &ExportedRun,
+    timeout: Duration,
+) -> CommandResult {
+    let end = run.end(timeout, &session.notices())?;
+    let line = progress::end_line(&end.completion.summary, &session.err);
+    write_termination_message(arguments, &line);
+    let reported = follow::report(
+        session,
+        end.completion,
+        FollowOptions::new(Verbosity::Normal),
+    );
+    if end.failures.is_empty() {
+        return reported;
+    }
+    Ok(give_up(session, arguments, &end.failures))
+}
+
+/// Prints errors, and returns the exit code after which Argo does not replace the pod.
+fn give_up(session: &Session, arguments: &ExecuteStepArguments, errors: &[Error]) -> Exit {
+    for error in errors {
+        session.hint(&render::error::lines(error, &session.err).join("\n"));
+    }
+    let messages = Vec::from_iter(errors.iter().map(|error| error.message.as_str()));
+    write_termination_message(arguments, &messages.join("; "));
+    Exit::Failed
 }
 
 /// Prints how a step has ended, and returns the exit code for it.

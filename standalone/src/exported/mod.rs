@@ -1,15 +1,25 @@
 //! Exported runs: another engine, such as Argo, schedules the steps, each in its own process.
 //!
-//! Each process imports the records of all ended steps, as a retry does, so the coordinator's rules
+//! The first process makes the run's submission from the plan of the export.
+//! Each later one imports the records of all ended steps, as a retry does, so the same rules
 //! decide what its step sees and whether it runs. It then stores the record of its own step. The
-//! last process imports all records and writes the archive.
+//! last process imports all records, writes the archive, and delivers it.
 
+mod end;
+mod inputs;
+mod patience;
 mod plan;
 mod process;
 mod records;
 mod run;
+mod start;
 mod store;
+mod submission;
+mod user;
 
+pub use end::ExportedEnd;
+pub use inputs::{GivenInputs, parse_inputs};
+pub use patience::Patience;
 pub use plan::ExportPlan;
 pub use run::{ExportedRun, Invocation};
 pub use store::ExportStore;

@@ -1,57 +1,87 @@
-//! The plan of an exported run: its graph, its files and its configuration, in the shared store.
+//! The plan of an exported pipeline: the submission from which all its runs are made.
 //!
 //! `dagmar compile --to argo` uploads the plan, and writes its hash into the workflow. Each
 //! container of the workflow then fetches the plan by that hash.
 
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::Digest;
+use dagmar_common::record::Submission;
+use dagmar_runs::blobs;
 use dagmar_storage::BlobSource as _;
-use serde_json::{Value as Json, json};
+use dagmar_storage::references::References;
+use serde::{Deserialize, Serialize};
 
 use super::ExportStore;
+use super::inputs::GivenInputs;
+use super::submission::StoredSubmission;
 
-/// Everything that the processes of an exported run share, except its name.
+/// Everything that the runs of an exported pipeline share.
+#[derive(Serialize, Deserialize)]
 pub struct ExportPlan {
-    /// A graph as `dagmar compile` writes it.
-    pub graph: Digest,
-    /// The configuration that the run log shows, with the hash of the project's files.
-    pub context: RunContext,
+    pub(super) template: StoredSubmission,
+    /// The parameters that a run can set, each with the text that the engine passes otherwise.
+    inputs: BTreeMap<String, Option<String>>,
 }
 
 impl ExportPlan {
-    /// Stores the plan and returns the hash by which the exported steps refer to it.
-    pub fn upload(&self, store: &ExportStore) -> Result<Digest, Error> {
-        let graph = self.graph.to_string();
-        let plan = json!({ "graph": graph, "context": self.context.to_bytes().to_vec() });
-        store.put(plan.to_string().as_bytes())
-    }
+    /// Stores the plan of `template`, with all that it references in the store's cache. Returns the
+    /// hash by which the exported steps refer to it.
+    pub fn upload(
+        store: &ExportStore,
+        template: Submission,
+        inputs: BTreeMap<String, Option<String>>,
+    ) -> Result<Digest, Error> {
+        let mut referenced = BTreeSet::new();
+        blobs::follow_submission(
+            &mut References::new(store, &mut |used| {
+                referenced.insert(used.blob());
+            }),
+            &template,
+        )?;
+        let referenced = Vec::from_iter(referenced);
+        store.block_on(store.shared.upload(&store.cache, &referenced))?;
 
-    /// Downloads the graph, and returns its file.
-    pub fn download_graph(&self, store: &ExportStore) -> Result<PathBuf, Error> {
-        store.download(vec![self.graph])?;
-        Ok(store.cache.path(self.graph))
+        let plan = ExportPlan {
+            template: StoredSubmission::new(store, template)?,
+            inputs,
+        };
+        store.put(&super::store::to_json(&plan)?)
     }
 
     pub fn fetch(store: &ExportStore, name: &str) -> Result<ExportPlan, Error> {
         let invalid = || {
-            Error::new(Code::Usage, format!("{name} is not a valid export plan"))
-                .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
+            let message = format!("{name} is not an export plan of this version of Dagmar");
+            Error::new(Code::Usage, message)
+                .with_help("dagmar compile FILE --to ENGINE    writes a workflow with a new plan")
         };
         let digest = Digest::from_hex(name).ok_or_else(invalid)?;
-        let plan: Json =
-            serde_json::from_slice(&store.read_blob(digest)?).map_err(|_| invalid())?;
-        let graph = plan["graph"]
-            .as_str()
-            .and_then(Digest::from_hex)
-            .ok_or_else(invalid)?;
-        let context: Vec<u8> =
-            serde_json::from_value(plan["context"].clone()).map_err(|_| invalid())?;
-        Ok(ExportPlan {
-            graph,
-            context: RunContext::from_bytes(&context)?,
-        })
+        serde_json::from_slice(&store.read_blob(digest)?).map_err(|_| invalid())
+    }
+
+    /// The inputs that the user has set. Fails for a name that is not an input.
+    pub(super) fn chosen_inputs(&self, given: &GivenInputs) -> Result<GivenInputs, Error> {
+        let mut chosen = GivenInputs::new();
+        for (name, text) in given {
+            let Some(default) = self.inputs.get(name) else {
+                return Err(self.unknown_input(name));
+            };
+            if default.as_ref() != Some(text) {
+                chosen.insert(name.clone(), text.clone());
+            }
+        }
+        Ok(chosen)
+    }
+
+    fn unknown_input(&self, name: &str) -> Error {
+        let message = format!("the pipeline has no input `{}`", sanitize(name));
+        let names = Vec::from_iter(self.inputs.keys().map(String::as_str));
+        let help = if names.is_empty() {
+            "start a new run without inputs".to_owned()
+        } else {
+            format!("start a new run with its inputs: {}", names.join(", "))
+        };
+        Error::new(Code::Usage, message).with_help(help)
     }
 }

@@ -12,14 +12,17 @@ use dagmar_common::lease::TrialName;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 
-use super::ExportedRun;
 use super::records::StepRecords;
+use super::{ExportedRun, user};
 use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare};
 use crate::live_directory::LiveRun;
 
 /// Effectively no CPU limit. The leases of other processes' steps never end here, so with a real
 /// limit they could keep this process's own step from being scheduled.
 const JOBS: u32 = 1_000_000;
+
+/// In the live directory. As in all directories named `scratch`, steps may create links in it.
+const SPARE_HOME: &str = "home/scratch";
 
 pub struct ExportedProcess {
     pub live: LiveRun,
@@ -63,6 +66,7 @@ impl ExportedProcess {
             owns: Arc::new(owns),
             foreign_steps: sender,
             secrets: secrets.clone(),
+            variables: user::missing_variables(&live.dir().join(SPARE_HOME))?,
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
         // Subscribe before the import, so that no change is missed.

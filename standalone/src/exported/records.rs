@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{
     ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment,
 };
@@ -19,7 +18,6 @@ use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::encode_step_records;
 use dagmar_storage::log_segments::segment_path;
-use dagmar_storage::references::References;
 
 use super::ExportStore;
 
@@ -181,28 +179,6 @@ impl StepRecords {
     /// Encodes the records as steps for a run to import.
     pub fn to_import(&self) -> Vec<u8> {
         encode_step_records(self.steps.values().map(|step| step.node.clone()))
-    }
-
-    /// Downloads the artifacts of all steps.
-    pub fn download_artifacts(&self, store: &ExportStore) -> Result<(), Error> {
-        store.download_referenced(&|references| self.follow(OutputKind::File, references))
-    }
-
-    /// Downloads only the environments, and the listings of directories.
-    pub fn download_listings(&self, store: &ExportStore) -> Result<(), Error> {
-        store
-            .download_referenced(&|references| self.follow(OutputKind::Environment, references))?;
-        self.follow(OutputKind::File, &mut References::new(store, &mut |_| {}))
-    }
-
-    fn follow(&self, kind: OutputKind, references: &mut References<'_>) -> Result<(), Error> {
-        let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        for (key, value) in outputs {
-            if kind.matches(key) {
-                references.value(key, value)?;
-            }
-        }
-        Ok(())
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records

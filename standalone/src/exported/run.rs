@@ -9,9 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
-use dagmar_api::{Cancellation, CompletedRun, RunAccess, new_request_id};
+use dagmar_api::{Cancellation, CompletedRun, Notices, RunAccess, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph, NodeKind, is_inside};
 use dagmar_common::ids::RunId;
@@ -20,18 +19,13 @@ use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
 use dagmar_common::record::{NodeRecord, NodeStatus, Submission};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
 use dagmar_daemon::clock;
-use dagmar_runs::RunHistory;
-use dagmar_runs::history::segment::HistorySegmentWriter;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::log_segments::segment_path;
 
 use super::process::ExportedProcess;
-use super::records::{
-    StepRecord, StepRecords, claim_name, empty_record, has_started, mark_step_started,
-};
-use super::{ExportPlan, ExportStore};
+use super::records::{StepRecord, StepRecords, empty_record, has_started, mark_step_started};
+use super::{ExportStore, GivenInputs, start};
 use crate::embedded::SecretVariables;
 use crate::{Project, archiving, logs, signals};
 
@@ -41,6 +35,8 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The reason given for steps that no process has started.
 const STOP_REASON: &str = "the workflow was stopped, or a pod could not start";
+/// The reason given for steps that are started after the end of their run.
+const ENDED_REASON: &str = "the run has ended; import it, and continue it with `dagmar retry`";
 /// The time limit for replaying a run that has exceeded its own limit.
 const REPLAY_TIME_LIMIT: Span = Span::from_secs(1);
 
@@ -48,11 +44,13 @@ const REPLAY_TIME_LIMIT: Span = Span::from_secs(1);
 pub struct Invocation<'a> {
     pub run: RunId,
     pub plan_hash: &'a str,
-    /// The dot path of this process's step; None for the process that finalizes the run.
+    /// The dot path of this process's step; None for the first and the last process.
     pub step: Option<&'a str>,
-    /// The plan's graph, encoded.
-    pub graph: Bytes,
-    pub parameters: Vec<(Arc<str>, Value)>,
+    pub inputs: GivenInputs,
+    /// Tells a workflow or an execution from others of the same name. Only its first process has it.
+    pub execution: Option<&'a str>,
+    /// The time for which the engine's schedule has started the run.
+    pub scheduled_time: Option<WallTime>,
     /// Variables whose values are masked in everything that steps write.
     pub masked_variables: &'a [String],
     /// The time from which the pipeline's time limit counts.
@@ -63,7 +61,7 @@ pub struct Invocation<'a> {
 pub struct ExportedRun {
     pub(super) project: Project,
     pub(super) store: ExportStore,
-    submission: Submission,
+    pub(super) submission: Submission,
     graph: Graph,
     pub(super) secrets: SecretVariables,
     /// The run's deadline, unless the other engine enforces it.
@@ -78,27 +76,25 @@ enum Replay<T> {
 }
 
 impl ExportedRun {
-    /// Opens the run, and claims its name for the plan.
+    /// Opens the run. Its first process also starts it.
     pub fn open(
         project: &Project,
         store: ExportStore,
-        plan: ExportPlan,
-        invocation: Invocation<'_>,
+        invocation: &Invocation<'_>,
+        notices: &Notices,
     ) -> Result<Self, Error> {
         let Invocation {
-            run,
             step,
             masked_variables,
             start_time,
             ..
-        } = invocation;
-        let mut graph = graph::decode(&invocation.graph)
-            .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        } = *invocation;
+        let mut submission = start::submission_of(project, &store, invocation, notices)?;
+        let mut graph = submission.decode_graph()?;
         if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
             return Err(no_such_step(path));
         }
 
-        claim_name(&store, &run, invocation.plan_hash)?;
         let deadline = start_time
             .zip(graph.time_limit)
             .map(|(start, limit)| start.plus(limit));
@@ -125,15 +121,7 @@ impl ExportedRun {
             masked: masked_variables.to_vec(),
             hidden,
         };
-        let submission = Submission {
-            request: new_request_id()?,
-            run,
-            is_id_generated: false,
-            tag: String::new(),
-            context: plan.context,
-            graph: graph::encode(&graph).into(),
-            parameters: invocation.parameters,
-        };
+        submission.graph = graph::encode(&graph).into();
         Ok(ExportedRun {
             project: project.clone(),
             store,
@@ -161,6 +149,22 @@ impl ExportedRun {
             return Ok(node);
         }
 
+        // `argo retry` starts the steps of a stopped run again. Its finalizers have cleaned up by
+        // then, and its archive could not take their results.
+        if self.has_ended()? {
+            return Ok(empty_record(path, NodeStatus::Cancelled, ENDED_REASON));
+        }
+
+        // After `argo terminate` or an aborted execution, the engine can restart any step.
+        let task = self.graph.task_at(path);
+        let is_at_most_once = task.is_some_and(|task| task.guarantees.at_most_once);
+        if is_at_most_once && has_started(&self.store, run, path)? {
+            // Fetched again for the output of the stopped attempt, which `take_result` has dropped.
+            let mut records = StepRecords::fetch(&self.store, run)?;
+            records.mark_lost(&self.store, run, path.into())?;
+            return records.take_result(path).ok_or_else(|| no_such_step(path));
+        }
+
         mark_step_started(&self.store, run, path)?;
         let signals = signals::listen();
         let record = self.replay(records, Some(path), |process| {
@@ -176,7 +180,7 @@ impl ExportedRun {
     /// iteration.
     pub fn write_frames(&self, path: &str, file: &Path) -> Result<(), Error> {
         let records = StepRecords::fetch(&self.store, &self.submission.run)?;
-        let frames = if self.is_past_deadline() {
+        let frames = if self.is_past_deadline() || self.has_ended()? {
             Vec::new()
         } else {
             self.replay(records, None, |process| self.wait_for_frames(process, path))?
@@ -198,11 +202,11 @@ impl ExportedRun {
     }
 
     /// Executes the run's finalizers in this process, and writes its archive.
-    pub fn finalize(&self) -> Result<CompletedRun, Error> {
+    pub(super) fn run_finalizers(&self) -> Result<CompletedRun, Error> {
         let run = &self.submission.run;
         let mut records = StepRecords::fetch(&self.store, run)?;
         let mut is_stopped = false;
-        let completion = loop {
+        loop {
             let graph = self.graph.clone();
             let is_finalizer = move |trial: &TrialName| graph.is_in_finalizer(&trial.path);
             // Unlike a cancellation, a timeout fails the run and triggers its failure handlers.
@@ -224,7 +228,7 @@ impl ExportedRun {
             let Replay::MissingRecord(step) = wait_for_end(&process, is_stopped)? else {
                 let completion = self.archive(&process, &records)?;
                 process.shut_down()?;
-                break completion;
+                return Ok(completion);
             };
 
             process.shut_down()?;
@@ -235,18 +239,7 @@ impl ExportedRun {
             } else {
                 is_stopped = true;
             }
-        };
-        // This container's disk is about to go, so publish the archive in the shared store.
-        let archive = self
-            .project
-            .history()
-            .open(run, completion.summary.generation)?;
-        let mut writer = HistorySegmentWriter::new_in(self.project.state_dir())?;
-        writer.add_archive(false, |put| archive.copy_files(put))?;
-        self.store
-            .segments()
-            .upload(&writer.finish()?, Default::default())?;
-        Ok(completion)
+        }
     }
 
     /// Replays the records in an engine that executes only `own_step`, until `wait` has a result.
@@ -437,20 +430,7 @@ impl ExportedRun {
         run_log.record.submitted_at = records.started_at().unwrap_or(run_log.record.submitted_at);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
-
-        // Sinks need these blobs. If a download fails, the sink reports it, and the run is
-        // unaffected.
-        let _ = records.download_listings(&self.store);
-        if run_log.record.context.catalog_address().is_some() {
-            let _ = records.download_artifacts(&self.store);
-        }
-        let mut completed = archiving::archive(&self.project, &process.live, run_log, None)?;
-        if let Err(error) = crate::run_sinks::notify(&self.project, &self.submission.run) {
-            completed
-                .warnings
-                .push(archiving::undelivered_warning(error));
-        }
-        Ok(completed)
+        archiving::archive(&self.project, &process.live, run_log, None)
     }
 }
 

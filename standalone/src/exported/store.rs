@@ -18,6 +18,8 @@ use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointStore, CheckpointVers
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 
 #[derive(Clone)]
@@ -53,6 +55,21 @@ impl ExportStore {
     /// Creates an empty object, whose name is its only content.
     pub fn put_marker(&self, name: &str) -> Result<(), Error> {
         self.block_on(self.shared.put_marker(name))
+    }
+
+    /// Writes an object under a name.
+    pub(super) fn put_json(&self, name: &str, value: &impl Serialize) -> Result<(), Error> {
+        self.block_on(self.shared.put_bytes(name, to_json(value)?))
+    }
+
+    pub(super) fn get_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
+        let Some(bytes) = self.block_on(self.shared.get_bytes_if_exists(name))? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+            let message = format!("{name} in {} is damaged", self.shared.url());
+            Error::new(Code::Damaged, message).with_detail(error.to_string())
+        })
     }
 
     /// The names of the objects below a prefix.
@@ -92,6 +109,10 @@ impl ExportStore {
     ) -> Result<(), Error> {
         blobs::download(&self.cache, &|blobs| self.download(blobs.to_vec()), follow)
     }
+}
+
+pub(super) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value).map_err(|error| Error::new(Code::Internal, error.to_string()))
 }
 
 impl BlobSource for ExportStore {

@@ -73,8 +73,8 @@ class Exported(Place):
         directory = Path(tempfile.mkdtemp(prefix="container-", dir=run.root.parent))
         self.user.own(directory)
         # The home of a user that the image does not know.
-        environment = self.variables | variables | {"HOME": "/"}
-        result = self.user.attempt(["dagmar", *arguments], directory, environment)
+        argv = ["env", "HOME=/", "dagmar", *arguments]
+        result = self.user.attempt(argv, directory, self.variables | variables)
         print("$ dagmar", *arguments)
         print(result.stdout + result.stderr)
         self._last = Container(arguments, variables, directory, result.returncode == 0)
@@ -242,6 +242,7 @@ class StepFunctions(Exported):
             "Array": lambda *elements: list(elements),
             "ArrayLength": len,
             "Format": str.format,
+            "JsonToString": json.dumps,
             "StringToJson": json.loads,
             "UUID": lambda: str(uuid.uuid4()),
         }

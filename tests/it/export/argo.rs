@@ -1,5 +1,7 @@
 //! Workflows for Argo: each step in a process of its own, with the same results as a local run.
 
+mod delivery;
+mod inputs;
 mod limits;
 mod steps;
 
@@ -25,7 +27,8 @@ fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
         local.err
     );
 
-    compare_run_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
+    project.dagmar(&["import", "-c", "argo.yaml"]);
+    compare_run_logs(&project, &format!("{pods:#?}"));
     phase
 }
 
@@ -104,7 +107,7 @@ steps:
         .iter()
         .map(|(name, _)| name.as_str())
         .collect();
-    assert_eq!(names[..3], ["a", "a", "b"]);
+    assert_eq!(names[1..4], ["a", "a", "b"]);
 }
 
 #[test]
@@ -126,7 +129,7 @@ steps:
     assert_eq!(end.code, Some(3), "{end:?}");
     let mut show = project.command(&["show", "r"]);
     let show = show
-        .current_dir(project.path("pod-1"))
+        .current_dir(project.path("pod-2"))
         .output()
         .expect("the program starts");
     let shown = String::from_utf8_lossy(&show.stdout).into_owned();
@@ -368,5 +371,5 @@ steps:
     let [trace, other] = ["r/a", "r/b"].map(|step| project.dagmar(&["logs", step]).out);
     assert!(trace.starts_with("00-"), "{trace}");
     assert_eq!(other, format!("*** unset {trace}"));
-    assert_eq!(project.read("pod-1/message.txt"), "b failed: exit 3");
+    assert_eq!(project.read("pod-2/message.txt"), "b failed: exit 3");
 }

@@ -27,7 +27,8 @@ pub struct FakeArgoController<'a> {
     project: &'a TestProject,
     workflow: Json,
     run: String,
-    parameters: Values,
+    pub uid: String,
+    pub parameters: Values,
     /// The last argument and the result of each pod, in order.
     pub pods: Vec<(String, CommandOutput)>,
     /// Pods that are killed before they start, identified by their last argument.
@@ -56,6 +57,11 @@ impl<'a> FakeArgoController<'a> {
             parameters.insert(text(&parameter["name"]), value);
         }
 
+        // Argo also accepts names that the workflow does not declare.
+        for (name, value) in inputs {
+            parameters.insert((*name).to_owned(), (*value).to_owned());
+        }
+
         let run = run.to_owned();
         let pods = Vec::new();
         let failing_pods = Vec::new();
@@ -63,6 +69,7 @@ impl<'a> FakeArgoController<'a> {
             project,
             workflow,
             run,
+            uid: "uid".to_owned(),
             parameters,
             pods,
             failing_pods,
@@ -71,7 +78,8 @@ impl<'a> FakeArgoController<'a> {
         }
     }
 
-    /// Runs the workflow and its exit handler, and returns the workflow's phase.
+    /// Runs the workflow and its exit handler, and returns the workflow's phase. A second call is
+    /// like `argo retry --restart-successful`.
     pub fn run(&mut self) -> Phase {
         let spec = self.workflow["spec"].clone();
         let (phase, _) = self.run_template(&text(&spec["entrypoint"]), &Values::new());
@@ -104,7 +112,7 @@ impl<'a> FakeArgoController<'a> {
             for _ in 0..tries {
                 let ended = self.run_pod(&template, inputs);
                 let code = self.pods.last().and_then(|(_, output)| output.code);
-                if matches!(code, Some(0 | 1)) || ended.0 == Phase::Errored {
+                if matches!(code, Some(0 | 1 | 3)) || ended.0 == Phase::Errored {
                     return ended;
                 }
             }
@@ -289,15 +297,17 @@ impl<'a> FakeArgoController<'a> {
             "workflow.creationTimestamp".to_owned(),
             "2020-01-01T00:00:00Z".to_owned(),
         );
-        let named = |kind: &str, values: &Values| {
-            let qualify = |(name, value): (&String, &String)| {
-                (format!("{kind}.parameters.{name}"), value.clone())
-            };
-            values.iter().map(qualify).collect::<Values>()
-        };
-
-        scope.extend(named("workflow", &self.parameters));
-        scope.extend(named("inputs", inputs));
+        scope.insert("workflow.uid".to_owned(), self.uid.clone());
+        if !self.parameters.is_empty() {
+            let parameters = self.parameters.iter();
+            let all: Json = parameters
+                .map(|(name, value)| json!({ "name": name, "value": value }))
+                .collect();
+            scope.insert("workflow.parameters.json".to_owned(), all.to_string());
+        }
+        for (name, value) in inputs {
+            scope.insert(format!("inputs.parameters.{name}"), value.clone());
+        }
         scope
     }
 }

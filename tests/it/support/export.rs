@@ -69,9 +69,9 @@ pub fn normalize_run_log(mut record: Json) -> Json {
     record
 }
 
-/// Compares the run log of the last pod with that of the local run.
-pub fn compare_run_logs(project: &TestProject, last: usize, pods: &str) {
-    let exported = run_log_of_pod(project, last, pods);
+/// Compares the log of the imported run with that of the local run.
+pub fn compare_run_logs(project: &TestProject, pods: &str) {
+    let exported = imported_run_log(project, pods);
     let local = project.run_log("here").expect("the local run has a log");
     let exported = format!("{:#}", normalize_run_log(exported));
     let local = format!("{:#}", normalize_run_log(local));
@@ -82,13 +82,8 @@ pub fn compare_run_logs(project: &TestProject, last: usize, pods: &str) {
     );
 }
 
-pub fn run_log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
-    let mut show = project.command(&["show", "there", "-o", "json"]);
-    let shown = show
-        .current_dir(project.path(&format!("pod-{last}")))
-        .output();
-    let shown = shown.expect("the program starts").stdout;
-    serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
+pub fn imported_run_log(project: &TestProject, pods: &str) -> Json {
+    project.run_log("there").unwrap_or_else(|| panic!("{pods}"))
 }
 
 pub fn run_locally(project: &TestProject, parameters: &[(&str, &str)]) -> CommandOutput {
@@ -194,3 +189,23 @@ steps:
   cost $$: {command: 'true'}
   it's: {type: parallel, branches: {"{{a}}'": {steps: {'load {} \': {command: 'true'}}}}}
 "#;
+
+/// A map whose default is larger than a variable can be, with large items and large results.
+pub fn large_values() -> String {
+    let pipeline = "
+parameters: {texts: [aLONG, bLONG], given: g}
+steps:
+  each:
+    type: map
+    iterate_on: texts
+    iterate_as: text
+    branch: {steps: {join: {command: 'joined=$text$given', returns: [joined]}}}
+  again:
+    type: map
+    needs: [each]
+    iterate_on: joined
+    iterate_as: item
+    branch: {steps: {count: {command: 'length=${#item}; test $length -gt 70000', returns: [length]}}}
+";
+    pipeline.replace("LONG", &"x".repeat(70_000))
+}

@@ -44,6 +44,8 @@ Ecs = state_task_service_ecs.StateTaskServiceEcs
 
 def run_task(self, env, normalised_parameters, **_named):
     """Runs the command of a container here. As on AWS, the state fails with it."""
+    if len(json.dumps(normalised_parameters["Overrides"], default=str)) > 8192:
+        raise ValueError("ECS limits the overrides of a task to 8192 characters")
     (container,) = normalised_parameters["Overrides"]["ContainerOverrides"]
     # For AWS the start of an execution is a text, and for moto an object.
     container["Command"] = [str(word) for word in container["Command"]]
@@ -111,4 +113,5 @@ while True:
     if now["status"] != "RUNNING":
         break
     time.sleep(0.05)
+subprocess.run([program, "import", "-c", "aws.yaml"], env=environment, stdout=sys.stderr)
 print(json.dumps({"status": now["status"], "error": now.get("cause"), "pods": pods}))

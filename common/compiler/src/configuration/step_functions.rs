@@ -1,6 +1,7 @@
 //! Settings of the executor `type: step-functions`.
 
 use dagmar_common::context::ExecutorConfig;
+use dagmar_common::time::Span;
 use serde_json::{Map as JsonMap, Value as Json};
 
 use super::services::Service;
@@ -19,6 +20,8 @@ pub struct StepFunctionsSettings {
     pub container: String,
     pub launch_type: String,
     pub output_file: String,
+    /// How long the last container tries to deliver the run.
+    pub delivery_timeout: Option<Span>,
     pub store: Option<String>,
     /// The network configuration, with AWS's field names.
     pub network: JsonMap<String, Json>,
@@ -49,6 +52,7 @@ pub(super) fn read(
     let launch_type = text_or("launch_type", "FARGATE")?;
     let output_file = text_or("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
+    let delivery_timeout = get("delivery_timeout").and_then(|field| field.duration(report));
     let mut network = JsonMap::new();
     if let Some(subnets) = get("subnets").and_then(|field| field.texts(report)) {
         network.insert("Subnets".to_owned(), subnets.into());
@@ -69,6 +73,7 @@ pub(super) fn read(
         container,
         launch_type,
         output_file,
+        delivery_timeout,
         store,
         network,
     })

@@ -2,10 +2,10 @@
 
 use dagmar_common::graph::Task;
 use dagmar_common::ids::TaskNo;
-use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{Writer, annotate, finalizer_tasks, resources};
+use super::{Writer, annotate, finalizer_tasks, input_parameters, resources};
+use crate::{INPUTS_VARIABLE, delivery_option};
 
 /// The volume for the `dagmar` binary and the files of a step.
 const VOLUME: &str = "dagmar";
@@ -14,8 +14,9 @@ const MOUNT_PATH: &str = "/dagmar";
 const FRAMES_FILE: &str = "frames.json";
 /// The file whose text Argo shows next to a failed pod.
 const MESSAGE_FILE: &str = "message.txt";
-/// The prefix of the annotations that carry parameter values.
-const INPUT_ANNOTATION_PREFIX: &str = "dagmar-parameter-";
+/// The annotation that carries the workflow's parameters. Kubernetes would expand `$$` and `$(NAME)`
+/// in them if they were set directly as a variable.
+const INPUTS_ANNOTATION: &str = "dagmar-inputs";
 
 /// Variables that accompany the credentials of a store but are not secret.
 const PUBLIC_VARIABLES: [&str; 8] = [
@@ -29,11 +30,21 @@ const PUBLIC_VARIABLES: [&str; 8] = [
     "GOOGLE_BASE_URL",
 ];
 
+/// What a pod does.
+#[derive(Clone, Copy)]
+pub enum PodJob<'a> {
+    Start,
+    /// Executes the step that is given as the input of its template.
+    Step(&'a Task),
+    /// Executes the finalizers, and delivers the run.
+    End,
+}
+
 impl Writer<'_> {
     /// The template for steps with this task.
     pub fn task(&mut self, number: TaskNo, description: Option<&str>) -> String {
         let task = self.graph.task(number).clone();
-        let mut template = self.pod("", Some(&task));
+        let mut template = self.pod("", PodJob::Step(&task));
         annotate(&mut template, description);
 
         // Reuse an equal template. Most tasks differ only in what `dagmar execute-step` looks up.
@@ -52,7 +63,7 @@ impl Writer<'_> {
 
     /// The template that determines which frames of a composite run.
     pub fn open_template(&self) -> Json {
-        let mut template = self.pod("open", Some(&Task::default()));
+        let mut template = self.pod("open", PodJob::Step(&Task::default()));
         if let Some(args) = template["container"]["args"].as_array_mut() {
             args.splice(0..0, ["--frames".into(), FRAMES_FILE.into()]);
         }
@@ -62,17 +73,16 @@ impl Writer<'_> {
         template
     }
 
-    /// A template that executes the step given as its input or, without a task, finalizes the run.
-    pub fn pod(&self, name: &str, task: Option<&Task>) -> Json {
-        let args = self.step_arguments(task.is_some());
+    pub fn pod(&self, name: &str, job: PodJob<'_>) -> Json {
+        let args = self.step_arguments(job);
         let mut template = json!({ "name": name });
-        if task.is_some() {
+        if let PodJob::Step(_) = job {
             template["inputs"] = json!({ "parameters": [{ "name": "step" }] });
         }
 
         // A failed step exits with 1, and finalizing a cancelled run with 3. Any other exit code is
         // a pod failure, and does not use up an attempt.
-        if task.is_none_or(|task| !task.guarantees.at_most_once) {
+        if !matches!(job, PodJob::Step(task) if task.guarantees.at_most_once) {
             template["retryStrategy"] = json!({
                 "limit": "4",
                 "retryPolicy": "Always",
@@ -82,9 +92,10 @@ impl Writer<'_> {
         }
 
         // The pod that finalizes the run executes all finalizers.
-        let tasks: Vec<&Task> = match task {
-            Some(task) => vec![task],
-            None => finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
+        let tasks: Vec<&Task> = match job {
+            PodJob::Start => Vec::new(),
+            PodJob::Step(task) => vec![task],
+            PodJob::End => finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
         };
         let task = tasks.first().copied();
         if let Some(synchronization) = task.and_then(synchronization) {
@@ -106,7 +117,10 @@ impl Writer<'_> {
         }
 
         template["container"] = container;
-        template["metadata"] = json!({ "annotations": self.annotations() });
+        if self.has_inputs() {
+            let inputs = "{{workflow.parameters.json}}";
+            template["metadata"] = json!({ "annotations": { INPUTS_ANNOTATION: inputs } });
+        }
         template
     }
 
@@ -160,7 +174,7 @@ impl Writer<'_> {
     }
 
     /// The arguments of `dagmar execute-step`.
-    fn step_arguments(&self, has_step: bool) -> Json {
+    fn step_arguments(&self, job: PodJob<'_>) -> Json {
         let store = self.request.store;
         let plan = self.request.plan.to_string();
         let mut args = vec![
@@ -183,12 +197,18 @@ impl Writer<'_> {
             args.extend(["--scheduled-time", "{{workflow.scheduledTime}}"]);
         }
 
-        if has_step {
-            args.extend(["--", "{{inputs.parameters.step}}"]);
-        } else if self.graph.time_limit.is_some() {
-            // Argo stops the steps at the time limit. The exit handler must distinguish that from
-            // `argo stop`.
-            args.extend(["--start-time", "{{workflow.creationTimestamp}}"]);
+        let delivery_option = self.argo.delivery_timeout.map(delivery_option);
+        match job {
+            PodJob::Start => args.extend(["--start", "{{workflow.uid}}"]),
+            PodJob::Step(_) => args.extend(["--", "{{inputs.parameters.step}}"]),
+            PodJob::End => {
+                args.extend(delivery_option.as_deref());
+                if self.graph.time_limit.is_some() {
+                    // Argo stops the steps at the time limit. The exit handler must distinguish
+                    // that from `argo stop`.
+                    args.extend(["--start-time", "{{workflow.creationTimestamp}}"]);
+                }
+            }
         }
         args.into()
     }
@@ -202,25 +222,20 @@ impl Writer<'_> {
         std::iter::once(binary_volume).chain(claims).collect()
     }
 
-    /// The parameter values. Kubernetes would expand `$$` and `$(NAME)` in them if they were set
-    /// directly as variables.
-    fn annotations(&self) -> Json {
-        let values = self
-            .inputs()
-            .map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
-        values
-            .enumerate()
-            .map(|(index, value)| (format!("{INPUT_ANNOTATION_PREFIX}{index}"), value))
-            .collect()
+    /// Argo defines the list of a workflow's parameters only if it is not empty.
+    fn has_inputs(&self) -> bool {
+        input_parameters(self.argo, self.graph).next().is_some()
     }
 
     /// The workflow's parameters and secrets. Every pod gets all secrets in order to mask them;
     /// `dagmar execute-step` passes a declared secret only to the steps that declare it.
     fn environment(&self, tasks: &[&Task]) -> Vec<Json> {
-        let parameters = self.inputs().enumerate().map(|(index, input)| {
-            let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT_ANNOTATION_PREFIX}{index}']") });
-            json!({ "name": variable(&input.name), "valueFrom": { "fieldRef": field } })
-        });
+        let mut variables = Vec::new();
+        if self.has_inputs() {
+            let path = format!("metadata.annotations['{INPUTS_ANNOTATION}']");
+            let source = json!({ "fieldRef": { "fieldPath": path } });
+            variables.push(json!({ "name": INPUTS_VARIABLE, "valueFrom": source }));
+        }
 
         let secrets = self.argo.secrets.iter().map(|secret| {
             // A missing secret blocks only the pods whose steps need it.
@@ -230,7 +245,8 @@ impl Writer<'_> {
             let reference = json!({ "name": secret.name, "key": secret.key, "optional": optional });
             json!({ "name": secret.variable, "valueFrom": { "secretKeyRef": reference } })
         });
-        parameters.chain(secrets).collect()
+        variables.extend(secrets);
+        variables
     }
 }
 

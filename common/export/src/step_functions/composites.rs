@@ -4,7 +4,7 @@ use dagmar_common::graph::{Composite, CompositeMode};
 use dagmar_common::ids::CompositeNo;
 use serde_json::{Value as Json, json};
 
-use super::states::{ContainerJob, path_expression, quote};
+use super::states::{ContainerJob, path_expression, quote, retry_rules};
 use super::{PathContext, Writer, chain, nest};
 use crate::frame_suffix;
 
@@ -37,7 +37,6 @@ impl Writer<'_> {
             }
             CompositeMode::Map { max_parallel, .. } => {
                 let selected = json!({
-                    "parameters.$": "$.parameters",
                     "path.$": "States.Format('{}[{}]', $.path, $$.Map.Item.Value)",
                 });
                 let mut bodies = bodies.into_iter();
@@ -136,7 +135,7 @@ impl Writer<'_> {
             None => ("path.$", path.to_owned()),
         };
 
-        let inputs = json!({ "parameters.$": "$.parameters", field: path });
+        let inputs = json!({ field: path });
         (
             self.unique_name(&format!("{step}: path")),
             json!({ "Type": "Pass", "Parameters": inputs }),
@@ -146,35 +145,18 @@ impl Writer<'_> {
     /// The states that determine which frames run: a container writes them to the shared store, to
     /// a new object each time.
     fn open(&mut self, step: &str) -> [(String, Json); 3] {
-        let inputs = json!({
-            "parameters.$": "$.parameters", "path.$": "$.path", "answer.$": "States.UUID()",
-        });
+        let inputs = json!({ "path.$": "$.path", "answer.$": "States.UUID()" });
         let prepare = json!({ "Type": "Pass", "Parameters": inputs });
         let mut query = self.container(ContainerJob::FindFrames { path: "$.path" });
         if let Some(query) = query.as_object_mut() {
             query.remove("End");
         }
 
-        let location = self
-            .request
-            .store
-            .strip_prefix("s3://")
-            .unwrap_or(self.request.store)
-            .split('?')
-            .next()
-            .unwrap_or_default();
-        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        let prefix = if prefix.is_empty() {
-            String::new()
-        } else {
-            format!("{prefix}/")
-        };
-
-        let key = format!("States.Format('{prefix}frames/{{}}', $.answer)");
         let read = json!({
             "Type": "Task",
             "Resource": "arn:aws:states:::aws-sdk:s3:getObject",
-            "Parameters": { "Bucket": bucket, "Key.$": key },
+            "Parameters": self.s3_object("frames", "$.answer"),
+            "Retry": retry_rules(),
             "ResultSelector": {
                 "frames.$": "States.StringToJson($.Body)",
                 "count.$": "States.ArrayLength(States.StringToJson($.Body))",

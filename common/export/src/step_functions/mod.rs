@@ -109,7 +109,7 @@ impl Writer<'_> {
         let Some(mut object) = self.s3_object(&self.inputs_directory(), "$$.Execution.Name") else {
             return json!({ "Type": "Pass", "Result": { "path": "" }, "Next": next });
         };
-        object["Body.$"] = "$".into();
+        object["Body.$"] = "States.JsonToString($)".into();
         json!({
             "Type": "Task",
             "Resource": "arn:aws:states:::aws-sdk:s3:putObject",

@@ -202,3 +202,19 @@ fn plugins_run_in_the_containers_of_an_exported_run() {
     }
     plugins::check_sinks(&project);
 }
+
+#[test]
+fn a_step_that_is_not_idempotent_is_not_repeated_when_the_engine_restarts_it() {
+    let project = argo_project(
+        "
+steps:
+  a:
+    idempotent: false
+    command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60
+",
+    );
+    export(&project);
+    assert_eq!(execute(&project, &["a"]).code, Some(130));
+    let second = execute(&project, &["a"]);
+    assert_eq!((second.code, second.out.as_str()), (Some(1), ""));
+}

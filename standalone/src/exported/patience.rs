@@ -1,0 +1,49 @@
+//! Waiting out an outage. An exported run has no daemon that could try again later.
+
+use std::time::{Duration, Instant};
+
+use dagmar_api::Notices;
+use dagmar_common::error::{Code, Error};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// The time that is left for trying something again.
+pub struct Patience<'a> {
+    deadline: Instant,
+    pause: Duration,
+    notices: &'a Notices,
+}
+
+impl<'a> Patience<'a> {
+    pub fn new(timeout: Duration, notices: &'a Notices) -> Self {
+        Patience {
+            deadline: Instant::now() + timeout,
+            pause: FIRST_PAUSE,
+            notices,
+        }
+    }
+
+    /// Pauses before the next try. Returns false if the time is over.
+    pub fn wait_after(&mut self, error: &Error) -> bool {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return false;
+        }
+        self.notices
+            .warn(format!("{}; trying again", error.message));
+        std::thread::sleep(self.pause.min(left));
+        self.pause = PAUSE_MAX.min(self.pause * 2);
+        true
+    }
+
+    /// Repeats `work` while the shared store is unreachable.
+    pub fn retry<T>(&mut self, work: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        loop {
+            match work() {
+                Err(error) if error.code == Code::Unreachable && self.wait_after(&error) => {}
+                result => return result,
+            }
+        }
+    }
+}
