@@ -76,6 +76,8 @@ pub enum EnvelopeKind {
     IndexedRun = 32,
     /// Records of the audit log.
     AuditSegment = 33,
+    /// The deliveries that the runs of a project still owe.
+    DeliveryLedger = 34,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

@@ -78,6 +78,8 @@ pub const WARM_MODULES_MAX: usize = 64;
 pub const WARM_MODULE_BYTES_MAX: usize = 256;
 /// One script; the rest of the argument is reserved for the worker's preamble.
 pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
+/// The extra mounts of one container.
+pub const MOUNTS_MAX: usize = 32;
 /// All words of a command together; more is rejected by the compiler.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 /// All variables in the `env` of a step; more is rejected by the compiler.
@@ -141,6 +143,10 @@ pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
 pub const ENTRY_BYTES_MAX: usize = 128 << 10;
 /// Audit records that wait for the store; further refusals are only counted.
 pub const AUDIT_BACKLOG_MAX: u32 = 50_000;
+/// Deliveries that a namespace or a project lists; of further ones, it keeps only the period.
+pub const LISTED_DELIVERIES_MAX: u32 = 10_000;
+/// A delivery that is older is given up when an attempt fails.
+pub const DELIVERY_PATIENCE: Span = Span::from_secs(7 * 24 * 3_600);
 /// The work that applying one entry may do, in *units of change*. The rest waits for the next entry.
 pub const ENTRY_UNITS_MAX: u32 = 4_096;
 /// Edges that count as one unit of change.

@@ -52,6 +52,8 @@ struct FinishedRun {
     run: RunId,
     generation: u32,
     status: RunStatus,
+    /// None if the run was removed.
+    ended_at: Option<WallTime>,
 }
 
 /// A deployed pipeline, with the template of its current version.
@@ -86,7 +88,7 @@ pub fn from_backup(
     }
     let state = replay::restore_file(file)
         .map_err(|failure| backup_error(&failure).at(file.display().to_string()))?;
-    let finished = finished.among_runs_of(&state)?;
+    let finished = finished.unknown_to(&state)?;
     create_log(state, None, log_dir, finished)
 }
 
@@ -113,7 +115,7 @@ pub fn from_survivor(
     }
 
     // Read the store before moving the log, so that an unreachable store changes nothing.
-    let finished = finished.among_runs_of(&state)?;
+    let finished = finished.unknown_to(&state)?;
 
     // The old log stays in place until the new one is durable.
     let staged = staging_dir(log_dir);
@@ -178,6 +180,10 @@ fn create_log(
     state.skip_history_until(clock::wall());
     for run in finished {
         state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
+        match run.ended_at {
+            Some(ended_at) => state.doubt_deliveries(&run.namespace, ended_at),
+            None => state.dismiss_deliveries(&run.namespace, &run.run),
+        }
     }
 
     // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot tell
@@ -305,7 +311,7 @@ fn draining_workers(state: &State) -> Vec<WorkerHello> {
 }
 
 impl FinishedRuns {
-    fn among_runs_of(&self, state: &State) -> Result<Vec<FinishedRun>, Error> {
+    fn unknown_to(&self, state: &State) -> Result<Vec<FinishedRun>, Error> {
         let mut finished = Vec::new();
         for namespace in state.namespaces().names() {
             finished.extend(self.in_namespace(state.within(namespace))?);
@@ -337,20 +343,28 @@ impl FinishedRuns {
                 entries => entries?,
             };
             for entry in entries {
-                if state.find_run(&entry.run).is_none() {
-                    continue;
-                }
-                let status = match entry.kind {
-                    EntryKind::Archive { run, .. } => run.summary.status,
-                    // The status of a removed run is no longer known.
-                    EntryKind::Removal(_) => RunStatus::Cancelled,
+                // A merged segment also has runs that were archived before the backup.
+                let known = state.find_summary(&entry.run);
+                let known_since = known.map(|known| known.submitted);
+                let summary = match entry.kind {
+                    EntryKind::Archive { run, .. }
+                        if Some(run.summary.submitted_at) <= known_since =>
+                    {
+                        continue;
+                    }
+                    EntryKind::Archive { run, .. } => Some(run.summary),
+                    EntryKind::Removal(_) => None,
                     EntryKind::Output(_) | EntryKind::OutputComplete => continue,
                 };
                 finished.push(FinishedRun {
                     namespace: state.name().clone(),
                     run: entry.run,
                     generation: entry.generation,
-                    status,
+                    // The status of a removed run is no longer known.
+                    status: summary
+                        .as_ref()
+                        .map_or(RunStatus::Cancelled, |run| run.status),
+                    ended_at: summary.and_then(|run| run.ended_at),
                 });
             }
         }

@@ -9,16 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dagmar_api::{CompletedRun, RunLog};
+use dagmar_common::delivery::{DeliveryChange, OwedRun};
 use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
+use dagmar_runs::deliveries::LedgerStore;
 use dagmar_storage::files;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
+use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
-use crate::{Project, logs, recorded_code, run_sinks};
+use crate::{Project, logs, recorded_code};
 
-/// Archives an ended run durably. The caller removes the live directory once the engine is closed.
+/// Archives an ended run durably. The caller delivers it, and then removes the live directory.
 /// `lost_output` is the reason why the worker could not write some output of steps, if any.
 pub fn archive(
     project: &Project,
@@ -40,6 +43,11 @@ pub fn archive(
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost_logs.clone());
     run_log.entries = crate::checkpoints::note_restores(run_log.entries, has_restored.clone());
 
+    // Before the archive, so that no crash leaves an archived run whose deliveries are forgotten.
+    if let Some(owed) = OwedRun::of(&run_log.record) {
+        project.change_ledger(DeliveryChange::Owe(owed))?;
+    }
+
     let history = project.history();
     let logs_dir = live.logs();
     let extras = ArchiveExtras {
@@ -50,12 +58,9 @@ pub fn archive(
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 
-    let mut warnings = Vec::new();
-    if let Err(error) = run_sinks::deliver(project, live.run()) {
-        warnings.push(undelivered_warning(error));
-    }
     history.add_to_index(&manifest)?;
 
+    let mut warnings = Vec::new();
     let lost_output = lost_output.or_else(|| lost_logs_reason(lost_logs.load(Ordering::Relaxed)));
     if let Some(reason) = lost_output {
         warnings.push(format!("some step logs were lost: {reason}"));
@@ -125,9 +130,8 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         copy_own_stamp(project, &live)?;
         // A live directory that was copied from elsewhere could name any destination.
         if Stamp::Local.is_on(live.dir()) {
-            // The owner may have delivered it already. An unreachable sink must not block other
-            // runs.
-            let _ = run_sinks::deliver(project, &run);
+            // Failures stay in the ledger, and must not block other runs.
+            LocalSinks::new(project).after_archiving(&run);
         }
         history.add_to_index(&archive.manifest)?;
         live.remove()?;

@@ -19,6 +19,7 @@ use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::deliveries::LedgerStore;
 use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::{
     ArchivedRuns, RecoveryAction, Retention, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
@@ -31,6 +32,7 @@ use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live_directory::{self, LiveRun, Owner, RunPresence};
+use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
 use crate::{Project, archiving, detached, logs, nested_runs, recorded_code, sent_marker};
 
@@ -270,6 +272,19 @@ impl RunBackend for StandaloneBackend {
                 .ok_or_else(|| not_found(run))
                 .map(Some),
         }
+    }
+
+    fn ledger_store(&self) -> &dyn LedgerStore {
+        &self.project
+    }
+
+    fn attempt_deliveries(&self, run: Option<&RunId>) -> Result<(), Error> {
+        let sinks = LocalSinks::new(&self.project);
+        sinks.attempt_requested(run)?;
+        for remark in sinks.take_remarks() {
+            self.notices.warn(&remark);
+        }
+        Ok(())
     }
 
     fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error> {

@@ -1,119 +1,282 @@
-//! Delivery of an ended local run to its sinks, with one attempt for each.
+//! Delivery of ended local runs to their sinks.
 //!
 //! A sink is an outside system that the run's configuration names, such as an SQL run log store or
-//! MLflow. There is no daemon that could try again, so a run that missed its run log store is noted
-//! in `undelivered/`, and sent along with a later run.
+//! MLflow. What is owed to it is in the project's ledger. No daemon serves that, so attempts are
+//! made when the run ends, when a later run reaches the same destination, and by `dagmar deliver`.
 
-use std::fs;
-use std::sync::OnceLock;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use std::{mem, panic, thread};
 
+use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
 use dagmar_common::error::Error;
-use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_integrations::destinations::{Destinations, SinkKind};
-use dagmar_integrations::sinks::{BlobLocator, EndedRun};
+use dagmar_common::ids::RunId;
+use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
+use dagmar_integrations::sinks::BlobLocator;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::deliveries::{self, LedgerStore};
 use dagmar_storage::BlobStore;
 
+use crate::archiving::undelivered_warning;
 use crate::interrupted::StoredLogs;
-use crate::{Project, magnus_copies};
+use crate::{Project, private_files};
 
-/// The subdirectory of the state directory that lists runs not yet delivered to their run log
-/// store.
-const UNDELIVERED: &str = "undelivered";
+/// After this time, a run that has ended starts no further deliveries of earlier runs.
+const CATCH_UP_TIME: Duration = Duration::from_secs(30);
+/// The most destinations that are served at once.
+const THREADS_MAX: usize = 16;
 
-/// Delivers an archived run to all its sinks, even if some fail, and returns the first error.
-pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
-    with_run(project, run, |archive, run| {
-        // A reproduction is a check, which must not look like a new result.
-        if run.record.context.reproduction.is_some() {
-            return Ok(());
+/// Makes attempts at the deliveries of a project.
+pub struct LocalSinks<'a> {
+    project: &'a Project,
+    destinations: Destinations,
+    locate_blob: Box<BlobLocator>,
+    /// What the sinks have to tell the user about deliveries that succeeded.
+    remarks: Mutex<Vec<String>>,
+}
+
+impl<'a> LocalSinks<'a> {
+    pub fn new(project: &'a Project) -> Self {
+        // Opened on first use, because most runs have no sink.
+        let catalog = project.catalog();
+        let store = OnceLock::new();
+        let locate_blob = move |blob| {
+            store
+                .get_or_init(|| BlobStore::open(&catalog))
+                .as_ref()
+                .map_err(Error::clone)?
+                .locate(blob)
+        };
+        LocalSinks::with_blobs(project, Box::new(locate_blob))
+    }
+
+    /// For runs whose files are not in the project's catalog.
+    pub fn with_blobs(project: &'a Project, locate_blob: Box<BlobLocator>) -> Self {
+        LocalSinks {
+            project,
+            destinations: Destinations::local(project.root()),
+            locate_blob,
+            remarks: Mutex::default(),
         }
-        let mut errors = Vec::new();
-        for kind in SinkKind::ALL {
-            let delivered = match kind {
-                // Notifications are sent from the outbox of the run.
-                SinkKind::Notifier => Ok(()),
-                SinkKind::RunLogStore => store_run_logs(project, run),
-                _ => send(kind, run),
-            };
-            if let Err(error) = delivered {
-                errors.push(error);
+    }
+
+    pub fn take_remarks(&self) -> Vec<String> {
+        mem::take(&mut self.remarks.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Delivers a run that has just been archived, and returns a warning for each failure. A
+    /// destination that takes the run then also gets the earlier runs that it has missed.
+    pub fn after_archiving(&self, run: &RunId) -> Vec<String> {
+        let failures = for_each_destination(self.project, Some(run), |destination| {
+            let run = run.clone();
+            self.attempt(&DeliveryKey { run, destination })?;
+            if let Err(error) = self.catch_up(destination) {
+                tracing::warn!(%error, "cannot deliver earlier runs");
+            }
+            Ok(())
+        });
+
+        let mut warnings = self.take_remarks();
+        for error in &failures {
+            let warning = undelivered_warning(deliveries::failure_text(error));
+            warnings.push(format!("{warning}; repeat with `dagmar deliver {run}`"));
+        }
+        if let Err(error) = self.send_event(run, SinkKind::Traces) {
+            warnings.push(undelivered_warning(error));
+        }
+        warnings
+    }
+
+    /// Tries all that is owed for an archived run, and returns every failure. The caller must trust the
+    /// run's record.
+    pub fn deliver_owed(&self, run: &RunId) -> Vec<Error> {
+        for_each_destination(self.project, Some(run), |destination| {
+            let run = run.clone();
+            self.attempt(&DeliveryKey { run, destination })
+        })
+    }
+
+    /// Makes the first attempt at the deliveries of a run, or of all runs, that have been requested
+    /// again. Failures of sinks are not returned, because the ledger has them.
+    pub fn attempt_requested(&self, run: Option<&RunId>) -> Result<(), Error> {
+        loop {
+            let mut errors = for_each_destination(self.project, run, |destination| {
+                for owed in pending_for(self.project, destination)? {
+                    if owed.failure.is_none() && run.is_none_or(|run| owed.key.run == *run) {
+                        self.attempt_if_own(&owed);
+                    }
+                }
+                Ok(())
+            });
+            if let Some(error) = errors.pop() {
+                return Err(error);
+            }
+            if run.is_some()
+                || !deliveries::relist(
+                    self.project,
+                    &self.project.ledger()?,
+                    &self.project.history(),
+                )?
+            {
+                return Ok(());
             }
         }
-        if let Err(error) = magnus_copies::write(project, archive, run) {
-            errors.push(error);
-        }
-        for error in &errors {
-            tracing::warn!(run = %run.record.run_id, %error, "cannot deliver the run");
-        }
-        errors.into_iter().next().map_or(Ok(()), Err)
-    })
-}
-
-/// Notifies of the end of an archived run that was exported, and so has no outbox.
-pub fn notify(project: &Project, run: &RunId) -> Result<(), Error> {
-    with_run(project, run, |_, run| {
-        let is_wanted = run.record.context.notifies_of(run.record.status);
-        if is_wanted {
-            send(SinkKind::Notifier, run)
-        } else {
-            Ok(())
-        }
-    })
-}
-
-fn with_run(
-    project: &Project,
-    run: &RunId,
-    work: impl FnOnce(&Archive, &EndedRun<'_>) -> Result<(), Error>,
-) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(&project.history(), run)? else {
-        return Ok(());
-    };
-
-    // Opened on first use, because most runs have no sink.
-    let catalog = project.catalog();
-    let store = OnceLock::new();
-    let locate_blob: &BlobLocator = &move |blob| {
-        store
-            .get_or_init(|| BlobStore::open(&catalog))
-            .as_ref()
-            .map_err(Error::clone)?
-            .locate(blob)
-    };
-    let logs = StoredLogs(archive.logs());
-    work(&archive, &archive.for_sinks(locate_blob, &logs)?)
-}
-
-fn send(kind: SinkKind, run: &EndedRun<'_>) -> Result<(), Error> {
-    let destination = Destinations::unrestricted().select(kind, &run.record.context)?;
-    destination.map_or(Ok(()), |destination| destination.sink.deliver(run))
-}
-
-/// Sends a run to its run log store, followed by earlier runs whose delivery failed.
-fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
-    if run.record.context.run_log_store_address().is_none() {
-        return Ok(());
-    }
-    let undelivered = project.state_dir().join(UNDELIVERED);
-    if let Err(error) = send(SinkKind::RunLogStore, run) {
-        fs::create_dir_all(&undelivered)
-            .and_then(|()| fs::write(undelivered.join(run.record.run_id.as_str()), ""))
-            .map_err(|error| Error::storage("write", &undelivered, &error))?;
-        return Err(error.with_detail("delivery is retried when the next run reaches this store"));
     }
 
-    for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
-        let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else {
-            continue;
+    /// Sends the notification and the trace of an archived run that was exported, and so has no outbox.
+    pub fn send_events(&self, run: &RunId) -> Vec<Error> {
+        [SinkKind::Notifier, SinkKind::Traces]
+            .into_iter()
+            .filter_map(|kind| self.send_event(run, kind).err())
+            .collect()
+    }
+
+    fn send_event(&self, run: &RunId, kind: SinkKind) -> Result<(), Error> {
+        let Some(archive) = Archive::newest(&self.project.history(), run)? else {
+            return Ok(());
         };
-        // A record that came from elsewhere could name any address.
-        if project.is_own(&earlier)
-            && with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok()
-        {
-            // A leftover file only causes a duplicate delivery.
-            let _ = fs::remove_file(entry.path());
+        let record = &archive.manifest.record;
+        let is_wanted = kind != SinkKind::Notifier || record.context.notifies_of(record.status);
+        // A reproduction is a check, which must not look like a new result.
+        if !is_wanted || record.context.reproduction.is_some() {
+            return Ok(());
+        }
+        let destination = self.destinations.select(kind, &record.context)?;
+        self.send(&archive, destination)
+    }
+
+    fn catch_up(&self, destination: DestinationId) -> Result<(), Error> {
+        let deadline = Instant::now() + CATCH_UP_TIME;
+        for owed in pending_for(self.project, destination)? {
+            if Instant::now() >= deadline {
+                break;
+            }
+            // A run with a live directory is delivered by its own process.
+            if !self.project.live_dir(&owed.key.run).exists() {
+                self.attempt_if_own(&owed);
+            }
+        }
+        Ok(())
+    }
+
+    /// The ledger may have come with a copy of the project, so it is no reason to trust a record.
+    fn attempt_if_own(&self, owed: &OwedDelivery) {
+        let run = &owed.key.run;
+        let result = if self.project.is_own(run) {
+            self.attempt(&owed.key)
+        } else {
+            deliveries::record_attempt(self.project, owed, &Err(deliveries::foreign_run_error(run)))
+        };
+        // The delivery stays in the ledger, where `show` and `doctor` find it.
+        if let Err(error) = result {
+            tracing::debug!(%run, %error, "not delivered");
         }
     }
-    Ok(())
+
+    /// Makes one attempt, and records its result.
+    fn attempt(&self, key: &DeliveryKey) -> Result<(), Error> {
+        let _lock = lock(self.project, key)?;
+        let ledger = self.project.ledger()?;
+        let Some(owed) = ledger.get(key) else {
+            // Another process has delivered or removed the run meanwhile.
+            return Ok(());
+        };
+        let Some(archive) = deliveries::archive_for(&self.project.history(), owed).transpose()
+        else {
+            // The process that writes the archive will deliver it.
+            return Ok(());
+        };
+
+        let result = archive.and_then(|archive| {
+            let destination = deliveries::destination_for(&self.destinations, owed, &archive)?;
+            self.send(&archive, destination)
+        });
+        deliveries::record_attempt(self.project, owed, &result)?;
+        result
+    }
+
+    fn send(&self, archive: &Archive, destination: Option<Destination>) -> Result<(), Error> {
+        let Some(destination) = destination else {
+            return Ok(());
+        };
+        let logs = StoredLogs(archive.logs());
+        let run = archive.for_sinks(&*self.locate_blob, &logs)?;
+        destination.sink.deliver(&run)?;
+
+        let mut remarks = self.remarks.lock().unwrap_or_else(PoisonError::into_inner);
+        remarks.extend(run.remarks.take());
+        Ok(())
+    }
+}
+
+/// Enters all deliveries of an archived run in the ledger. The caller must trust its record.
+pub fn owe(project: &Project, run: &RunId) -> Result<(), Error> {
+    match deliveries::owed_by(&project.history(), run)? {
+        Some(owed) => project.change_ledger(DeliveryChange::Owe(owed)),
+        None => Ok(()),
+    }
+}
+
+/// Calls `serve` for each destination to which a run, or any run, owes something. Each has a thread,
+/// so that one that hangs delays no other.
+fn for_each_destination(
+    project: &Project,
+    run: Option<&RunId>,
+    serve: impl Fn(DestinationId) -> Result<(), Error> + Sync,
+) -> Vec<Error> {
+    let ledger = match project.ledger() {
+        Ok(ledger) => ledger,
+        Err(error) => return vec![error],
+    };
+    let destinations: BTreeSet<DestinationId> = ledger
+        .iter()
+        .filter(|owed| run.is_none_or(|run| owed.key.run == *run))
+        .map(|owed| owed.key.destination)
+        .collect();
+
+    let serve = &serve;
+    let mut errors = Vec::new();
+    for group in Vec::from_iter(destinations).chunks(THREADS_MAX) {
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for &destination in group {
+                match thread::Builder::new().spawn_scoped(scope, move || serve(destination)) {
+                    Ok(thread) => threads.push(thread),
+                    // At the limit of threads, the destinations take turns.
+                    Err(_) => errors.extend(serve(destination).err()),
+                }
+            }
+            for thread in threads {
+                match thread.join() {
+                    Ok(result) => errors.extend(result.err()),
+                    Err(payload) => panic::resume_unwind(payload),
+                }
+            }
+        });
+    }
+    errors
+}
+
+/// The pending deliveries to a destination, oldest first.
+fn pending_for(project: &Project, destination: DestinationId) -> Result<Vec<OwedDelivery>, Error> {
+    let ledger = project.ledger()?;
+    let mut pending: Vec<OwedDelivery> = ledger
+        .iter()
+        .filter(|owed| owed.is_pending() && owed.key.destination == destination)
+        .cloned()
+        .collect();
+    pending.sort_by_key(|owed| owed.ended_at);
+    Ok(pending)
+}
+
+/// Keeps two processes from writing the same run to a destination at once.
+fn lock(project: &Project, key: &DeliveryKey) -> Result<File, Error> {
+    let name = format!(".delivery-{}.lock", key.destination.kind as u8);
+    let path = project.history().run_directory(&key.run)?.join(name);
+    let lock_error = |error| Error::storage("lock", &path, &error);
+    let file = private_files::open(&path).map_err(lock_error)?;
+    file.lock().map_err(lock_error)?;
+    Ok(file)
 }

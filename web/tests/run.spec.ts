@@ -195,3 +195,17 @@ test("a run says that it is late until it ends", async ({ page, project }) => {
   await expect(stateOf(page)).toHaveText("done");
   await expect(page.getByText("past its deadline")).toBeHidden();
 });
+
+test("a missing delivery is shown, and can be repeated", async ({ page, project }) => {
+  project.write("pipeline.yaml", "steps: {a: {command: echo}}");
+  project.write("sql.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}");
+  project.write("repair.yaml", "steps: {a: {command: mkdir away}}");
+  await project.exec("run", "-c", "sql.yaml", "--run-id", "one");
+  await page.goto((await project.ui()).url("/run/one"));
+  const notice = page.getByText("Delivery to the run log store is pending");
+  await expect(notice).toContainText("cannot write the run to the database");
+
+  await project.exec("run", "repair.yaml");
+  await button(page, "Deliver again").click();
+  await expect(notice).toBeHidden();
+});

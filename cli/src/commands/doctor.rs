@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use dagmar_api::list_runs;
+use dagmar_api::{list_deliveries, list_runs};
 use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunState;
@@ -16,8 +16,8 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
-use crate::render::error;
 use crate::render::text::escaped;
+use crate::render::{self, error};
 use crate::session::{BaseSession, print_json};
 use crate::source;
 use crate::terminal::stdout;
@@ -75,6 +75,12 @@ pub fn execute(
         Check::new("python", python(session)),
         Check::new("tracing", tracer()),
     ];
+    // The check of the directory has reported why it cannot be opened.
+    if let Ok(directory) = session.directory() {
+        let owed = list_deliveries(&*directory.service(), None);
+        let outcome = owed.and_then(|owed| deliveries(&owed, "dagmar deliver"));
+        checks.push(Check::new("deliveries", outcome));
+    }
     if let Some(file) = &arguments.file {
         checks.push(Check::new("pipeline", pipeline(session, file)));
     }
@@ -160,6 +166,24 @@ fn runs(session: &BaseSession) -> Outcome {
     Ok(format_count(runs.len() as u64, "run"))
 }
 
+/// Names each delivery that is owed. One that awaits its first attempt is not a problem.
+fn deliveries(owed: &v1::ListDeliveriesResponse, command: &str) -> Outcome {
+    let lines = render::deliveries::lines(owed);
+    if lines.is_empty() {
+        return Ok("none pending".to_owned());
+    }
+    let has_failure = owed.deliveries.iter().any(|owed| !owed.error.is_empty());
+    if !has_failure && owed.unlisted.is_none() {
+        return Ok(lines.join(", "));
+    }
+
+    let mut error = Error::new(Code::Unreachable, "some runs are not delivered");
+    error.details = lines;
+    Err(error
+        .with_help(format!("{command}    repeats them"))
+        .with_help(format!("{command} --dismiss    forgets them")))
+}
+
 fn open_files() -> Outcome {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     match limit {
@@ -210,6 +234,11 @@ fn cluster_checks(cluster: &Client) -> Vec<Check> {
     let status = cluster_status(cluster);
     let is_status_ok = status.is_ok();
     let mut checks = vec![Check::new("cluster", status)];
+    // If they cannot be listed, the other checks say why, or the caller has no role in the namespace.
+    if let Ok(owed) = list_deliveries(cluster, None) {
+        let outcome = deliveries(&owed, "dagmar deliver --on ADDRESS");
+        checks.push(Check::new("deliveries", outcome));
+    }
     match cluster.health() {
         Ok(results) => checks.extend(coordinator_checks(&results)),
         Err(error) if is_status_ok => checks.push(Check::new("health", Err(error))),

@@ -36,6 +36,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "export",
             "import",
             "send",
+            "deliver",
             "rm",
         ],
     ),

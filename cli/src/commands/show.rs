@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use dagmar_api::{RunLog, RunLogEntries, collect_metrics};
+use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
 use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{decode, has_pass_env};
@@ -277,6 +277,10 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
 
     lines.extend(metric_lines(session, target, metrics));
+    // Only a generation that has ended can owe something.
+    if target.path.is_none() && (summary.ended_at.is_some() || summary.generation > 0) {
+        lines.extend(delivery_lines(session, target));
+    }
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())
 }
@@ -343,6 +347,22 @@ fn metric_lines(session: &Session, target: &RunTarget, mut metrics: Metrics) -> 
         metrics.add_from_logs(&response.unwrap_or_default().attempts);
     }
     metrics.lines()
+}
+
+fn delivery_lines(session: &Session, target: &RunTarget) -> Vec<String> {
+    let owed = match list_deliveries(&*session.service, Some(&target.run)) {
+        Ok(owed) => render::deliveries::lines(&owed),
+        // The run can be shown all the same.
+        Err(error) => vec![format!("unknown: {}", escaped(&error.message))],
+    };
+    if owed.is_empty() {
+        return owed;
+    }
+
+    let mut lines = vec![String::new(), "deliveries".to_owned()];
+    lines.extend(owed.iter().map(|line| format!("  {line}")));
+    lines.push(format!("  next   dagmar deliver {}", target.run));
+    lines
 }
 
 /// The failures, and the commands that continue the run.

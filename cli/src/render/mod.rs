@@ -6,6 +6,7 @@ pub mod backfills;
 pub mod cache_report;
 pub mod catalog;
 pub mod coordinators;
+pub mod deliveries;
 pub mod diff;
 pub mod environment;
 pub mod error;

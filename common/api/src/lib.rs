@@ -130,6 +130,15 @@ pub trait RunService: RunAccess {
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error>;
 
+    /// Returns one page of the deliveries that are pending or were given up.
+    fn deliveries(
+        &self,
+        request: v1::ListDeliveriesRequest,
+    ) -> Result<v1::ListDeliveriesResponse, Error>;
+
+    /// Repeats or dismisses deliveries. A cluster makes the attempts after the call has returned.
+    fn deliver(&self, request: v1::DeliverRunsRequest) -> Result<(), Error>;
+
     /// The worker that runs steps on the caller's machine; None for a cluster.
     fn local_worker(&self) -> Option<&dyn LocalWorker>;
 
@@ -314,6 +323,26 @@ pub fn list_runs(
         if query.page_token.is_empty() || runs.len() >= limit {
             runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
             return Ok((runs, !query.page_token.is_empty()));
+        }
+    }
+}
+
+/// Collects the deliveries that a run, or all runs, still owe from as many pages as needed.
+pub fn list_deliveries(
+    service: &dyn RunService,
+    run: Option<&RunId>,
+) -> Result<v1::ListDeliveriesResponse, Error> {
+    let mut all = v1::ListDeliveriesResponse::default();
+    loop {
+        let page = service.deliveries(v1::ListDeliveriesRequest {
+            run_id: run.map(RunId::to_string).unwrap_or_default(),
+            page_token: all.next_page_token,
+        })?;
+        all.deliveries.extend(page.deliveries);
+        all.unlisted = page.unlisted;
+        all.next_page_token = page.next_page_token;
+        if all.next_page_token == 0 {
+            return Ok(all);
         }
     }
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::delivery::DeliveryChange;
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
     Session, Term, WorkerId,
@@ -179,6 +180,11 @@ pub enum Command {
     Checkpointed {
         fence: Fence,
     },
+    /// Changes what ended runs owe to their stores, catalogs and trackers.
+    Delivery {
+        namespace: Namespace,
+        change: Box<DeliveryChange>,
+    },
 }
 
 /// The result of a node's decision request.
@@ -341,6 +347,7 @@ impl Command {
             | Command::Pause { namespace, .. }
             | Command::RetryStep(RetryStep { namespace, .. })
             | Command::Archived { namespace, .. }
+            | Command::Delivery { namespace, .. }
             | Command::Pipeline { namespace, .. }
             | Command::SetPool { namespace, .. } => Some(namespace),
             _ => None,
@@ -379,6 +386,7 @@ impl Command {
                     by.grants.namespaces.len() * FIXED_BYTES + command.estimated_size()
                 }
                 Command::Member(change) => change.encoded_size(),
+                Command::Delivery { change, .. } => change.encoded_size(),
                 Command::SetPool { name, .. } => name.len(),
                 Command::Pipeline { name, change, .. } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),

@@ -164,6 +164,7 @@ constants! {
     44 due_runs: u32 = limits::NAMESPACE_DUE_RUNS_MAX, baseline 20_000;
     45 namespace_classes: u32 = limits::NAMESPACE_CLASSES_MAX, baseline 10_000;
     46 staged_ttl: Span = limits::STAGED_TTL, baseline Span::from_secs(600);
+    47 listed_deliveries: u32 = limits::LISTED_DELIVERIES_MAX, baseline 10_000;
 }
 
 impl Ruleset {

@@ -16,6 +16,7 @@ pub mod blobs;
 pub mod catalog;
 pub mod code_snapshots;
 pub mod data_parameters;
+pub mod deliveries;
 pub mod diagram;
 pub mod diff;
 pub mod dry_run;

@@ -9,6 +9,7 @@ use std::mem::take;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::display::format_count;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
@@ -20,7 +21,7 @@ use crate::archive::Archive;
 use crate::gc::{BATCH_BLOBS, oldest_live_submission, unreferenced};
 use crate::history::index::SortKey;
 use crate::retention::UnloggedRoots;
-use crate::{RunBackend, RunFootprint, RunHistory};
+use crate::{RunBackend, RunFootprint, RunHistory, deliveries};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
 const SCANS_MAX: u32 = 3;
@@ -30,8 +31,13 @@ pub(crate) fn remove(
     request: &v1::RemoveRunsRequest,
 ) -> Result<v1::RemoveRunsResponse, Error> {
     backend.prepare_deletion()?;
+    let mut warnings = Vec::new();
     let runs: BTreeSet<RunId> = match (&*request.run_ids, &request.policy) {
-        ([], policy) => select(backend, &policy.clone().unwrap_or_default())?,
+        ([], policy) => {
+            let mut selected = select(backend, &policy.clone().unwrap_or_default())?;
+            warnings.extend(spare_undelivered(backend, &mut selected)?);
+            selected
+        }
         (ids, None) => ids
             .iter()
             .map(|id| check_run_id(id))
@@ -50,6 +56,7 @@ pub(crate) fn remove(
     let run_ids = runs.iter().map(RunId::to_string).collect();
     let mut response = v1::RemoveRunsResponse {
         run_ids,
+        warnings,
         ..Default::default()
     };
     if request.dry_run || runs.is_empty() {
@@ -71,6 +78,8 @@ pub(crate) fn remove(
         }
     }
 
+    let withdrawn = deliveries::withdraw(backend.ledger_store(), &runs)?;
+    response.warnings.extend(withdrawn);
     backend.begin_removal(&runs, &mut footprint)?;
     let mut deletion = BlobDeletion {
         remaining: footprint.blobs.clone(),
@@ -93,6 +102,23 @@ pub(crate) fn remove(
         "removed runs on request"
     );
     Ok(response)
+}
+
+/// Takes the runs with a pending delivery out of a selection, and returns a warning if there are any.
+fn spare_undelivered(
+    backend: &impl RunBackend,
+    selected: &mut BTreeSet<RunId>,
+) -> Result<Option<String>, Error> {
+    let pending = backend.ledger_store().ledger()?.pending_runs();
+    let count = selected.intersection(&pending).count();
+    if count == 0 {
+        return Ok(None);
+    }
+    selected.retain(|run| !pending.contains(run));
+    let runs = format_count(count as u64, "run");
+    Ok(Some(format!(
+        "kept {runs} with a pending delivery; see `dagmar deliver --dry-run`"
+    )))
 }
 
 /// Adds the archived generations and the checkpoints of a run.

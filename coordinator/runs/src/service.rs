@@ -26,8 +26,8 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::{
-    RunBackend, blobs, catalog, diff, dry_run, gc, lifecycle, listing, remove, reproduce,
-    resolve_reference, retry, run_log_json, step_details,
+    RunBackend, blobs, catalog, deliveries, diff, dry_run, gc, lifecycle, listing, remove,
+    reproduce, resolve_reference, retry, run_log_json, step_details,
 };
 
 /// The runs of a cluster or of a directory.
@@ -143,6 +143,17 @@ impl<B: RunBackend> RunService for Runs<B> {
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
         gc::collect(&self.0, &request)
+    }
+
+    fn deliveries(
+        &self,
+        request: v1::ListDeliveriesRequest,
+    ) -> Result<v1::ListDeliveriesResponse, Error> {
+        deliveries::list(&self.0, &request)
+    }
+
+    fn deliver(&self, request: v1::DeliverRunsRequest) -> Result<(), Error> {
+        deliveries::deliver(&self.0, &request)
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {

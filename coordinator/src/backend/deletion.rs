@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::limits::LISTED_DELIVERIES_MAX;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::alerts::Recipient;
@@ -19,7 +20,7 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, UnloggedTree, gc};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, UnloggedTree, deliveries, gc};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, checkpoint};
 
@@ -224,18 +225,19 @@ impl ClusterBackend {
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
         let mut count = 0;
         while self.history.is_leader() {
-            let expired = self
-                .history
-                .index()
-                .runs()
-                .ended_before(horizon, BATCH_RUNS)?;
+            // Runs with a pending delivery stay, so they must not be able to fill the batch.
+            let limit = BATCH_RUNS + LISTED_DELIVERIES_MAX;
+            let expired = self.history.index().runs().ended_before(horizon, limit)?;
 
             // Keep the runs that are live again: while a run is retried, the index still lists the
             // archive of its previous generation.
             let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
+                let undelivered = state.deliveries().pending_runs();
                 expired
                     .into_iter()
                     .filter(|run| state.find_run(run).is_none())
+                    .filter(|run| !undelivered.contains(run))
+                    .take(BATCH_RUNS as usize)
                     .collect()
             })?;
             if runs.is_empty() {
@@ -243,6 +245,9 @@ impl ClusterBackend {
                 break;
             }
 
+            for warning in deliveries::withdraw(self.ledger_store(), &runs)? {
+                tracing::warn!("{warning}");
+            }
             self.blobs.forget_unlogged_trees(&runs)?;
             let no_tombstone = &[];
             self.history.remove(&runs, no_tombstone)?;

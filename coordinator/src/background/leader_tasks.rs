@@ -13,7 +13,7 @@ use dagmar_storage::BlobSource;
 
 use super::child_runs::{ChildRuns, ChildStarter};
 use super::condition_evaluator::Decisions;
-use super::run_sinks::RunSinks;
+use super::run_sinks::{DeliveryDispatcher, RunSinks};
 use crate::history::ClusterHistory;
 use crate::history::archiver::Archiver;
 use crate::raft::handle::NamespaceHandle;
@@ -45,9 +45,13 @@ impl TaskThreads {
 
     pub fn with_archiver(self, history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Self> {
         let archives = history.clone();
-        let deliver = move |record: &RunRecord| run_sinks.deliver(&archives, record);
+        let deliveries = DeliveryDispatcher::start(history.clone(), run_sinks.clone())?;
+        let on_archived = move |record: &RunRecord| {
+            deliveries.wake();
+            run_sinks.send_trace(&archives, record);
+        };
         Ok(TaskThreads {
-            archiver: Some(Archiver::start(history, deliver)?),
+            archiver: Some(Archiver::start(history, on_archived)?),
             ..self
         })
     }

@@ -1,27 +1,27 @@
 //! Background deliveries of notifications and ended runs to their sinks.
 //!
-//! A *sink* is an external system, such as a SQL database, MLflow or a webhook. The queues are in
-//! memory, so a restart loses the pending deliveries of runs. Alerts survive, because they stay in
-//! the replicated state until they are delivered.
+//! A *sink* is an external system, such as a SQL database, MLflow or a webhook. Alerts and the
+//! deliveries of runs stay in the replicated state until they have succeeded. The queues only give
+//! each destination a thread. Traces are events that wait nowhere else, so a restart can lose them.
 
 mod alerts;
+mod deliveries;
 mod queues;
 
 use std::sync::Arc;
 
 pub use alerts::{AlertDispatcher, AlertMode, LocalAlerts};
-use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
-use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::logs::{LogReader, NoLogs};
+pub use deliveries::DeliveryDispatcher;
 use queues::{Delivery, DeliveryQueues, QueueKey};
 
+use crate::history::ClusterHistory;
 use crate::quarantine::Quarantine;
 
 /// A handle to the queues of all destinations. No method waits for a destination.
@@ -30,7 +30,6 @@ pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
     locate_blob: Arc<BlobLocator>,
-    logs: Arc<dyn LogReader>,
     queues: DeliveryQueues,
     alerts: AlertMode,
 }
@@ -50,7 +49,6 @@ impl RunSinks {
             destinations,
             quarantine,
             locate_blob,
-            logs: Arc::new(NoLogs),
             queues,
             alerts,
         }
@@ -69,11 +67,10 @@ impl RunSinks {
         RunSinks { alerts, ..self }
     }
 
-    /// Lets sinks read the artifacts and the metrics of runs.
-    pub fn with_stores(self, locate_blob: Arc<BlobLocator>, logs: Arc<dyn LogReader>) -> RunSinks {
+    /// Lets sinks read the artifacts of runs.
+    pub fn with_blobs(self, locate_blob: Arc<BlobLocator>) -> RunSinks {
         RunSinks {
             locate_blob,
-            logs,
             ..self
         }
     }
@@ -91,35 +88,27 @@ impl RunSinks {
         self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
 
-    /// Sends an archived run to its sinks. Its notifier is served from the outbox of alerts.
-    pub fn deliver(&self, history: &(impl RunHistory + Clone + 'static), record: &RunRecord) {
+    /// Sends the trace of an archived run to the collector, if there is one.
+    pub fn send_trace(&self, history: &ClusterHistory, record: &RunRecord) {
         // A reproduction is a check, which must not look like a new result.
         if record.context.reproduction.is_some() {
             return;
         }
-        let run = &record.run_id;
-        let kinds = SinkKind::ALL
-            .into_iter()
-            .filter(|kind| *kind != SinkKind::Notifier);
-        for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
-            let history = history.clone();
-            let id = run.clone();
-            let locate_blob = self.locate_blob.clone();
-            let logs = self.logs.clone();
-            self.enqueue(Some(run), destination, move |sink| {
-                match Archive::newest(&history, &id)? {
-                    Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob, &*logs)?),
-                    None => Ok(()),
-                }
-            });
-        }
-    }
+        let Ok(Some(collector)) = self.destinations.select(SinkKind::Traces, &record.context)
+        else {
+            return;
+        };
 
-    fn select(&self, kind: SinkKind, run: &RunId, context: &RunContext) -> Option<Destination> {
-        let selected = self.destinations.select(kind, context);
-        selected
-            .inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}"))
-            .ok()?
+        let history = history.clone();
+        let run = record.run_id.clone();
+        let locate_blob = self.locate_blob.clone();
+        self.enqueue(Some(&record.run_id), collector, move |sink| {
+            let logs = history.output_of(&run);
+            match Archive::newest(&history, &run)? {
+                Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob, &*logs)?),
+                None => Ok(()),
+            }
+        });
     }
 
     fn enqueue(

@@ -542,6 +542,33 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
 }
 
 #[test]
+fn a_run_does_not_expire_while_a_delivery_is_pending() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    let backend = &cluster.service.0;
+    let mut submission = submission("owing", 1, stubs(&["a"]));
+    // The coordinator does not allow this bucket, so every attempt fails.
+    submission.context.catalog = Some(dagmar_common::context::StoreConfig {
+        location: Some("s3://copies".to_owned()),
+        ..Default::default()
+    });
+    let launch = dagmar_runs::RunLaunch {
+        submission,
+        import: None,
+    };
+    cluster.live.launch(&launch, None).unwrap();
+    cluster.wait_until_archived();
+    assert_eq!(backend.expire_runs(clock::wall()), Ok(0));
+
+    let dismissal = v1::DeliverRunsRequest {
+        run_id: "owing".to_owned(),
+        dismiss: true,
+    };
+    cluster.service.deliver(dismissal).unwrap();
+    assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
+}
+
+#[test]
 fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());

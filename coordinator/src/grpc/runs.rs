@@ -393,6 +393,24 @@ impl run_service_server::RunService for RunGrpc {
             .map(Response::new)
     }
 
+    async fn list_deliveries(
+        &self,
+        request: Request<v1::ListDeliveriesRequest>,
+    ) -> Result<Response<v1::ListDeliveriesResponse>, Status> {
+        self.blocking(|runs| runs.deliveries(request.into_inner()))
+            .await
+            .map(Response::new)
+    }
+
+    async fn deliver_runs(
+        &self,
+        request: Request<v1::DeliverRunsRequest>,
+    ) -> Result<Response<v1::DeliverRunsResponse>, Status> {
+        self.blocking(|runs| runs.deliver(request.into_inner()))
+            .await?;
+        Ok(Response::new(v1::DeliverRunsResponse {}))
+    }
+
     async fn get_run_log(
         &self,
         request: Request<v1::GetRunLogRequest>,

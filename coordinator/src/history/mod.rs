@@ -352,7 +352,7 @@ impl ClusterHistory {
         &self.0.logs
     }
 
-    fn driver(&self) -> &NamespaceHandle {
+    pub(crate) fn driver(&self) -> &NamespaceHandle {
         &self.0.driver
     }
 

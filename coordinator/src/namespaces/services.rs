@@ -91,7 +91,7 @@ impl ClusterResources {
         let run_sinks = self
             .run_sinks
             .for_namespace(namespace)
-            .with_stores(blobs.locator(), self.output.clone());
+            .with_blobs(blobs.locator());
         let destinations = run_sinks.destinations().clone();
         let backend = ClusterBackend::new(
             live.clone(),

@@ -23,6 +23,7 @@ use dagmar_coordinator_core::deployment::{
 use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_coordinator_core::{State, stored};
 
+use super::deliveries::DestinationModel;
 use super::node::Node;
 use super::simulation::Simulation;
 use super::{env_number, seed_count};
@@ -56,6 +57,7 @@ pub struct DeployedWorkload {
     final_time: Option<WallTime>,
     /// Since when the leader has had nothing to launch in the fault-free phase.
     idle_since: Option<BootTime>,
+    pub destination: DestinationModel,
 }
 
 fn pipelines() -> BTreeMap<&'static str, Graph> {
@@ -128,6 +130,7 @@ impl DeployedWorkload {
             last_request: FIRST_REQUEST,
             final_time: None,
             idle_since: None,
+            destination: DestinationModel::new(seed),
         }
     }
 
@@ -219,6 +222,7 @@ impl DeployedWorkload {
         }
 
         commands.extend(checkpoint_commands(state));
+        commands.extend(self.destination.poll(state, faults_stopped));
         let alerts = state.alerts().pending_after(0).into_iter();
         commands.extend(alerts.map(|alert| Command::AlertDone {
             number: alert.number,
@@ -391,7 +395,7 @@ impl DeployedWorkload {
         };
         let context = RunContext {
             namespace: team.to_field(),
-            ..RunContext::default()
+            ..DestinationModel::context()
         };
         Command::Submit(SubmitRun {
             request,
@@ -419,7 +423,7 @@ impl DeployedWorkload {
             tag: String::new(),
             graph: Default::default(),
             parameters: Vec::new(),
-            context: RunContext::default(),
+            context: DestinationModel::context(),
         };
         launch
             .prepare(&mut submission, graph, clock)

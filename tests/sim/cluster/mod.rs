@@ -6,6 +6,7 @@ mod checker_tests;
 mod clients;
 mod clock;
 mod crash_points;
+mod deliveries;
 mod deployments;
 mod environment;
 mod event_checker;

@@ -201,6 +201,7 @@ impl Simulation {
         }
         if let Some(deployed) = &self.deployed {
             self.env.event_checker.finish(deployed.final_time());
+            deployed.destination.finish();
         }
     }
 

@@ -14,6 +14,8 @@ export interface UnaryMethods {
     "RunService/GetReproductionReport": { request: GetReproductionReportRequest; response: GetReproductionReportResponse };
     "RunService/RemoveRuns": { request: RemoveRunsRequest; response: RemoveRunsResponse };
     "RunService/CollectGarbage": { request: CollectGarbageRequest; response: CollectGarbageResponse };
+    "RunService/ListDeliveries": { request: ListDeliveriesRequest; response: ListDeliveriesResponse };
+    "RunService/DeliverRuns": { request: DeliverRunsRequest; response: DeliverRunsResponse };
     "RunService/DiffRuns": { request: DiffRunsRequest; response: DiffRunsResponse };
     "RunService/GetArtifact": { request: GetArtifactRequest; response: GetArtifactResponse };
     "RunService/GetLineage": { request: GetLineageRequest; response: GetLineageResponse };
@@ -553,6 +555,25 @@ export interface components {
             tokenId?: string;
             /** @description The name of the member. */
             name?: string;
+        };
+        DeliverRunsRequest: {
+            /** @description Delivers this run to all its destinations, including those that have it. If empty, selects every delivery that is pending or was given up. */
+            runId?: string;
+            /** @description Forgets the deliveries instead of repeating them. */
+            dismiss?: boolean;
+        };
+        DeliverRunsResponse: Record<string, never>;
+        /** @description An ended run that one destination has yet to get. */
+        Delivery: {
+            runId?: string;
+            /** @description The generation that is owed. */
+            generation?: number;
+            /** @description `run log store`, `catalog` or `tracker`. */
+            destination?: string;
+            /** @description Whether it gets no further attempt until DeliverRuns asks for one. */
+            givenUp?: boolean;
+            /** @description Why the last attempt failed; empty before the first one has ended. */
+            error?: string;
         };
         DeployPipelineRequest: {
             /** @description Defaults to the `name` in the pipeline. */
@@ -1340,6 +1361,20 @@ export interface components {
         ListBackfillsResponse: {
             backfills?: components["schemas"]["Backfill"][];
         };
+        ListDeliveriesRequest: {
+            /** @description Only the deliveries of this run; those of all runs if empty. */
+            runId?: string;
+            /** @description The `next_page_token` of the previous response. */
+            pageToken?: number;
+        };
+        ListDeliveriesResponse: {
+            /** @description In the order in which they were requested. */
+            deliveries?: components["schemas"]["Delivery"][];
+            /** @description Zero on the last page. */
+            nextPageToken?: number;
+            /** @description Set if the selected runs may lack further deliveries. */
+            unlisted?: components["schemas"]["UnlistedDeliveries"];
+        };
         ListFailuresRequest: {
             runId?: string;
             /** @description 10 by default, at most 100. */
@@ -1605,6 +1640,7 @@ export interface components {
         NamespaceUsage: {
             /** @description CPUs, in thousandths. */
             cpuMillis?: number;
+            /** @description Rounded up if steps share GPUs. */
             gpus?: number;
             memoryBytes?: number;
             /** @description The runs that count towards the quota. */
@@ -2424,6 +2460,8 @@ export interface components {
             outdatedCheckpoints?: {
                 [key: string]: components["schemas"]["Digest"];
             };
+            /** @description Set by the coordinator for a new run, and kept by retries and transfers. It is part of the hash by which databases and buckets tell runs with the same ID apart. */
+            uidSeed?: components["schemas"]["Digest"];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -2889,8 +2927,14 @@ export interface components {
             target?: components["schemas"]["ServiceTarget"];
             /** @description Enables MLflow autologging. */
             autolog?: boolean;
-            /** @description The MLflow run that the client has created. */
+            /** @description The MLflow run that was opened last, at the start of a generation. A client may name one that it has created, which is ignored for a named tracker. */
             mlflowRunId?: string;
+            /** @description Set by the coordinator: the tag `dagmar.key` of the MLflow runs of all generations. */
+            runKey?: string;
+            /** @description Set by the coordinator: the environment variables through which steps find the MLflow run. */
+            variables?: {
+                [key: string]: string;
+            };
         };
         TransferLeadershipRequest: {
             /** @description The new leader, from ListMembers. Must be a reachable voter. */
@@ -2908,6 +2952,19 @@ export interface components {
          * @enum {string}
          */
         TriggerKind: "TRIGGER_KIND_UNSPECIFIED" | "TRIGGER_KIND_MANUAL" | "TRIGGER_KIND_SCHEDULE" | "TRIGGER_KIND_SUCCESS" | "TRIGGER_KIND_OBJECT" | "TRIGGER_KIND_BACKFILL" | "TRIGGER_KIND_PARENT";
+        /** @description A period with deliveries that were given up because too many were waiting, or of which a restored backup knows nothing. Its runs are listed again when there is room. */
+        UnlistedDeliveries: {
+            /**
+             * Format: date-time
+             * @description When the first of these runs ended.
+             */
+            firstEndTime?: string;
+            /**
+             * Format: date-time
+             * @description When the last of these runs ended.
+             */
+            lastEndTime?: string;
+        };
         UpdateBackfillRequest: {
             id?: number;
             /** @description Running, paused or cancelled. Cancelling also cancels the backfill's active runs. */
@@ -3030,6 +3087,9 @@ export type CreateNamespaceRequest = components['schemas']['CreateNamespaceReque
 export type CreateNamespaceResponse = components['schemas']['CreateNamespaceResponse'];
 export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
 export type CreateTokenResponse = components['schemas']['CreateTokenResponse'];
+export type DeliverRunsRequest = components['schemas']['DeliverRunsRequest'];
+export type DeliverRunsResponse = components['schemas']['DeliverRunsResponse'];
+export type Delivery = components['schemas']['Delivery'];
 export type DeployPipelineRequest = components['schemas']['DeployPipelineRequest'];
 export type DeployPipelineResponse = components['schemas']['DeployPipelineResponse'];
 export type DiagramEdge = components['schemas']['DiagramEdge'];
@@ -3125,6 +3185,8 @@ export type ListAuditRecordsRequest = components['schemas']['ListAuditRecordsReq
 export type ListAuditRecordsResponse = components['schemas']['ListAuditRecordsResponse'];
 export type ListBackfillsRequest = components['schemas']['ListBackfillsRequest'];
 export type ListBackfillsResponse = components['schemas']['ListBackfillsResponse'];
+export type ListDeliveriesRequest = components['schemas']['ListDeliveriesRequest'];
+export type ListDeliveriesResponse = components['schemas']['ListDeliveriesResponse'];
 export type ListFailuresRequest = components['schemas']['ListFailuresRequest'];
 export type ListFailuresResponse = components['schemas']['ListFailuresResponse'];
 export type ListIdentitiesRequest = components['schemas']['ListIdentitiesRequest'];
@@ -3295,6 +3357,7 @@ export type TransferLeadershipRequest = components['schemas']['TransferLeadershi
 export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
 export type TransferredSteps = components['schemas']['TransferredSteps'];
 export type TriggerKind = components['schemas']['TriggerKind'];
+export type UnlistedDeliveries = components['schemas']['UnlistedDeliveries'];
 export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
 export type UpdateNamespaceRequest = components['schemas']['UpdateNamespaceRequest'];

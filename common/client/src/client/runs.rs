@@ -342,6 +342,18 @@ impl RunService for Client {
         })
     }
 
+    fn deliveries(
+        &self,
+        request: v1::ListDeliveriesRequest,
+    ) -> Result<v1::ListDeliveriesResponse, Error> {
+        self.call(async |mut rpc| rpc.list_deliveries(request).await)
+    }
+
+    fn deliver(&self, request: v1::DeliverRunsRequest) -> Result<(), Error> {
+        self.call(async |mut rpc| rpc.deliver_runs(request).await)?;
+        Ok(())
+    }
+
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
         None
     }

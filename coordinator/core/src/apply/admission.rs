@@ -229,6 +229,7 @@ impl State {
                 self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
                 self.release_from_pipeline(slot);
                 self.report_to_parent(slot, entry, out);
+                self.owe_deliveries(entry, slot);
             }
         }
         self.cancel_orphans(out);

@@ -12,6 +12,7 @@ mod alerts;
 mod budget;
 mod children;
 mod decisions;
+mod deliveries;
 mod members;
 mod namespaces;
 mod outcomes;
@@ -245,6 +246,9 @@ impl State {
                 Ok(()) => self.apply_command(entry, *command, units, out),
                 Err(refusal) => Reply::Refused(Refusal::Member(refusal)),
             },
+            Command::Delivery { namespace, change } => {
+                self.on_delivery_change(entry, &namespace, *change)
+            }
             Command::AlertDone { number } => {
                 self.alerts.remove(number);
                 Reply::Done

@@ -38,6 +38,7 @@ impl State {
         self.requests.remove(namespace);
         self.staging.remove(namespace);
         self.deployments.remove(namespace);
+        self.deliveries.remove(namespace);
         self.scheduler.pools.sizes.remove(namespace);
         self.scheduler.pools.usage.remove(namespace);
         self.namespaces.remove(namespace)

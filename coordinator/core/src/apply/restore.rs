@@ -53,6 +53,17 @@ impl State {
         }
     }
 
+    /// Records that a run has ended after the backup, so nobody knows whether it was delivered.
+    /// Only for a state that is not replicated yet.
+    pub fn doubt_deliveries(&mut self, namespace: &Namespace, ended_at: WallTime) {
+        self.deliveries[namespace].add_unlisted(ended_at);
+    }
+
+    /// Records that a run was removed after the backup. Only for a state that is not replicated yet.
+    pub fn dismiss_deliveries(&mut self, namespace: &Namespace, run: &RunId) {
+        self.deliveries[namespace].dismiss(run);
+    }
+
     /// Removes a run and all references to it from the state. Its parent and its children learn of
     /// that from the first leader, in `resume_waits`.
     fn abandon(&mut self, slot: u32) {

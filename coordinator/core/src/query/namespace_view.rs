@@ -1,5 +1,6 @@
 //! The state as one namespace sees it.
 
+use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{HistoryPosition, RequestId, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 
@@ -88,6 +89,10 @@ impl<'a> NamespaceView<'a> {
     pub fn trigger_room(self, pipeline: &str) -> usize {
         self.deployments()
             .trigger_room(pipeline, &self.state.ruleset)
+    }
+
+    pub fn deliveries(self) -> &'a DeliveryLedger {
+        &self.state.deliveries[self.namespace]
     }
 
     pub fn deployments(self) -> &'a Deployments {

@@ -89,6 +89,10 @@ impl<'a> RunView<'a> {
         &self.run.id
     }
 
+    pub fn ended_at(&self) -> Option<WallTime> {
+        self.run.ended
+    }
+
     pub fn status(&self) -> RunStatus {
         self.run.status
     }

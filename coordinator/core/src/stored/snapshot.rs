@@ -52,6 +52,7 @@ impl State {
             scheduler: self.scheduler.freeze(),
             members: self.members.clone(),
             alerts: self.alerts.clone(),
+            deliveries: self.deliveries.clone(),
             deployments: self.deployments.freeze(|all| all.freeze()),
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
@@ -214,6 +215,9 @@ impl Pack for State {
         self.file_holders.pack(writer);
         self.deployments.pack(writer);
         self.lost_processes.pack(writer);
+        if u32::from(writer.version()) != RETIRED_LEVEL {
+            self.deliveries.pack(writer);
+        }
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -243,6 +247,10 @@ impl Pack for State {
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Pack::unpack(reader)?;
         state.lost_processes = Pack::unpack(reader)?;
+        // A backup of 0.1.0 has no ledgers.
+        if u32::from(reader.version()) != RETIRED_LEVEL {
+            state.deliveries = Pack::unpack(reader)?;
+        }
         Ok(state)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bincode::error::DecodeError;
+use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DeliveryKind, DestinationId, OwedRun};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
 use dagmar_common::graph::{
     AlertEvent, AlertRule, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
@@ -98,6 +99,12 @@ fn batch_with_all_commands() -> CommandBatch {
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
     commands.push(Command::Checkpointed { fence: Fence(9) });
+    for change in delivery_changes() {
+        commands.push(Command::Delivery {
+            namespace: Namespace::DEFAULT,
+            change: Box::new(change),
+        });
+    }
 
     CommandBatch {
         term: Term(3),
@@ -105,6 +112,37 @@ fn batch_with_all_commands() -> CommandBatch {
         wall: WALL,
         commands,
     }
+}
+
+fn delivery_changes() -> Vec<DeliveryChange> {
+    let destinations = DeliveryKind::ALL.map(|kind| DestinationId {
+        kind,
+        address: Digest::of(b"address"),
+    });
+    let owed = OwedRun {
+        run: RunId::new("r"),
+        generation: 1,
+        ended_at: WALL,
+        destinations: destinations.to_vec(),
+    };
+    vec![
+        DeliveryChange::Owe(owed.clone()),
+        DeliveryChange::Attempted {
+            key: DeliveryKey {
+                run: owed.run.clone(),
+                destination: destinations[0],
+            },
+            ticket: 2,
+            failure: None,
+        },
+        DeliveryChange::Repeat(Some(owed.run.clone())),
+        DeliveryChange::Dismiss(None),
+        DeliveryChange::Relist {
+            ticket: 3,
+            until: WALL,
+            runs: vec![owed],
+        },
+    ]
 }
 
 /// Commands about namespaces, members and the audit log, all of which succeed in this order.

@@ -12,6 +12,7 @@ import { hasEnded, isInterrupted, stateOf } from "@/lib/states";
 import { ArtifactBrowser } from "@/views/artifacts/ArtifactBrowser";
 import { LogViewer } from "@/views/logs/LogViewer";
 import { Metrics } from "@/views/metrics/Metrics";
+import { Deliveries } from "./Deliveries";
 import { Explanations } from "./Explanations";
 import { Failures } from "./Failures";
 import { RunActions } from "./RunActions";
@@ -55,6 +56,7 @@ export function RunView() {
       <StopNotice run={summary} />
       <Failures compact={current !== OVERVIEW} />
       <Explanations path="" compact={current !== OVERVIEW} />
+      <Deliveries />
       <Tabs label="Parts of the run" tabs={tabs} current={current.id} />
       {current.render()}
     </Page>

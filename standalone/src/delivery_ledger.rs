@@ -1,0 +1,98 @@
+//! The ledger of a project's deliveries, in `.dagmar/deliveries/ledger`.
+//!
+//! The file is replaced atomically, so only writers need the lock on its directory. A project whose
+//! runs have no destination never gets one.
+
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+use dagmar_common::delivery::{DeliveryChange, DeliveryKind, DeliveryLedger};
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::ids::check_run_id;
+use dagmar_common::limits::LISTED_DELIVERIES_MAX;
+use dagmar_daemon::clock;
+use dagmar_runs::deliveries::{self, LedgerStore};
+use dagmar_storage::files;
+
+use crate::{Project, private_files};
+
+const VERSION: u16 = 1;
+const DIRECTORY: &str = "deliveries";
+/// Dagmar 0.1.0 kept an empty file here for each run that had missed its run log store.
+const OLD_DIRECTORY: &str = "undelivered";
+
+impl LedgerStore for Project {
+    fn ledger(&self) -> Result<DeliveryLedger, Error> {
+        migrate(self)?;
+        read(self)
+    }
+
+    fn change_ledger(&self, change: DeliveryChange) -> Result<(), Error> {
+        let directory = self.state_dir().join(DIRECTORY);
+        if !directory.exists() {
+            // No other change has an effect on an empty ledger.
+            if !matches!(change, DeliveryChange::Owe(_)) {
+                return Ok(());
+            }
+            private_files::make_directory(&directory)?;
+            files::sync(self.state_dir())?;
+        }
+        let lock_error = |error| Error::storage("lock", &directory, &error);
+        let lock = File::open(&directory).map_err(lock_error)?;
+        lock.lock().map_err(lock_error)?;
+
+        let mut ledger = read(self)?;
+        ledger.apply(change, clock::wall(), LISTED_DELIVERIES_MAX);
+        let mut body = Vec::new();
+        encoding::encode_into(&ledger, &mut body);
+        let sealed = envelope::seal(EnvelopeKind::DeliveryLedger, VERSION, &body);
+        files::replace_durably(&path(self), &sealed)
+    }
+}
+
+fn path(project: &Project) -> PathBuf {
+    project.state_dir().join(DIRECTORY).join("ledger")
+}
+
+fn read(project: &Project) -> Result<DeliveryLedger, Error> {
+    let path = path(project);
+    let Some(bytes) = files::read_if_exists(&path)? else {
+        return Ok(DeliveryLedger::default());
+    };
+
+    let name = shell_quote(&path.to_string_lossy());
+    let damaged = |cause: &dyn Display| {
+        Error::new(Code::Damaged, format!("{name} is corrupt"))
+            .with_detail(cause.to_string())
+            .with_help(format!("rm {name}    forgets which runs are not delivered"))
+            .with_help("dagmar deliver RUN    delivers a run again")
+    };
+    match envelope::open(EnvelopeKind::DeliveryLedger, VERSION, &bytes) {
+        Ok((_, body)) => encoding::decode(body).map_err(|error| damaged(&error)),
+        Err(error @ EnvelopeError::UnsupportedVersion { .. }) => {
+            Err(Error::new(Code::Newer, format!("{name} {error}")).with_help("upgrade Dagmar"))
+        }
+        Err(error) => Err(damaged(&error)),
+    }
+}
+
+fn migrate(project: &Project) -> Result<(), Error> {
+    let Ok(entries) = fs::read_dir(project.state_dir().join(OLD_DIRECTORY)) else {
+        return Ok(());
+    };
+    for entry in entries.flatten() {
+        // The file of a run that cannot be read stays, and must not fail other commands.
+        if let Ok(run) = check_run_id(&entry.file_name().to_string_lossy())
+            && let Ok(Some(mut owed)) = deliveries::owed_by(&project.history(), &run)
+        {
+            owed.destinations
+                .retain(|destination| destination.kind == DeliveryKind::RunLogStore);
+            project.change_ledger(DeliveryChange::Owe(owed))?;
+            files::remove_if_exists(&entry.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! A model of the leader's deliveries to a destination that often fails.
+//!
+//! Attempts are made from the ledger of any node that believes it leads, and their reports are
+//! delayed, duplicated or lost. The destination must end up with every run that has ended.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::context::{RunContext, StoreConfig};
+use dagmar_common::delivery::{DeliveryChange, DeliveryFailure};
+use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
+
+use crate::random::Random;
+
+pub struct DestinationModel {
+    random: Random,
+    /// The runs that a leader has had, and that select the destination.
+    expected: BTreeSet<RunId>,
+    received: BTreeSet<RunId>,
+}
+
+impl DestinationModel {
+    pub fn new(seed: u64) -> Self {
+        DestinationModel {
+            random: Random::new(seed.rotate_left(16) ^ 2),
+            expected: BTreeSet::new(),
+            received: BTreeSet::new(),
+        }
+    }
+
+    /// The context of a run that selects the destination.
+    pub fn context() -> RunContext {
+        RunContext {
+            catalog: Some(StoreConfig {
+                location: Some("s3://copies".to_owned()),
+                ..StoreConfig::default()
+            }),
+            ..RunContext::default()
+        }
+    }
+
+    /// Makes an attempt at each delivery, and returns the reports.
+    pub fn poll(&mut self, state: &State, faults_stopped: bool) -> Vec<Command> {
+        let state = state.within_default();
+        for run in state.runs() {
+            if run.record().context.catalog.is_some() {
+                self.expected.insert(run.run_id().clone());
+            }
+        }
+
+        let mut commands = Vec::new();
+        for owed in state.deliveries().iter() {
+            let run = owed.key.run.clone();
+            let change = if !owed.is_pending() {
+                // A user runs `dagmar deliver`.
+                DeliveryChange::Repeat(Some(run))
+            } else if faults_stopped || self.random.chance(1, 4) {
+                self.received.insert(run);
+                owed.attempted(None)
+            } else {
+                owed.attempted(Some(DeliveryFailure {
+                    message: "down".to_owned(),
+                    is_final: self.random.chance(1, 8),
+                }))
+            };
+            commands.push(Command::Delivery {
+                namespace: Namespace::DEFAULT,
+                change: Box::new(change),
+            });
+        }
+        commands
+    }
+
+    /// Called once the cluster has come to rest.
+    pub fn finish(&self) {
+        assert!(!self.expected.is_empty(), "no run had a destination");
+        let lost = Vec::from_iter(self.expected.difference(&self.received));
+        assert!(lost.is_empty(), "never delivered: {lost:?}");
+    }
+}
