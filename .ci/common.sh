@@ -124,6 +124,7 @@ install_basic_test_tools() {
 install_system_test_tools() {
   install_basic_test_tools
   apt_install psql:postgresql systemd-analyze:systemd promtool:prometheus go:golang-go nginx:nginx
+  apt_install podman:podman runc:runc catatonit:catatonit docker-registry:docker-registry
   install_apptainer
   if [ -z "${DAGMAR_AZURITE:-}" ] && ! command -v azurite-blob >/dev/null; then
     npm install --silent --ignore-scripts --prefix "$scratch/azurite" azurite@3.35.0

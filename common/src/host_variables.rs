@@ -6,6 +6,10 @@ use crate::trace_ids;
 
 /// Chooses between a container engine and Apptainer on a host that has both.
 pub const ENGINE_VARIABLE: &str = "DAGMAR_CONTAINER_ENGINE";
+/// Defines the names that steps select with `mounts`.
+pub const MOUNTS_VARIABLE: &str = "DAGMAR_MOUNTS";
+/// Defines the names that steps select with `registry_credentials`.
+pub const CREDENTIALS_VARIABLE: &str = "DAGMAR_REGISTRY_CREDENTIALS";
 
 /// The thread count on which most libraries fall back. If a user sets it, its value is therefore
 /// also the default of the other [`THREAD_COUNTS`].

@@ -30,6 +30,10 @@ pub const ATTEMPT_DATA_REQUESTS_MAX: usize = 8;
 pub const REQUESTED_PATTERNS_BYTES_MAX: usize = 4 << 20;
 /// Processes of a container broker whose attempts have ended. With this many, new containers wait.
 pub const LINGERING_CONTAINERS_MAX: usize = 16;
+/// The directories of state and secrets that are hidden from one container.
+pub const HIDDEN_DIRS_MAX: usize = 256;
+/// The repositories for which one namespace can use registry credentials on a host.
+pub const PRIVATE_REPOSITORIES_MAX: usize = 4_096;
 /// Threads that record environments. Further ones are recorded when their steps have ended.
 pub const RECORDING_THREADS_MAX: usize = 16;
 

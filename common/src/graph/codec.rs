@@ -349,6 +349,12 @@ fn task_to_wire(task: &Task) -> wire::Task {
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
         base_dir: task.environment.base_dir.clone(),
         container: task.environment.container.clone().unwrap_or_default(),
+        mounts: task.environment.mounts.clone(),
+        registry_credentials: task
+            .environment
+            .registry_credentials
+            .clone()
+            .unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
         python_environment: task
             .environment
@@ -592,6 +598,8 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             working_dir: non_empty(message.working_dir),
             base_dir: message.base_dir,
             container: non_empty(message.container),
+            mounts: message.mounts,
+            registry_credentials: non_empty(message.registry_credentials),
             executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(python_environment_from_wire),
         },

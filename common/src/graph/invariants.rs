@@ -17,7 +17,7 @@ use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
     ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX,
-    LOOP_ITERATIONS_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX, SECTION_EDGES_MAX,
+    LOOP_ITERATIONS_MAX, MOUNTS_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX, SECTION_EDGES_MAX,
     SECTION_NODES_MAX, WARM_MODULES_MAX,
 };
 use crate::parameter;
@@ -513,6 +513,8 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         working_dir,
         base_dir,
         container,
+        mounts,
+        registry_credentials,
         python,
         executor: _,
     } = environment;
@@ -541,6 +543,16 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
     verify_base_dir(base_dir)?;
     if container.as_ref().is_some_and(|image| !is_image(image)) {
         return Err("invalid container image name");
+    }
+    if mounts.len() > MOUNTS_MAX || !mounts.is_sorted_by(|name, next| name < next) {
+        return Err("`mounts` is too long or not sorted");
+    }
+    if !mounts
+        .iter()
+        .chain(registry_credentials)
+        .all(|name| is_pool_name(name))
+    {
+        return Err("invalid name in `mounts` or `registry_credentials`");
     }
     if let Some(python) = python {
         verify_python_environment(python)?;

@@ -17,6 +17,7 @@ use dagmar_api::Notices;
 use dagmar_client::contexts::configuration_home;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Parameter, PassedVariables};
+use dagmar_common::host_variables::{CREDENTIALS_VARIABLE, ENGINE_VARIABLE, MOUNTS_VARIABLE};
 use dagmar_common::ids::Digest;
 use dagmar_common::project_path;
 use dagmar_common::record::RunSummary;
@@ -35,7 +36,16 @@ use crate::Project;
 /// The tag of scheduled runs.
 const TAG: &str = "scheduled";
 /// Variables that scheduled runs inherit from the shell that installed the schedule.
-const INHERITED_VARIABLES: [&str; 4] = ["PATH", "VIRTUAL_ENV", "PYTHONPATH", "DAGMAR_DIR"];
+const INHERITED_VARIABLES: [&str; 8] = [
+    "PATH",
+    "VIRTUAL_ENV",
+    "PYTHONPATH",
+    "DAGMAR_DIR",
+    "DOCKER_HOST",
+    ENGINE_VARIABLE,
+    MOUNTS_VARIABLE,
+    CREDENTIALS_VARIABLE,
+];
 const EXTENSION: &str = ".json";
 
 /// The stored definition of a schedule: a command and its times.

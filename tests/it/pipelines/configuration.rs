@@ -223,3 +223,22 @@ fn codes_and_keys_are_explained() {
         output.err
     );
 }
+
+#[test]
+fn invalid_settings_of_a_container_are_errors() {
+    let project = TestProject::with("steps: {a: {command: x}}");
+    let options = "{docker_image: x, environment: {DAGMAR_RUN: x}}";
+    project.write(
+        "c.yaml",
+        &format!("executor: {{type: local-container, config: {options}}}"),
+    );
+    let run = project.dagmar(&["run", "-c", "c.yaml"]);
+    assert!(
+        run.err.contains("`environment` cannot set `DAGMAR_RUN`"),
+        "{run:?}"
+    );
+
+    let project = TestProject::with("steps: {a: {container: x, mounts: [/etc], command: x}}");
+    let run = project.dagmar(&["run"]);
+    assert!(run.err.contains("`mounts` takes a name"), "{run:?}");
+}

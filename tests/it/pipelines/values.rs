@@ -175,3 +175,16 @@ steps:
     let record = project.run_log("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
 }
+
+#[test]
+fn a_script_that_cannot_hand_back_its_values_fails() {
+    for (script, code) in [
+        ("n=42; exec true", 1),
+        ("n=42; DAGMAR_EXPORTS=/dev/null/unwritable", 1),
+        ("echo n=42 >$DAGMAR_OUTPUT; exec true", 0),
+    ] {
+        let pipeline = format!("steps: {{a: {{command: '{script}', returns: [n]}}}}");
+        let run = TestProject::with(&pipeline).dagmar(&["run"]);
+        assert_eq!(run.code, Some(code), "{script}: {run:?}");
+    }
+}

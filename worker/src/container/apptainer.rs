@@ -3,26 +3,38 @@
 //! Apptainer has no daemon: the container's processes descend from this client, so the supervisor
 //! measures, limits and kills them like those of any other step.
 
+use std::env;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
-use std::{env, io};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 
 use dagmar_common::code_identity;
+use dagmar_supervisor::variables::Variables;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 use super::error::ContainerError;
-use super::mounts::{Mount, Source, mounts};
+use super::gpus;
+use super::mounts::mounts;
+use super::private_files::{Bind, PrivateFiles};
+use super::registry::RegistryLogin;
 use super::spec::ContainerSpec;
-use crate::remove_dir::remove_all;
+use super::user;
 use crate::run_as;
+use crate::task::exported_variables::is_variable_name;
 use crate::task::variables;
 
 pub(super) const PROGRAM: &str = "apptainer";
 /// The start of the identity of an image file.
 const FILE_ID_PREFIX: &str = "sif:";
+/// The exit code for an error of Apptainer itself.
+const OWN_FAILURE_CODE: i32 = 255;
+/// Time for the runtime to pick up a signal that has already arrived.
+const SIGNAL_DELAY: Duration = Duration::from_millis(10);
 
 /// Whether only Apptainer can run an image: a file, or a URL such as `oras://…`.
 pub fn is_own_image(image: &str) -> bool {
@@ -91,9 +103,9 @@ fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), ContainerError> {
 }
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
-pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
+pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
     let (image, id) = resolve(spec)?;
-    let files = PrivateFiles::create().map_err(ContainerError::Mounts)?;
+    let files = PrivateFiles::in_scratch().map_err(ContainerError::Mounts)?;
     let mut command = run_as::command(PROGRAM);
 
     // No home directory, /tmp or variables of the host, and no shell expansion of the arguments.
@@ -108,28 +120,43 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError
     // Otherwise the container's /tmp is a few megabytes of memory.
     command
         .arg("--workdir")
-        .arg(&files.0)
+        .arg(
+            files
+                .add_directory("work")
+                .map_err(ContainerError::Mounts)?,
+        )
         .arg("--pwd")
         .arg(&spec.working_dir);
     let mounts = mounts(spec).map_err(ContainerError::Mounts)?;
-    for (index, mount) in mounts.iter().enumerate() {
-        let option = files
-            .mount_option(index, mount)
-            .map_err(ContainerError::Mounts)?;
-        command.arg("--mount").arg(option);
+    for bind in files.binds(&mounts).map_err(ContainerError::Mounts)? {
+        command.arg("--mount").arg(mount_option(&bind));
     }
 
     // Variables may hold secrets, so they are not passed as options: any user can read a command
     // line.
-    let passed = variables::of_container(&spec.variables);
-    command.envs(passed.map(|(name, value)| (format!("APPTAINERENV_{name}"), value)));
+    if let Some(login) = RegistryLogin::received()
+        && login.is_for(&image.to_string_lossy())
+    {
+        command.env("APPTAINER_DOCKER_USERNAME", login.username);
+        command.env("APPTAINER_DOCKER_PASSWORD", login.password);
+    }
+    command.env("APPTAINERENV_USER", user::own_name());
+    pass_variables(&mut command, spec)?;
+    gpus::add_to_apptainer(&mut command, &spec.gpus);
+
     // The whole process group gets SIGTERM, and this process must outlive the container.
-    let _sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;
+    let mut sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;
     let status = command
         .arg(image)
         .args(argv)
         .status()
         .map_err(|error| ContainerError::Apptainer { error })?;
+    // A pull that SIGTERM has interrupted is no failure to start, and must not be tried again.
+    if status.code() == Some(OWN_FAILURE_CODE)
+        && timeout(SIGNAL_DELAY, sigterm.recv()).await.is_ok()
+    {
+        return Err(ContainerError::Stopped);
+    }
     super::report(code_identity::IMAGE, &id)?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code
@@ -137,45 +164,37 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError
         .unwrap_or(u8::MAX))
 }
 
-/// The directory with the container's /tmp, and with the empty files that hide others.
-struct PrivateFiles(PathBuf);
-
-impl PrivateFiles {
-    /// In the scratch directory, which the worker removes even if this process is killed.
-    fn create() -> io::Result<Self> {
-        let scratch = env::var_os(variables::SCRATCH).map_or_else(env::temp_dir, PathBuf::from);
-        let path = scratch.join(format!(".dagmar-apptainer-{}", std::process::id()));
-        fs::create_dir(&path)?;
-        Ok(PrivateFiles(path))
+/// Apptainer sets variables with a script, which stops at the first name that a shell rejects and
+/// drops the rest. So those travel under other names, and our init restores them.
+fn pass_variables(command: &mut Command, spec: &ContainerSpec) -> Result<(), ContainerError> {
+    let mut passed = Variables::default();
+    let mut rejected = Variables::default();
+    for (name, value) in variables::of_container(&spec.variables) {
+        if is_variable_name(&name) {
+            passed.set(name, value.as_bytes());
+        } else if spec.init.is_some() {
+            rejected.set(name, value.as_bytes());
+        } else if spec.tools.is_none() {
+            // Only an interactive shell can do without it.
+            return Err(ContainerError::ApptainerVariable { name });
+        }
     }
 
-    fn mount_option(&self, index: usize, mount: &Mount) -> io::Result<String> {
-        let empty = self.0.join(format!("empty-{index}"));
-        let source = match &mount.source {
-            Source::Host(path) => path,
-            Source::EmptyDirectory => {
-                fs::create_dir(&empty)?;
-                &empty
-            }
-            Source::EmptyFile => {
-                File::create(&empty)?;
-                &empty
-            }
-        };
-
-        // The option is a line of CSV.
-        let quoted = |path: &Path| path.to_string_lossy().replace('"', "\"\"");
-        let source = quoted(source);
-        let target = quoted(&mount.target);
-        let access = if mount.is_read_only { ",ro" } else { "" };
-        Ok(format!(
-            "type=bind,\"src={source}\",\"dst={target}\"{access}"
-        ))
+    passed.extend(&rejected.deferred());
+    for (name, value) in passed.iter() {
+        command.env(
+            format!("APPTAINERENV_{}", name.display()),
+            value.unwrap_or_default(),
+        );
     }
+    Ok(())
 }
 
-impl Drop for PrivateFiles {
-    fn drop(&mut self) {
-        let _ = remove_all(&self.0);
-    }
+/// The option is a line of CSV.
+fn mount_option(bind: &Bind) -> String {
+    let quoted = |path: &Path| path.to_string_lossy().replace('"', "\"\"");
+    let source = quoted(&bind.source);
+    let target = quoted(&bind.target);
+    let access = if bind.is_read_only { ",ro" } else { "" };
+    format!("type=bind,\"src={source}\",\"dst={target}\"{access}")
 }

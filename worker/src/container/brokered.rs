@@ -22,13 +22,18 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::access::NamedMount;
 use super::client::{self, ContainerExit, ContainerProcess, Interrupt};
 use super::engine::Engine;
 use super::error::ContainerError;
-use super::images;
+use super::images::{self, ImageResolver};
 use super::mounts::{Mount, Source};
+use super::private_files::PrivateFiles;
+use super::private_images::PrivateImages;
 use super::reaper::Reaper;
+use super::registry::RegistryLogin;
 use super::spec::{ContainerLimits, ContainerSpec};
+use super::user::ContainerUser;
 use crate::step_socket;
 use crate::supervisor::short_socket_path;
 use crate::task::variables::DATA_TOKEN;
@@ -54,15 +59,21 @@ struct Request {
 #[derive(Serialize, Deserialize)]
 pub enum Reply {
     NoEngine(String),
+    NotStarted(String),
     Ended(Result<ContainerExit, String>),
 }
 
 /// What the daemon has decided about the container of one attempt.
 #[derive(Serialize, Deserialize)]
 pub struct Grant {
-    /// `UID:GID`.
-    pub user: String,
+    pub user: ContainerUser,
+    pub extra_mounts: Vec<NamedMount>,
+    /// The name of the step's registry credentials.
+    pub credentials: Option<String>,
+    pub private_images: Option<PrivateImages>,
     pub limits: ContainerLimits,
+    /// The step's GPUs, as `CUDA_VISIBLE_DEVICES` names them on the host.
+    pub gpus: Vec<String>,
 }
 
 /// In a client: runs the command line `argv` in the specified container.
@@ -159,7 +170,10 @@ pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<
             let exit = request
                 .run(&engine, &grant, root.into(), next_interrupt)
                 .await;
-            Reply::Ended(exit.map_err(|error| error.to_string()))
+            match exit {
+                Err(ContainerError::Start(reason)) => Reply::NotStarted(reason),
+                exit => Reply::Ended(exit.map_err(|error| error.to_string())),
+            }
         }
         Err(error) => Reply::NoEngine(error.to_string()),
     };
@@ -222,7 +236,7 @@ impl Request {
     }
 
     async fn run(
-        self,
+        mut self,
         engine: &Engine,
         grant: &Grant,
         root: PathBuf,
@@ -231,6 +245,7 @@ impl Request {
         let spec = ContainerSpec {
             tools: None,
             limits: grant.limits,
+            gpus: grant.gpus.clone(),
             ..self.spec
         };
         let mut names = spec.recorded_image.iter().chain([&spec.image]);
@@ -240,10 +255,19 @@ impl Request {
             });
         }
 
+        let images = ImageResolver {
+            engine,
+            login: RegistryLogin::received(),
+            credentials: grant.credentials.as_deref(),
+            private_images: grant.private_images.as_ref(),
+        };
         let image = tokio::select! {
-            image = images::resolve(engine, &spec) => image?,
+            image = images.resolve(&spec) => image?,
             _ = next_interrupt() => return Err(ContainerError::Stopped),
         };
+
+        // Steps cannot write to `root`, so they cannot put links among these files.
+        let files = PrivateFiles::create(&root).map_err(ContainerError::Mounts)?;
         let mut mounts = vec![Mount {
             source: Source::Host(root.clone()),
             target: root,
@@ -252,7 +276,12 @@ impl Request {
         for path in &spec.hidden {
             mounts.push(Mount::hiding(path.clone(), self.hidden_dirs.contains(path)));
         }
-        let mut body = client::create_body(&spec, self.process, &grant.user, mounts);
+        mounts.extend(grant.extra_mounts.iter().map(NamedMount::to_mount));
+        let accounts = self.process.log_in(&grant.user, &files);
+        mounts.extend(accounts.map_err(ContainerError::Mounts)?);
+        let binds = files.binds(&mounts).map_err(ContainerError::Mounts)?;
+
+        let mut body = client::create_body(&spec, self.process, &grant.user, binds);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
         let random = getrandom::u64().map_err(ContainerError::RandomName)?;

@@ -1,8 +1,8 @@
 //! The client of an engine: runs one container, from pulling its image to collecting its exit code.
 
-use std::collections::{BTreeSet, HashMap};
-use std::env;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
+use std::{env, io};
 
 use bollard::models::{
     ContainerCreateBody, HostConfig, HostConfigLogConfig, ImageInspect, Mount, MountType,
@@ -19,12 +19,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt;
 
 use super::engine::Engine;
-use super::error::ContainerError;
-use super::mounts::{self, Source};
+use super::error::{ContainerError, engine_message};
+use super::gpus;
+use super::images::ImageResolver;
+use super::private_files::{Bind, PrivateFiles};
 use super::reaper::Reaper;
+use super::registry::RegistryLogin;
 use super::spec::ContainerSpec;
 use super::terminal::{self, forward_stdin};
-use super::{images, report};
+use super::user::ContainerUser;
+use super::{mounts, report};
 use crate::task::variables;
 
 /// How often to check that the supervisor is still alive.
@@ -37,7 +41,7 @@ const PERIOD_US: i64 = 100_000;
 #[derive(Serialize, Deserialize)]
 pub struct ContainerProcess {
     argv: Vec<String>,
-    env: Vec<String>,
+    env: BTreeMap<String, String>,
     run: String,
     step: String,
 }
@@ -62,15 +66,31 @@ pub enum Interrupt {
 impl ContainerProcess {
     /// `declared` are the variables to pass, besides the parameters and ours.
     pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
-        let env = variables::of_container(declared).map(|(name, value)| format!("{name}={value}"));
         let [run, step] =
             ["DAGMAR_RUN", "DAGMAR_STEP"].map(|name| env::var(name).unwrap_or_default());
         ContainerProcess {
             argv,
-            env: env.collect(),
+            env: variables::of_container(declared).collect(),
             run,
             step,
         }
+    }
+
+    /// Gives the user a name and a home, and returns the mounts that this needs.
+    pub fn log_in(
+        &mut self,
+        user: &ContainerUser,
+        files: &PrivateFiles,
+    ) -> io::Result<Vec<mounts::Mount>> {
+        self.env
+            .entry("USER".to_owned())
+            .or_insert_with(|| user.name.clone());
+        if !self.env.contains_key("HOME") {
+            let home = files.add_directory("home")?;
+            self.env
+                .insert("HOME".to_owned(), home.to_string_lossy().into_owned());
+        }
+        user.accounts(&self.env["HOME"], files)
     }
 }
 
@@ -112,11 +132,14 @@ pub async fn run(
     spec: &ContainerSpec,
     argv: Vec<String>,
 ) -> Result<u8, ContainerError> {
-    let image = images::resolve(engine, spec).await?;
-    let user = match rustix::process::geteuid() {
-        user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
-        user => format!("{}:{}", user.as_raw(), rustix::process::getegid().as_raw()),
+    let images = ImageResolver {
+        engine,
+        login: RegistryLogin::received(),
+        credentials: None,
+        private_images: None,
     };
+    let image = images.resolve(spec).await?;
+    let user = ContainerUser::of_this_process(engine).await;
     let variable = |name| env::var(name).unwrap_or_default();
     let mark: String = variable(MARK_VARIABLE).chars().take(8).collect();
     let name = format!("dagmar-{mark}-{}", variable(FENCE_VARIABLE));
@@ -124,22 +147,34 @@ pub async fn run(
     // SIGTERM is handled only from here on. During the pull, it may end this process at once.
     let interrupts = supervisor_interrupts()?;
     let reaper = Reaper::start(&name).map_err(ContainerError::Reaper)?;
-    let mounts = mounts::mounts(spec).map_err(ContainerError::Mounts)?;
-    let mut body = create_body(
-        spec,
-        ContainerProcess::of_step(&spec.variables, argv),
-        &user,
-        mounts,
-    );
+    let files = PrivateFiles::in_scratch().map_err(ContainerError::Mounts)?;
+    let mut body = prepare_body(spec, argv, &user, &files).map_err(ContainerError::Mounts)?;
 
+    // An address such as that of a local tracker must mean the same as in other steps.
+    body.host_config.get_or_insert_default().network_mode = Some("host".to_owned());
     // A container does not descend from its client, and would not inherit `no_new_privs`.
     if rustix::thread::no_new_privs() == Ok(true) {
         forbid_privileges(&mut body);
     }
-    let exit = execute(engine, &name, spec, image, body, interrupts).await?;
+    let exit = execute(engine, &name, spec, image, body, interrupts).await;
     engine.remove(&name).await;
     reaper.release();
-    exit.report()
+    exit?.report()
+}
+
+fn prepare_body(
+    spec: &ContainerSpec,
+    argv: Vec<String>,
+    user: &ContainerUser,
+    files: &PrivateFiles,
+) -> io::Result<ContainerCreateBody> {
+    let mut process = ContainerProcess::of_step(&spec.variables, argv);
+    let mut mounts = mounts::mounts(spec)?;
+    // Root has a name and a home in the image, and may want to add users there.
+    if !rustix::process::geteuid().is_root() {
+        mounts.extend(process.log_in(user, files)?);
+    }
+    Ok(create_body(spec, process, user, files.binds(&mounts)?))
 }
 
 /// Creates a container and forwards its output until it exits. The caller removes it.
@@ -163,14 +198,12 @@ pub async fn execute(
         tty: Some(terminal.is_some()),
         ..body
     };
-    engine
-        .create(name, body)
-        .await
-        .map_err(ContainerError::Engine)?;
+    gpus::create_container(engine, name, body, &spec.gpus).await?;
     let attached = engine
         .start(name, attach_stdin)
         .await
-        .map_err(ContainerError::Engine)?;
+        .map_err(|error| gpus::with_advice(engine_message(&error), &spec.gpus))
+        .map_err(ContainerError::Start)?;
     if attach_stdin {
         tokio::spawn(forward_stdin(attached.input));
     }
@@ -179,6 +212,7 @@ pub async fn execute(
     let mut exited = Box::pin(engine.follow(name, attached.output));
     let mut samples = Box::pin(engine.usage(name));
     let mut usage = None::<Usage>;
+    let mut is_stopping = false;
     let code = loop {
         if terminal.is_some()
             && let Some(current_size) = terminal::size()
@@ -195,9 +229,16 @@ pub async fn execute(
                 usage = Some(Usage { peak_memory: sample.peak_memory.max(earlier), ..sample });
             }
             interrupt = next_interrupt() => match interrupt {
-                Interrupt::Terminate => engine.terminate(name).await,
+                Interrupt::Terminate => {
+                    is_stopping = true;
+                    engine.terminate(name).await;
+                }
                 Interrupt::Abandon => return Err(ContainerError::Abandoned),
             },
+            // The kernel drops a signal for PID 1 until that has installed its handler.
+            () = tokio::time::sleep(POLL_INTERVAL), if is_stopping && spec.init.is_some() => {
+                engine.terminate(name).await;
+            }
             () = tokio::time::sleep(POLL_INTERVAL), if terminal.is_some() => {}
         }
     };
@@ -226,12 +267,14 @@ pub fn forbid_privileges(body: &mut ContainerCreateBody) {
 pub fn create_body(
     spec: &ContainerSpec,
     process: ContainerProcess,
-    user: &str,
-    mounts: Vec<mounts::Mount>,
+    user: &ContainerUser,
+    mounts: Vec<Bind>,
 ) -> ContainerCreateBody {
     let limits = HostConfig {
         // An init process forwards SIGTERM, which PID 1 would ignore without a handler.
-        init: Some(true),
+        init: Some(spec.init.is_none()),
+        group_add: Some(user.groups.iter().map(u32::to_string).collect()),
+        shm_size: i64::try_from(shared_memory_bytes(spec.limits.memory)).ok(),
         cpu_period: Some(PERIOD_US),
         cpu_quota: Some(i64::from(spec.limits.cpu_millis) * PERIOD_US / 1_000),
         memory: Some(i64::try_from(spec.limits.memory).unwrap_or(i64::MAX)),
@@ -247,11 +290,15 @@ pub fn create_body(
         }),
         ..HostConfig::default()
     };
+    let env = process
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
     ContainerCreateBody {
         // The command replaces whatever the image would run.
         entrypoint: Some(process.argv),
-        env: Some(process.env),
-        user: Some(user.to_owned()),
+        env: Some(env.collect()),
+        user: Some(format!("{}:{}", user.uid, user.gid)),
         working_dir: Some(spec.working_dir.to_string_lossy().into_owned()),
         labels: Some(HashMap::from([
             ("dagmar.run".to_owned(), process.run),
@@ -267,23 +314,22 @@ pub fn create_body(
     }
 }
 
-fn engine_mount(mount: mounts::Mount) -> Mount {
-    let mounts::Mount {
-        source,
-        target,
-        is_read_only,
-    } = mount;
-    let (typ, source) = match source {
-        Source::Host(path) => (MountType::BIND, Some(path.to_string_lossy().into_owned())),
-        Source::EmptyDirectory => (MountType::TMPFS, None),
-        Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
-    };
+/// The size of /dev/shm, whose default of 64 MB is too small for data loaders. Its files count
+/// against `memory`. Without that limit, it has the size that is usual on a host.
+fn shared_memory_bytes(memory: u64) -> u64 {
+    if memory > 0 {
+        return memory;
+    }
+    let host = rustix::system::sysinfo();
+    host.totalram * u64::from(host.mem_unit) / 2
+}
 
+fn engine_mount(bind: Bind) -> Mount {
     Mount {
-        typ: Some(typ),
-        source,
-        target: Some(target.to_string_lossy().into_owned()),
-        read_only: Some(is_read_only),
+        typ: Some(MountType::BIND),
+        source: Some(bind.source.to_string_lossy().into_owned()),
+        target: Some(bind.target.to_string_lossy().into_owned()),
+        read_only: Some(bind.is_read_only),
         ..Mount::default()
     }
 }

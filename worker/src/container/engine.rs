@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bollard::Docker;
+use bollard::auth::DockerCredentials;
 use bollard::container::{AttachContainerResults, LogOutput};
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, ImageInspect};
@@ -18,6 +19,8 @@ use dagmar_supervisor::protocol::Usage;
 use tokio_stream::{Stream, StreamExt};
 
 use super::error::ContainerError;
+use super::podman;
+use super::registry::RegistryLogin;
 use super::terminal::TerminalSize;
 
 /// The interval between progress lines during a pull.
@@ -38,28 +41,44 @@ impl Engine {
         }
     }
 
-    /// Finds an image, and pulls it first if this machine does not have it.
-    pub async fn ensure_image(&self, name: &str) -> Result<ImageInspect, ContainerError> {
+    /// Finds an image that this machine has.
+    pub async fn local_image(&self, name: &str) -> Result<Option<ImageInspect>, ContainerError> {
         match self.0.inspect_image(name).await {
+            Ok(image) => Ok(Some(image)),
             Err(Error::DockerResponseServerError {
                 status_code: NOT_FOUND,
                 ..
-            }) => {}
-            result => return result.map_err(ContainerError::Engine),
+            }) => Ok(None),
+            Err(error) => Err(ContainerError::Engine(error)),
         }
-        self.pull(name).await?;
-        self.0
-            .inspect_image(name)
-            .await
-            .map_err(ContainerError::Engine)
     }
 
-    /// Finds an image that this machine has.
-    pub async fn local_image(&self, name: &str) -> Option<ImageInspect> {
-        self.0.inspect_image(name).await.ok()
+    /// Fails unless the registry serves this digest. A pull does not show that, because Docker
+    /// answers it from the manifests that it has cached, whoever fetched them. Podman always asks.
+    pub async fn check_digest(
+        &self,
+        name: &str,
+        login: Option<&RegistryLogin>,
+    ) -> Result<(), ContainerError> {
+        if self.is_podman().await? {
+            return Ok(());
+        }
+        let credentials = login.map(engine_credentials);
+        match self.0.inspect_registry_image(name, credentials).await {
+            // The engine has reported success, and the details do not matter.
+            Ok(_) | Err(Error::JsonDataError { .. }) => Ok(()),
+            Err(error) => Err(ContainerError::Pull {
+                image: name.to_owned(),
+                error,
+            }),
+        }
     }
 
-    async fn pull(&self, name: &str) -> Result<(), ContainerError> {
+    pub async fn pull(
+        &self,
+        name: &str,
+        login: Option<&RegistryLogin>,
+    ) -> Result<ImageInspect, ContainerError> {
         eprintln!("pulling image {name}");
         // Without a tag the engine would pull all of them.
         let last = name.rsplit('/').next().unwrap_or(name);
@@ -73,7 +92,8 @@ impl Engine {
             .from_image(name)
             .tag(tag)
             .build();
-        let mut pulling = Box::pin(self.0.create_image(Some(options), None, None));
+        let credentials = login.map(engine_credentials);
+        let mut pulling = Box::pin(self.0.create_image(Some(options), None, credentials));
         let mut layers = std::collections::BTreeMap::new();
         let mut last_report = Instant::now();
         while let Some(progress) = pulling.next().await {
@@ -95,7 +115,10 @@ impl Engine {
                 eprintln!("pulled {} of {} MiB", done >> 20, total >> 20);
             }
         }
-        Ok(())
+        self.0
+            .inspect_image(name)
+            .await
+            .map_err(ContainerError::Engine)
     }
 
     pub async fn create(&self, name: &str, body: ContainerCreateBody) -> Result<(), Error> {
@@ -213,8 +236,24 @@ impl Engine {
         let _ = self.0.remove_container(name, Some(options)).await;
     }
 
+    pub async fn is_podman(&self) -> Result<bool, ContainerError> {
+        let version = self.0.version().await.map_err(ContainerError::Engine)?;
+        let mut components = version.components.into_iter().flatten();
+        Ok(components.any(|component| component.name.starts_with("Podman")))
+    }
+
+    /// The CDI devices that Docker has found. Before version 28.2, it lists none.
+    pub async fn cdi_devices(&self) -> Result<Vec<String>, ContainerError> {
+        let info = self.0.info().await.map_err(ContainerError::Engine)?;
+        let devices = info.discovered_devices.into_iter().flatten();
+        Ok(devices.filter_map(|device| device.id).collect())
+    }
+
     /// Whether root in a container maps to the user of this process.
     pub async fn is_rootless(&self) -> bool {
+        if matches!(self.is_podman().await, Ok(true)) {
+            return podman::is_rootless();
+        }
         let options = self
             .0
             .info()
@@ -225,5 +264,15 @@ impl Engine {
             .unwrap_or_default()
             .iter()
             .any(|option| option.contains("rootless"))
+    }
+}
+
+fn engine_credentials(login: &RegistryLogin) -> DockerCredentials {
+    DockerCredentials {
+        username: Some(login.username.clone()),
+        password: Some(login.password.clone()),
+        identitytoken: login.identity_token.clone(),
+        serveraddress: Some(login.registry.clone()),
+        ..DockerCredentials::default()
     }
 }

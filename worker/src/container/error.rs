@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use bollard::errors::Error as EngineError;
 
 use super::{ENGINE_VARIABLE, apptainer};
+use crate::error_text::single_line;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerError {
@@ -30,8 +31,12 @@ pub enum ContainerError {
     },
     #[error("{}", engine_message(.0))]
     Engine(EngineError),
+    #[error("cannot create a container with GPUs: {0}")]
+    Gpus(String),
     #[error("cannot run `{}`: {error}", apptainer::PROGRAM)]
     Apptainer { error: io::Error },
+    #[error("Apptainer cannot set `{name}`; use only letters, digits and `_` in its name")]
+    ApptainerVariable { name: String },
     #[error("cannot use the worker's container broker: {0}")]
     BrokerConnection(io::Error),
     /// An error in the broker's process, which replies with its text.
@@ -41,8 +46,20 @@ pub enum ContainerError {
     InvalidImageName { name: String },
     #[error("{} is missing, or is not a SIF image", .path.display())]
     InvalidImageFile { path: PathBuf },
-    #[error("cannot pull image `{image}`: {}", engine_message(.error))]
+    #[error(
+        "cannot pull image `{image}`: {}; a private image needs `registry_credentials`",
+        engine_message(.error)
+    )]
     Pull { image: String, error: EngineError },
+    #[error("image `{image}` is private; select its credentials with `registry_credentials`")]
+    PrivateImage { image: String },
+    #[error("{}", single_line(.0))]
+    PrivateImageRecords(#[from] dagmar_common::error::Error),
+    /// The engine has created the container, but cannot start its first process.
+    #[error("{0}")]
+    Start(String),
+    #[error("its first process failed: {0}")]
+    Init(io::Error),
     #[error("cannot prepare the mounts: {0}")]
     Mounts(io::Error),
     #[error("cannot install a signal handler: {0}")]
@@ -64,7 +81,7 @@ fn at_host(host: Option<&str>) -> String {
 }
 
 /// The engine's own error message, without the client library's wrapping.
-fn engine_message(error: &EngineError) -> String {
+pub fn engine_message(error: &EngineError) -> String {
     match error {
         EngineError::DockerResponseServerError { message, .. } => message.trim().to_owned(),
         EngineError::DockerStreamError { error } => error.trim().to_owned(),

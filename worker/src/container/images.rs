@@ -1,4 +1,4 @@
-//! Image digests. A tag such as `app:latest` is mutable, so only a digest identifies an image.
+//! Finds the image of a step. A tag such as `app:latest` is mutable, so only a digest identifies it.
 
 use std::path::Path;
 
@@ -8,6 +8,8 @@ use dagmar_integrations::container_engine;
 use super::apptainer;
 use super::engine::Engine;
 use super::error::ContainerError;
+use super::private_images::PrivateImages;
+use super::registry::{RegistryLogin, Repository};
 use super::spec::ContainerSpec;
 use crate::run_as::{self, StepRights};
 
@@ -41,25 +43,71 @@ pub(super) fn is_reference(name: &str) -> bool {
         && !name.contains("..")
 }
 
-/// The image of the earlier run if it is still available, else the one that the step names.
-pub(super) async fn resolve(
-    engine: &Engine,
-    spec: &ContainerSpec,
-) -> Result<ImageInspect, ContainerError> {
-    if let Some(recorded) = &spec.recorded_image {
-        let found = if recorded.contains('@') {
-            engine.ensure_image(recorded).await.ok()
-        } else {
-            // The image was never pushed to a registry.
-            engine.local_image(recorded).await
-        };
-        match found {
-            Some(image) => return Ok(image),
-            None => eprintln!(
-                "dagmar: image {recorded} is unavailable; using the current {}",
-                spec.image
-            ),
+/// Finds and pulls images with the rights of one step.
+pub(super) struct ImageResolver<'a> {
+    pub engine: &'a Engine,
+    pub login: Option<RegistryLogin>,
+    /// The name by which the step has selected `login`, for the records of `private_images`.
+    pub credentials: Option<&'a str>,
+    /// None if the step can reach the engine, and thus all of its images.
+    pub private_images: Option<&'a PrivateImages>,
+}
+
+impl ImageResolver<'_> {
+    /// The image of the earlier run if it is still available, else the one that the step names.
+    pub async fn resolve(&self, spec: &ContainerSpec) -> Result<ImageInspect, ContainerError> {
+        if let Some(recorded) = &spec.recorded_image {
+            let found = if recorded.contains('@') {
+                self.find_or_pull(recorded).await.ok()
+            } else {
+                // The image was never pushed to a registry.
+                self.find(recorded).await.ok().flatten()
+            };
+            match found {
+                Some(image) => return Ok(image),
+                None => eprintln!(
+                    "dagmar: image {recorded} is unavailable; using the current {}",
+                    spec.image
+                ),
+            }
         }
+        self.find_or_pull(&spec.image).await
     }
-    engine.ensure_image(&spec.image).await
+
+    /// An image that the step may not use counts as missing, so that its registry decides.
+    async fn find(&self, name: &str) -> Result<Option<ImageInspect>, ContainerError> {
+        let found = self.engine.local_image(name).await?;
+        if let (Some(image), Some(records)) = (&found, self.private_images)
+            && !records.allows(image, self.credentials)?
+        {
+            return Ok(None);
+        }
+        Ok(found)
+    }
+
+    async fn find_or_pull(&self, name: &str) -> Result<ImageInspect, ContainerError> {
+        if let Some(image) = self.find(name).await? {
+            return Ok(image);
+        }
+        let login = self.login.as_ref().filter(|login| login.is_for(name));
+        let Some(records) = self.private_images else {
+            return self.engine.pull(name, login).await;
+        };
+
+        if name.contains('@') {
+            self.engine.check_digest(name, login).await?;
+        }
+        let source = Repository::of(name);
+        if login.is_some() {
+            records.mark(&source)?;
+        }
+        let image = self.engine.pull(name, login).await?;
+        records.record_pull(&image, &source, self.credentials)?;
+        if !records.allows(&image, self.credentials)? {
+            return Err(ContainerError::PrivateImage {
+                image: name.to_owned(),
+            });
+        }
+        Ok(image)
+    }
 }

@@ -8,22 +8,34 @@
 //! Without an engine, or for an image that only it can run, the client starts Apptainer instead.
 //! The client of a namespace that has its own user cannot reach the engine, and asks its broker.
 
+mod access;
 mod apptainer;
 mod brokered;
 mod client;
 mod engine;
 mod error;
+mod gpus;
 mod images;
+mod init;
+mod mount_table;
 mod mounts;
+mod podman;
+mod private_files;
+mod private_images;
+mod program_copy;
 mod reaper;
+mod registry;
 mod spec;
 mod terminal;
+pub mod traced;
+mod user;
 
 use std::env;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use access::{ContainerAccess, ContainerGrants, NamedMount, SelectedAccess};
 pub use brokered::{BROKER_VARIABLE, Grant, SERVE_ARGUMENT};
 use dagmar_common::code_identity;
 pub use dagmar_common::host_variables::ENGINE_VARIABLE;
@@ -31,13 +43,20 @@ use engine::Engine;
 use error::ContainerError;
 pub use images::local_image_id;
 pub use mounts::MOUNTS_FILE;
-pub use spec::{ContainerLimits, ContainerSpec, hidden_paths};
+pub use private_images::PrivateImages;
+pub use program_copy::{PROGRAM_DIR, ProgramCopy, ProgramInstaller};
+pub use registry::LOGIN_VARIABLE;
+pub use spec::{ContainerLimits, ContainerSpec, hidden_paths, secret_files};
+pub use user::ContainerUser;
 
 use crate::task::outputs;
 use crate::task::start_failure::LAUNCH_FAILED_EXIT_CODE;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
+
+/// The exit codes of a container that SIGKILL or SIGTERM has ended.
+const STOPPED_CODES: [u8; 2] = [137, 143];
 
 /// Starts bash if the image has it, else sh. `$0` is the directory of the `step` program.
 const SHELL_SCRIPT: &str = r#"
@@ -57,6 +76,8 @@ pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<
     let spec: ContainerSpec = serde_json::from_str(spec).ok()?;
     let spec = ContainerSpec {
         tools: Some(tools.to_owned()),
+        // Ours would take the shell out of the terminal's foreground process group.
+        init: None,
         ..spec
     };
     let tools_dir = tools.to_string_lossy().into_owned();
@@ -70,7 +91,7 @@ pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<
     ))
 }
 
-/// Runs the client of a container, its reaper, or its process of the broker.
+/// Runs the client of a container, its reaper, its init, or its process of the broker.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(first) = arguments.next().and_then(|text| text.into_string().ok()) else {
         return ExitCode::from(2);
@@ -89,6 +110,13 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
+    if first == init::INIT_ARGUMENT {
+        return match runtime.block_on(init::main(arguments)) {
+            Ok(code) => ExitCode::from(code),
+            Err(error) => fail(&ContainerError::Init(error)),
+        };
+    }
+
     if first == SERVE_ARGUMENT {
         let served = runtime.block_on(brokered::serve(arguments));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
@@ -97,7 +125,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
     let result = match serde_json::from_str(&first) {
-        Ok(spec) => runtime.block_on(run(&spec, argv)),
+        Ok(spec) => runtime.block_on(init::run(&spec, argv)),
         Err(error) => Err(ContainerError::InvalidSpecification(error)),
     };
     match result {
@@ -109,8 +137,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// Runs the command line `argv` in the specified container and returns its exit code.
 async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
     let may_fall_back = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
-        _ if apptainer::is_own_image(&spec.image) => return apptainer::run(spec, argv),
-        "apptainer" => return apptainer::run(spec, argv),
+        _ if apptainer::is_own_image(&spec.image) => return apptainer::run(spec, argv).await,
+        "apptainer" => return apptainer::run(spec, argv).await,
         "docker" | "podman" => false,
         "" => apptainer::is_installed(),
         other => {
@@ -125,6 +153,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerErr
             brokered::Reply::Ended(exit) => {
                 return exit.map_err(ContainerError::BrokerReply)?.report();
             }
+            brokered::Reply::NotStarted(reason) => return Err(ContainerError::Start(reason)),
             brokered::Reply::NoEngine(reason) => ContainerError::BrokerReply(reason),
         },
         None => match Engine::connect().await {
@@ -134,7 +163,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerErr
     };
 
     if may_fall_back {
-        apptainer::run(spec, argv)
+        apptainer::run(spec, argv).await
     } else {
         Err(no_engine)
     }

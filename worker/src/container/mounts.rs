@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
+use super::access::NamedMount;
 use super::spec::ContainerSpec;
 use crate::task::{exported_variables, outputs, variables};
 
@@ -68,6 +69,10 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
         ..Mount::read_only(&spec.library)
     };
     let mut mounts = vec![Mount::writable(&spec.project), library];
+    mounts.extend(spec.extra_mounts.iter().map(NamedMount::to_mount));
+    if let Some(program) = &spec.init {
+        mounts.push(Mount::read_only(&program.directory));
+    }
     if let Some(tools) = &spec.tools {
         mounts.push(Mount::read_only(tools));
     }
@@ -107,6 +112,11 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
             mounts.push(Mount::writable(&exports));
         }
         mounts.push(Mount::writable(&output));
+        if spec.is_traced {
+            let report = outputs::report_path(&output);
+            OpenOptions::new().append(true).create(true).open(&report)?;
+            mounts.push(Mount::writable(&report));
+        }
     }
     Ok(mounts)
 }

@@ -9,6 +9,8 @@ use dagmar_supervisor::protocol::Limits;
 use serde::{Deserialize, Serialize};
 
 use super::ARGUMENT;
+use super::ProgramCopy;
+use super::access::NamedMount;
 
 /// The name prefix of Dagmar's state directories.
 const STATE_PREFIX: &str = ".dagmar";
@@ -18,8 +20,7 @@ pub struct ContainerSpec {
     pub image: String,
     /// The digest of the image that the step used in the run that is being repeated.
     pub recorded_image: Option<String>,
-    /// The directory of the trial: besides the scratch directory, the only one of the host that
-    /// the container can change.
+    /// The directory of the trial: the project, or a copy of it.
     pub project: PathBuf,
     pub working_dir: PathBuf,
     /// Paths in that directory that appear empty in the container.
@@ -30,9 +31,16 @@ pub struct ContainerSpec {
     pub library_source: PathBuf,
     /// The directory of the `step` program; set only for an interactive shell.
     pub tools: Option<PathBuf>,
+    /// The container's first process. None: the init of the engine.
+    pub init: Option<ProgramCopy>,
+    pub extra_mounts: Vec<NamedMount>,
+    /// Whether the init starts the command under the tracer.
+    pub is_traced: bool,
     /// The variables that the step declares. The worker's other variables are not passed in.
     pub variables: BTreeSet<String>,
     pub limits: ContainerLimits,
+    /// The step's GPUs, as `CUDA_VISIBLE_DEVICES` names them on the host.
+    pub gpus: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -68,17 +76,21 @@ impl ContainerSpec {
     }
 }
 
+/// The files and directories from which the pipeline of a task reads secrets.
+pub fn secret_files(task: &Task) -> impl Iterator<Item = &str> {
+    let others = task.secrets.other_sources.iter().map(|(source, _)| source);
+    std::iter::once(&task.secrets.source)
+        .chain(others)
+        .filter_map(|source| match source {
+            SecretSource::Dotenv { file } => Some(file.as_str()),
+            SecretSource::Files { folder } => Some(folder.as_str()),
+            _ => None,
+        })
+        .filter(|name| !name.is_empty())
+}
+
 /// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
 pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
-    let others = task.secrets.other_sources.iter().map(|(source, _)| source);
-    let secret_names =
-        std::iter::once(&task.secrets.source)
-            .chain(others)
-            .map(|source| match source {
-                SecretSource::Dotenv { file } => file,
-                SecretSource::Files { folder } => folder,
-                _ => "",
-            });
     let entries = fs::read_dir(project).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let state = names
@@ -92,9 +104,7 @@ pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
         (relative != Path::new("")).then(|| project.join(relative))
     };
 
-    let secrets = secret_names
-        .filter(|name| !name.is_empty())
-        .map(|name| project.join(name));
+    let secrets = secret_files(task).map(|name| project.join(name));
     state.chain(secrets).filter_map(within_project).collect()
 }
 

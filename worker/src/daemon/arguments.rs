@@ -14,6 +14,7 @@ use dagmar_daemon::log::LogArguments;
 use dagmar_storage::bucket::ObjectUrl;
 
 use super::users;
+use crate::container::ContainerGrants;
 use crate::error_text::single_line;
 use crate::resources;
 use crate::task::secret_grants::SecretGrants;
@@ -116,6 +117,8 @@ pub struct WorkerArguments {
     pub allow_any_input: bool,
     #[command(flatten)]
     pub secrets: SecretGrants,
+    #[command(flatten)]
+    pub containers: ContainerGrants,
     /// Serve /metrics, /healthz and /readyz on this address, such as 0.0.0.0:7430, over plain HTTP
     /// and without authentication [default: none]
     #[arg(long, value_name = "ADDRESS", env = "DAGMAR_METRICS_LISTEN")]

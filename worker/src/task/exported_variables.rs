@@ -42,6 +42,9 @@ const PREAMBLE: &str = concat!(
     "DAGMAR_EXPORTS=$DAGMAR_OUTPUT.exports;DAGMAR_LINE=${IFS#??};",
     // Our trap. `&&:` keeps `set -e` from acting on the status, and the redirection hides `set -x`.
     "DAGMAR_END='{ dagmar_end&&:;} 2>/dev/null';",
+    // The same at the very end, where it fails a script that cannot even empty the file.
+    r#"DAGMAR_LAST=$DAGMAR_END';{ [ $? != 0 ]||[ -w "$DAGMAR_EXPORTS" ];} 2>/dev/null||"#,
+    r#"{ echo "dagmar: cannot write the outputs to $DAGMAR_EXPORTS">&2;exit 125;}';"#,
     // Writes the exports, or else empties their file, and returns the status that it found.
     r#"dagmar_end(){ set -- "$?";{ \export -p;}>|"$DAGMAR_EXPORTS"||{ :;}>|"$DAGMAR_EXPORTS"||:;"#,
     r#"return "$1";};"#,
@@ -53,12 +56,12 @@ const PREAMBLE: &str = concat!(
     r#"&&[ "$DAGMAR_PID" = "$$" ]||return 0;[ "$1" != -- ]||shift;"#,
     // An option such as `-p` sets no trap. A reset such as `trap - EXIT` becomes the action `:`.
     "case $1 in -?*)return;;-|EXIT|exit|SIGEXIT|[0-9]|[0-9][0-9])set -- :;;esac;",
-    r#"trap "$DAGMAR_END;$1$DAGMAR_LINE$DAGMAR_END" EXIT;};"#,
-    r#"alias trap=dagmar_trap;trap "$DAGMAR_END" EXIT; "#,
+    r#"trap "$DAGMAR_END;$1$DAGMAR_LINE$DAGMAR_LAST" EXIT;};"#,
+    r#"alias trap=dagmar_trap;trap "$DAGMAR_LAST" EXIT; "#,
 );
 
 /// The content of the exports file before the script starts: a comment without exports.
-const UNTOUCHED: &str = "# not written\n";
+pub const UNTOUCHED: &str = "# not written\n";
 
 /// Words that a script needs to export anything; without them it gets no preamble.
 const EXPORT_HINTS: [&str; 7] = [

@@ -67,6 +67,9 @@ pub fn collect(
             reason: reason.into(),
         });
     };
+    if exported == exported_variables::UNTOUCHED.as_bytes() {
+        check_all_written(returns, &lines)?;
+    }
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
         check_is_data(name, &output.value).map_err(|error| BadOutput {
@@ -95,6 +98,24 @@ pub fn collect(
     } else {
         Ok(merged)
     }
+}
+
+/// For a script whose variables are unknown. Later steps would silently get the earlier value of
+/// a name that it has set.
+fn check_all_written(returns: &[Return], lines: &[OutputValue]) -> Result<(), BadOutput> {
+    for Return { name, .. } in returns {
+        let key = OutputKind::Parameter.key(name);
+        if !lines.iter().any(|output| output.key == key) {
+            return Err(BadOutput {
+                location: OutputLocation::Exports,
+                reason: format!(
+                    "the script ended without handing back `{name}`; do not end it with `exec`, or \
+                     write `{name}=VALUE` to $DAGMAR_OUTPUT"
+                ),
+            });
+        }
+    }
+    Ok(())
 }
 
 #[derive(Debug, thiserror::Error)]

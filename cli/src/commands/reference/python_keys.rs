@@ -55,7 +55,7 @@ fn annotation(key: &Key) -> String {
     let special = match key.name {
         "env" => "Mapping[str, Any]",
         "working_dir" => "str | PathLike[str]",
-        "container" => "str | bool",
+        "container" | "registry_credentials" => "str | bool",
         "resources" => "Mapping[str, int | float | str]",
         "python" => "str | PathLike[str] | Mapping[str, Any] | bool",
         _ => return python_type(&key.value),

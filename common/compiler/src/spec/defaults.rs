@@ -4,10 +4,10 @@
 //! task. So both places accept the same syntax, and the task's value wins.
 
 use dagmar_common::graph::{
-    CacheDefaults, PythonEnvironment, PythonFunction, SecretSource, Shell, TaskEnvironment,
-    ValueConversion, is_env_name, is_image,
+    CacheDefaults, POOL_NAME_RULE, PythonEnvironment, PythonFunction, SecretSource, Shell,
+    TaskEnvironment, ValueConversion, is_env_name, is_image, is_pool_name,
 };
-use dagmar_common::limits::{ENV_BYTES_MAX, WARM_MODULES_MAX};
+use dagmar_common::limits::{ENV_BYTES_MAX, MOUNTS_MAX, WARM_MODULES_MAX};
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
@@ -96,6 +96,12 @@ impl Defaults<'_> {
 
         if let Some(field) = fields.get("container") {
             merged.environment.container = read_image(field, report);
+        }
+        if let Some(field) = fields.get("mounts") {
+            merged.environment.mounts = read_mounts(field, report);
+        }
+        if let Some(field) = fields.get("registry_credentials") {
+            merged.environment.registry_credentials = read_credentials(field, report);
         }
         if let Some(field) = fields.get("python") {
             read_python(field, &mut merged, report);
@@ -198,11 +204,52 @@ pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<Str
     Some(path.value.to_owned())
 }
 
-/// Reads a container image. An empty value or `false` unsets the file's default.
+/// Whether a value is empty or `false`, which unsets the file's default.
+fn is_turned_off(field: Field<'_>) -> bool {
+    matches!(field.value.view(), View::Scalar(scalar) if scalar.is_null() || scalar.text == "false")
+}
+
+fn read_mounts(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
+    let mut names = Vec::new();
+    let Some(list) = field.list(report) else {
+        return names;
+    };
+    for value in list.iter() {
+        names.extend(read_host_name(Field { value, ..field }, report));
+    }
+    names.sort();
+    names.dedup();
+    if names.len() > MOUNTS_MAX {
+        let message = format!("`mounts` can have at most {MOUNTS_MAX} names");
+        report.error(DiagnosticCode::Command, field.key.span, message);
+    }
+    names
+}
+
+fn read_credentials(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+    if is_turned_off(field) {
+        return None;
+    }
+    read_host_name(field, report)
+}
+
+/// Reads the name of something that the host of a container defines.
+fn read_host_name(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+    let name = field.text(report)?;
+    if !is_pool_name(name.value) {
+        let key = field.key.value;
+        let message = format!("`{key}` takes a name that the host defines; {POOL_NAME_RULE}");
+        let help = "`dagmar help containers` shows how to give a path a name";
+        report
+            .error(DiagnosticCode::Command, name.span, message)
+            .help(help);
+        return None;
+    }
+    Some(name.value.to_owned())
+}
+
 fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
-    if let View::Scalar(scalar) = field.value.view()
-        && (scalar.is_null() || scalar.text == "false")
-    {
+    if is_turned_off(field) {
         return None;
     }
 

@@ -490,6 +490,8 @@ fn write_environment<W: Write>(
         working_dir,
         base_dir: _,
         container,
+        mounts: _,
+        registry_credentials: _,
         python,
         executor,
     } = environment;

@@ -35,6 +35,7 @@ _EVALUATE = f"{calls.__name__}:{calls.evaluate.__name__}"
 _ENVIRONMENT_OPTIONS = (
     "python",
     "container",
+    "registry_credentials",
     "env",
     "pass_env",
     "working_dir",

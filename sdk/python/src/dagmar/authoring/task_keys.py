@@ -17,6 +17,8 @@ class TaskKeys(TypedDict, total=False):
     pass_env: Sequence[str]
     working_dir: str | PathLike[str]
     container: str | bool
+    mounts: Sequence[str]
+    registry_credentials: str | bool
     secrets: Sequence[str]
     catalog: Mapping[str, Any]
     retry: int | Mapping[str, Any]

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from dagmar.authoring.options import Duration
 
 #: The defaults of a pipeline that also apply to a polled command.
-_POLL_DEFAULTS = ("env", "pass_env", "secrets", "container", "python", "working_dir", "requires")
+_POLL_DEFAULTS = (
+    *("env", "pass_env", "secrets", "python", "working_dir", "requires"),
+    *("container", "mounts", "registry_credentials"),
+)
 
 
 def wait(

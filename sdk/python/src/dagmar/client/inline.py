@@ -29,7 +29,7 @@ from dagmar.runtime import calls, data, event_loop, metrics, parameters, proxy, 
 #: The keys of a Python step that need a process of its own.
 _PROCESS_KEYS = (
     *("cache", "trace", "reuse", "timeout"),
-    *("container", "python", "requires", "resources"),
+    *("container", "mounts", "python", "requires", "resources"),
 )
 #: The keys of a pipeline that would count the time in a debugger.
 _TIME_KEYS = ("time_limit", "deadline")
