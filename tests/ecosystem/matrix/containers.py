@@ -40,6 +40,7 @@ def start_docker(user: User, image: Path, cleanup: ExitStack) -> str:
         f"--host={host}",
         f"--data-root={user.home}/docker",
         f"--group={pwd.getpwnam('nobody').pw_gid}",
+        "--bridge=none",
         "--iptables=false",
         "--ip6tables=false",
     ]

@@ -1,7 +1,6 @@
 """A TCP proxy that makes a server unavailable without the cost of restarting it."""
 
 import contextlib
-import os
 import select
 import socket
 import threading
@@ -17,11 +16,10 @@ class Proxy:
         #: If set, the server answers this often. Its next answer is lost, and it is then down.
         self.answers_left: int | None = None
 
-        host = os.environ["MATRIX_HOST"]
         port = free_port()
-        self.address = f"{host}:{port}"
+        self.address = f"127.0.0.1:{port}"
         self._server_port = server_port
-        self._listener = socket.create_server((host, port))
+        self._listener = socket.create_server(("127.0.0.1", port))
         threading.Thread(target=self._accept, daemon=True).start()
 
     def restore(self) -> None:

@@ -91,7 +91,7 @@ class Services:
     def _start_mlflow(self) -> None:
         port = free_port()
         argv = [sys.executable, "-m", "mlflow", "server", f"--port={port}", "--workers=1"]
-        argv += ["--backend-store-uri=sqlite:///mlflow.db", "--allowed-hosts=*"]
+        argv += ["--backend-store-uri=sqlite:///mlflow.db"]
         self._serve("mlflow", port, argv, {"MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false"})
         self.mlflow_url = f"http://{self.proxies['mlflow'].address}"
         self.mlflow = MlflowClient(f"http://127.0.0.1:{port}")

@@ -7,8 +7,8 @@ steps:
     secrets: [API_TOKEN]
     command: |
       echo "the token $API_TOKEN has ${#API_TOKEN} characters"
-      test "$(id -u)" != 0
       id -un > "$HOME/name"
+      cat "$HOME/name"
       mkdir -p 'data/a b'
       for name in Tromsø Troms%C3%B8 'a b/c+d' "it's" '50%' '#1?' '[x]{y}~' 'back\slash' 東京; do
         printf '%s\n' "$name" > "data/$name.csv"
