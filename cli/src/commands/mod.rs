@@ -181,7 +181,7 @@ pub enum Command {
     /// Run a coordinator
     Coordinator(Box<CoordinatorArguments>),
     /// Run a worker, or list, drain and scale workers
-    Worker(worker::WorkerCommand),
+    Worker(Box<worker::WorkerCommand>),
     /// Manage the coordinators of a cluster
     Cluster(cluster::ClusterArguments),
     /// Share a cluster between teams, with weights and quotas
