@@ -1,6 +1,7 @@
 //! Registry credentials and extra mounts, which an operator grants to some namespaces.
 
 use std::fs::File;
+use std::os::unix::fs::symlink;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value as Json, json};
@@ -130,7 +131,13 @@ fn a_namespace_gets_only_its_own_mounts() {
     set_mode(&shared.path(""), 0o777);
     let data = format!("ml:data={}:/data:rw", shared.path("").display());
     let inner = format!("ml:inner={}", shared.path("file").display());
-    let teams = start_teams(&engine, &["--mount", &data, "--mount", &inner]);
+    // Steps can replace neither end of this chain of links, but its middle.
+    let protected = TestProject::new();
+    symlink(shared.path("latest"), protected.path("current")).expect("it is writable");
+    symlink("/usr", shared.path("latest")).expect("it is writable");
+    let chain = format!("ml:chain={}", protected.path("current").display());
+    let flags = ["--mount", &data, "--mount", &inner, "--mount", &chain];
+    let teams = start_teams(&engine, &flags);
     let step =
         |name| json!({"container": "tools:1", "mounts": [name], "command": "id -un >/data/user"});
 
@@ -139,4 +146,13 @@ fn a_namespace_gets_only_its_own_mounts() {
     assert_eq!(shared.read("user"), "dagmar-ml\n");
     assert_refused(&teams, "etl/r", step("data"), "is not defined");
     assert_refused(&teams, "ml/inner", step("inner"), "cannot mount `inner`");
+    assert_refused(&teams, "ml/chain", step("chain"), "cannot mount `chain`");
+
+    let forged = json!({
+        "container": "tools:1",
+        "env": {"HOME": "/:/bin/sh\nforged:x:0:0::/"},
+        "command": "cat /etc/passwd",
+    });
+    teams.submit("ml/home", forged);
+    assert!(!teams.finish("ml/home").contains("forged"));
 }

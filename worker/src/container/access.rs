@@ -3,6 +3,7 @@
 //! A daemon gets the definitions as flags, each for some namespaces. A local run reads the same
 //! syntax from variables. A pipeline never holds a path of the host or a password.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};
@@ -145,8 +146,8 @@ impl NamedMount {
         let resolved = fs::canonicalize(&self.source).map_err(failed)?;
         // The engine opens the source as root, so a link could lead into another namespace.
         if StepRights::current().is_separated() {
-            for path in self.source.ancestors().chain(resolved.ancestors()) {
-                if can_steps_replace(path).map_err(failed)? {
+            for path in traversed_paths(&self.source).map_err(failed)? {
+                if can_steps_replace(&path).map_err(failed)? {
                     let message = format!(
                         "cannot mount `{}`, because steps could replace {} with a link; mount its \
                          parent directory, or let only root write to that",
@@ -160,6 +161,26 @@ impl NamedMount {
         self.source = resolved;
         Ok(())
     }
+}
+
+/// Every directory entry on the way to `source`, also between one link and the next.
+fn traversed_paths(source: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut traversed = BTreeSet::new();
+    let mut pending = vec![source.to_owned()];
+    while let Some(target) = pending.pop() {
+        for path in target.ancestors() {
+            // The root and `..` cannot be replaced.
+            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+                continue;
+            };
+            let directory = fs::canonicalize(parent)?;
+            let entry = directory.join(name);
+            if traversed.insert(entry.clone()) && entry.is_symlink() {
+                pending.push(directory.join(fs::read_link(entry)?));
+            }
+        }
+    }
+    Ok(traversed)
 }
 
 fn can_steps_replace(path: &Path) -> io::Result<bool> {

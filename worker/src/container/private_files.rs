@@ -5,7 +5,7 @@
 //! which locks other users out of the mounts below it, and Podman copies the hidden files into it.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::{env, io};
 
 use super::mounts::{Mount, Source};
@@ -91,12 +91,18 @@ fn create_mount_points(empty: &Path, hidden: &Path, mounts: &[Mount]) -> io::Res
         let Ok(relative) = mount.target.strip_prefix(hidden) else {
             continue;
         };
+        // The broker runs this as root, for a `hidden` that a step has chosen. If that is the empty
+        // path, `relative` is absolute, and would name a file of the host.
+        let mut parts = relative.components();
+        if !parts.all(|part| matches!(part, Component::Normal(_))) {
+            continue;
+        }
         let point = empty.join(relative);
         if source.is_dir() {
             fs::create_dir_all(point)?;
         } else {
             fs::create_dir_all(point.parent().unwrap_or(empty))?;
-            File::create(point)?;
+            File::options().create(true).append(true).open(point)?;
         }
     }
     Ok(())
@@ -105,5 +111,36 @@ fn create_mount_points(empty: &Path, hidden: &Path, mounts: &[Mount]) -> io::Res
 impl Drop for PrivateFiles {
     fn drop(&mut self) {
         let _ = remove_all(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_points_are_created_only_among_the_private_files() {
+        let host = tempfile::TempDir::new().unwrap();
+        let existing = host.path().join("passwd");
+        let missing = host.path().join("missing");
+        fs::write(&existing, "accounts").unwrap();
+        let files = PrivateFiles::create(host.path()).unwrap();
+        let source = files.add_file("passwd", "").unwrap();
+
+        for (hidden, target) in [
+            ("", existing.as_path()),
+            ("", missing.as_path()),
+            ("/state", Path::new("/state/../../missing")),
+        ] {
+            let file = Mount {
+                source: Source::Host(source.clone()),
+                target: target.to_owned(),
+                is_read_only: true,
+            };
+            let mounts = [Mount::hiding(hidden.into(), true), file];
+            files.binds(&mounts).unwrap();
+            assert_eq!(fs::read_to_string(&existing).unwrap(), "accounts");
+            assert!(!missing.exists());
+        }
     }
 }

@@ -13,6 +13,8 @@ use crate::run_as::RunAs;
 
 const SYSTEM_USERS: &str = "root:x:0:0::/root:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n";
 const SYSTEM_GROUPS: &str = "root:x:0:\nnogroup:x:65534:\n";
+/// The longest path on Linux.
+const HOME_BYTES_MAX: usize = 4_096;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ContainerUser {
@@ -55,6 +57,9 @@ impl ContainerUser {
     /// Writes `/etc/passwd` and `/etc/group` for the container, and returns their mounts.
     pub(super) fn accounts(&self, home: &str, files: &PrivateFiles) -> io::Result<Vec<Mount>> {
         let ContainerUser { name, uid, gid, .. } = self;
+        // A step chooses `home`, and must not add accounts or make the broker write a large file.
+        let is_field = home.len() <= HOME_BYTES_MAX && !home.contains([':', '\n']);
+        let home = if is_field { home } else { "/" };
         // A lookup finds the first line with an ID, so the user also wins over root.
         let users = format!("{name}:x:{uid}:{gid}::{home}:/bin/sh\n{SYSTEM_USERS}");
         let groups = format!("{name}:x:{gid}:\n{SYSTEM_GROUPS}");
