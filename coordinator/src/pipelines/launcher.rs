@@ -83,7 +83,7 @@ struct Backoff {
 
 /// The result of starting the due runs of one pipeline.
 enum LaunchOutcome<'a> {
-    AllStarted { pipeline: Arc<str> },
+    Started { pipeline: Arc<str> },
     Failed { launch: &'a Launch, error: Error },
 }
 
@@ -214,7 +214,7 @@ impl LauncherThread {
                         self.back_off(launch);
                     }
                 }
-                LaunchOutcome::AllStarted { pipeline } => {
+                LaunchOutcome::Started { pipeline } => {
                     self.backoffs.remove(&pipeline);
                     self.pipelines.launch_errors.remove(&pipeline);
                     has_progressed = true;
@@ -258,14 +258,21 @@ impl LauncherThread {
 }
 
 impl Pipelines {
-    /// Starts the due runs of one pipeline until one fails. `launches` must not be empty.
+    /// Starts the due runs of one pipeline until one fails or its turn is over. `launches` must not
+    /// be empty.
     fn launch_in_order<'a>(&self, launches: &'a [Launch], now: WallTime) -> LaunchOutcome<'a> {
+        let started_at = Instant::now();
         for launch in launches {
             if let Err(error) = isolated(|| self.launch(launch, now)) {
                 return LaunchOutcome::Failed { launch, error };
             }
+            // Each launch may wait for a tracker that hangs. No schedule fires before the next
+            // round, so a long one would make other pipelines miss their times.
+            if started_at.elapsed() > POLL_INTERVAL {
+                break;
+            }
         }
-        LaunchOutcome::AllStarted {
+        LaunchOutcome::Started {
             pipeline: launches[0].name.clone(),
         }
     }
