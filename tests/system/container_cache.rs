@@ -1,6 +1,7 @@
 //! The cache treats a step in a container like the same step on the host.
 
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{chown, symlink};
+use std::os::unix::process::CommandExt;
 
 use serde_json::json;
 
@@ -8,7 +9,7 @@ use crate::container_hosts::Host;
 use crate::containers::Engine;
 use crate::namespace_isolation::Teams;
 use crate::support::assertions::{assert_exit, assert_success};
-use crate::support::project::{TestProject, wait_until};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 const STEPS: &str = "
 container: IMAGE
@@ -116,6 +117,21 @@ fn rootless_podman_reuses_what_the_host_reuses() {
 #[test]
 fn apptainer_reuses_what_the_host_reuses() {
     check(&Host::apptainer());
+}
+
+/// Some builds of squashfuse never answer a request for the time of birth of a file.
+#[test]
+fn the_tracer_does_not_hang_in_an_image_that_fuse_serves() {
+    let host = Host::apptainer();
+    let step = json!({"container": host.image, "cache": true, "command": "cat /image"});
+    let project = TestProject::with(&json!({"steps": {"a": step}}).to_string());
+    let mut command = host.command(&project, &["run"]);
+    // Root can always open /dev/fuse, and needs it in a user namespace.
+    command.uid(0).gid(0);
+    command.env_remove("APPTAINER_UNSQUASH");
+    command.env("APPTAINER_USERNS", "true");
+    chown(project.path(""), Some(0), Some(0)).expect("the test runs as root");
+    assert_success(RunningCommand::start(command).wait());
 }
 
 #[test]

@@ -1,5 +1,9 @@
 //! A container behaves like the host, with each engine and for a user who is not root.
 
+use std::os::unix::process::CommandExt;
+
+use serde_json::json;
+
 use crate::container_hosts::Host;
 use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
@@ -55,10 +59,10 @@ fn check_values_and_mounts(host: &Host) {
     assert_eq!(project.read("runs"), "ran\nran\n");
 }
 
-fn check_checkpoint(host: &Host) {
+fn check_checkpoint(host: &Host, settings: &str) {
     let image = &host.image;
     let project = TestProject::with(&format!(
-        "steps: {{a: {{container: '{image}', command: 'sh train.sh; echo done'}}}}"
+        "steps: {{a: {{container: '{image}', {settings}}}}}"
     ));
     project.write("train.sh", TRAINER);
     let run = host.dagmar(&project, &["run", "--run-id", "r"]);
@@ -73,9 +77,33 @@ fn check_checkpoint(host: &Host) {
     assert!(logs.out.ends_with("saved\ndone\n"), "{logs:?}");
 }
 
+fn check_umask_and_last_writer(host: &Host) {
+    let script = "(while kill -0 $$; do :; done; sleep 0.01; umask >mask) &";
+    let step = json!({"container": host.image, "command": ["sh", "-c", script]});
+    let project = TestProject::with(&json!({"steps": {"a": step}}).to_string());
+    let mut command = host.command(&project, &["run"]);
+    let set_umask = || {
+        rustix::process::umask(rustix::fs::Mode::RWXO);
+        Ok(())
+    };
+    // SAFETY: the closure makes one system call, and does not allocate.
+    unsafe { command.pre_exec(set_umask) };
+    assert_success(RunningCommand::start(command).wait());
+    assert_eq!(project.read("mask"), "0007\n");
+}
+
 fn check(host: &Host) {
     check_values_and_mounts(host);
-    check_checkpoint(host);
+    check_umask_and_last_writer(host);
+    check_checkpoint(
+        host,
+        r#"command: 'setsid sh -c "sh train.sh; :"; echo done'"#,
+    );
+    check_checkpoint(host, "command: 'sh train.sh; echo done'");
+    check_checkpoint(
+        host,
+        "command: 'setsid sh train.sh; echo done', cache: true",
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub const ROOT_FILE_SYSTEM: &str = r#"
 set -e
 mkdir -p root/bin root/tmp
 chmod 1777 root/tmp
-for program in sh cat sleep id mkdir; do
+for program in sh cat sleep id mkdir setsid; do
   path=$(command -v "$program")
   for file in $(ldd "$path" | grep -o '/[^ ]*'); do
     mkdir -p "root$(dirname "$file")"

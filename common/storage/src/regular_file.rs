@@ -5,7 +5,9 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat2};
+use rustix::fs::{
+    CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstat, fstatfs, openat2,
+};
 use rustix::io::Errno;
 
 /// Flags with which opening a named pipe or a terminal returns at once and has no effect.
@@ -37,7 +39,8 @@ pub fn open_outside_proc(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
 
 /// Rejects anything but a regular file: a pipe would block its reader, and a device may not end.
 pub fn checked(file: File) -> io::Result<File> {
-    if !file.metadata()?.is_file() {
+    // Not `File::metadata`, which can hang the tracer: see `Found::at` there.
+    if FileType::from_raw_mode(fstat(&file)?.st_mode) != FileType::RegularFile {
         return Err(io::Error::other("not a regular file"));
     }
     Ok(file)

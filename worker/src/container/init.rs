@@ -6,12 +6,16 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
+use std::time::Duration;
 use std::{fs, io};
 
 use dagmar_common::tracker_variables;
+use dagmar_supervisor::limits::LINGER_US;
+use dagmar_supervisor::procfs;
 use dagmar_supervisor::variables::apply_deferred;
+use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions, WaitOptions};
+use rustix::process::{self, Pid, Signal, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::error::ContainerError;
@@ -21,7 +25,7 @@ use super::{ARGUMENT, STOPPED_CODES, traced};
 use crate::run_as;
 
 /// The second argument of an init. The path of a file follows, which it removes to show that it has
-/// started, and then the command.
+/// started, then the step's umask, and then the command.
 pub const INIT_ARGUMENT: &str = "init";
 
 /// The exit code of a shell for a command that it cannot find.
@@ -41,6 +45,7 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, Containe
     let mut wrapped = init.argv();
     wrapped.extend([ARGUMENT, INIT_ARGUMENT].map(str::to_owned));
     wrapped.push(unstarted.to_string_lossy().into_owned());
+    wrapped.push(own_umask().bits().to_string());
     if spec.is_traced {
         wrapped.extend(traced::launcher(spec, init).map_err(ContainerError::Mounts)?);
     }
@@ -71,6 +76,14 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, Containe
     super::run(&plain, argv).await
 }
 
+/// A container does not descend from its client, and would get the umask of the engine.
+fn own_umask() -> Mode {
+    // The call cannot read the mask without setting it.
+    let mask = process::umask(Mode::RWXG | Mode::RWXO);
+    process::umask(mask);
+    mask
+}
+
 /// In a container: runs the command and returns its exit code.
 pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u8> {
     let mut sigterm = signal(SignalKind::terminate())?;
@@ -78,6 +91,10 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
     // Apptainer has a process of its own in front of this one, which would get the orphans.
     process::set_child_subreaper(Some(process::getpid()))?;
     fs::remove_file(arguments.next().unwrap_or_default())?;
+
+    let umask = arguments.next().unwrap_or_default();
+    let umask = umask.to_string_lossy().parse().map_err(io::Error::other)?;
+    process::umask(Mode::from_bits_truncate(umask));
 
     let program = arguments.next().unwrap_or_default();
     let mut command = run_as::command(&program);
@@ -107,9 +124,12 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
                     .and_then(|number| number.try_into().ok())
                     .unwrap_or(code);
                 if !is_stopping {
+                    // As on the host, the `tee` in `>(tee log)` gets a moment to finish.
+                    let linger = Duration::from_micros(LINGER_US);
+                    let _ = tokio::time::timeout(linger, wait_for_orphans(&mut sigchld)).await;
                     return Ok(code);
                 }
-                terminate_orphans_outside(leader);
+                terminate_descendants_outside(leader);
             }
             Ok(Some(_orphan)) => {}
             Ok(None) => tokio::select! {
@@ -128,6 +148,15 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
     }
 }
 
+async fn wait_for_orphans(sigchld: &mut tokio::signal::unix::Signal) {
+    // An error means that none is left.
+    while let Ok(ended) = process::wait(WaitOptions::NOHANG) {
+        if ended.is_none() {
+            sigchld.recv().await;
+        }
+    }
+}
+
 /// The image's `PYTHONPATH` with our plugin for MLflow's client, if the run has a tracker.
 fn python_path_for_tracker() -> Option<OsString> {
     let plugin = std::env::var_os(tracker_variables::PLUGIN_DIR)?;
@@ -140,13 +169,9 @@ fn python_path_for_tracker() -> Option<OsString> {
 }
 
 /// Signals the processes that have left the group, and thus missed its SIGTERM.
-fn terminate_orphans_outside(group: Pid) {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    for pid in pids {
-        let is_child = process::waitid(WaitId::Pid(pid), peek).is_ok();
-        if is_child && process::getpgid(Some(pid)) != Ok(group) {
+fn terminate_descendants_outside(group: Pid) {
+    for pid in procfs::descendants().into_iter().filter_map(procfs::to_pid) {
+        if process::getpgid(Some(pid)) != Ok(group) {
             let _ = process::kill_process(pid, Signal::TERM);
         }
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io, mem};
 
 use dagmar_storage::trace::TracedPath;
-use dagmar_tracer::report::Report;
+use dagmar_tracer::report::{Found, Report};
 use serde::{Deserialize, Serialize};
 
 /// The directories that engines make anew for each container, besides its home.
@@ -49,7 +49,7 @@ impl MountTable {
         let mut table = BTreeMap::new();
         for target in mount_targets(&fs::read("/proc/self/mounts")?) {
             // Engines mount single files that describe the machine, such as /etc/hosts and drivers.
-            let content = if target.is_dir() {
+            let content = if Found::at(&target) == Found::Directory {
                 Content::Unknown
             } else {
                 Content::Container
@@ -148,7 +148,7 @@ fn unescape(field: &[u8]) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_tracer::report::{Access, Found};
+    use dagmar_tracer::report::Access;
 
     use super::*;
 

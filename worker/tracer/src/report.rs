@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
@@ -16,6 +15,7 @@ use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::metered::{self, MeteredRecord, RecordError};
 use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
 use dagmar_storage::{BlobSource, Charge, regular_file};
+use rustix::fs::{FileType, lstat};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
@@ -144,25 +144,25 @@ impl Access {
 }
 
 impl Found {
+    /// Avoids the metadata functions of `std`. They also ask for the time of birth, a request that
+    /// some FUSE servers never answer, such as the one that mounts an Apptainer image.
     pub fn at(path: &Path) -> Found {
-        let found = fs::symlink_metadata(path).and_then(|metadata| {
-            Ok(if metadata.is_file() {
-                let is_executable = metadata.mode() & 0o100 != 0;
-                Found::File {
-                    stamp: FileStamp::of(&metadata),
-                    is_executable,
-                }
-            } else if metadata.is_dir() {
-                Found::Directory
-            } else if metadata.is_symlink() {
-                Found::Link(fs::read_link(path)?.into_os_string().into_vec())
-            } else {
-                Found::Special
-            })
-        });
-        found.unwrap_or_else(|error| match error.kind() {
+        Found::try_at(path).unwrap_or_else(|error| match error.kind() {
             ErrorKind::PermissionDenied => Found::Unreadable,
             _ => Found::Absent,
+        })
+    }
+
+    fn try_at(path: &Path) -> io::Result<Found> {
+        let stat = lstat(path)?;
+        Ok(match FileType::from_raw_mode(stat.st_mode) {
+            FileType::RegularFile => Found::File {
+                stamp: FileStamp::of_stat(&stat),
+                is_executable: stat.st_mode & 0o100 != 0,
+            },
+            FileType::Directory => Found::Directory,
+            FileType::Symlink => Found::Link(fs::read_link(path)?.into_os_string().into_vec()),
+            _ => Found::Special,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The tracer's process: starts the command, and handles the stops of its threads.
 
 use std::ffi::{OsStr, OsString};
+use std::fs;
 use std::io::{self, ErrorKind, PipeReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
@@ -8,9 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dagmar_supervisor::limits::LINGER_US;
+use dagmar_supervisor::procfs;
 use dagmar_supervisor::variables::apply_deferred;
 use libc::c_int;
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use rustix::process::{self, DumpableBehavior, Signal, set_dumpable_behavior};
 
 use crate::recorder::Recorder;
 use crate::seccomp_filter;
@@ -134,10 +136,27 @@ fn follow(command: Tracee, recorder: &mut Recorder<'_>) -> io::Result<ExitStatus
                 status: ExitStatus::from_raw(status),
                 at: Instant::now(),
             });
+            if IS_TERMINATING.load(Ordering::Relaxed) {
+                terminate_tracees_outside_group();
+            }
             // `waitpid` has no timeout, so a timer interrupts it for the check at the top.
             start_ticking();
         } else {
             recorder.on_exit(thread);
+        }
+    }
+}
+
+/// Signals the processes that have left the group, as `timeout` does, and thus missed its SIGTERM.
+/// The supervisor would do that only after the tracer has ended, which kills them.
+fn terminate_tracees_outside_group() {
+    let traced_by_us = format!("\nTracerPid:\t{}\n", std::process::id());
+    for pid in procfs::all_pids().filter_map(procfs::to_pid) {
+        let status = fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
+        let is_tracee = String::from_utf8_lossy(&status).contains(&traced_by_us);
+        if is_tracee && process::getpgid(Some(pid)) != Ok(process::getpgrp()) {
+            // An error means that it has ended.
+            let _ = process::kill_process(pid, Signal::TERM);
         }
     }
 }
