@@ -87,7 +87,8 @@ def run(copy: Path, program: Path, failing: str) -> str:
         )
     except subprocess.TimeoutExpired:
         return "WRONG: it does not end"
-    last = (result.stderr.strip().splitlines() or [""])[-1]
+    # The last message names the failed step, and continues with that step's error, indented.
+    last = " ".join(re.split(r"\n(?=\S)", result.stderr.strip())[-1].split())
     if "No module named" in last:
         return f"not tried: {last}"
     if failing:
