@@ -136,8 +136,8 @@ impl EndedRun<'_> {
             summary.is_partial || summary.metrics.values().any(|last| last.count > 1)
         });
         match read {
-            // The log may still be on its way from the worker, and the delivery is repeated.
-            Err(error) if has_series && error.code == Code::Unreachable => Err(error),
+            // The log may still be on its way from the worker, or its store be down.
+            Err(error) if has_series && error.code.is_transient() => Err(error),
             // A log that is lost must not keep the rest of the run from its sink.
             _ => visited,
         }
@@ -218,12 +218,16 @@ impl EndedRun<'_> {
             let mut entry = entry?;
             if let RunLogEntry::Node(node) = &mut entry {
                 let mut outputs = node.outputs.clone();
+                let mut read = Ok(());
                 step_metrics::expand_outputs(&mut outputs, |visit| {
                     if let Some(latest) = MetricSource::all_of(node).pop() {
-                        // If the log cannot be read, the outputs keep each metric's last value.
-                        let _ = latest.for_each_value(&*self.read_log, visit);
+                        read = self.for_each_metric(&latest, |value| {
+                            visit(value);
+                            Ok(())
+                        });
                     }
                 });
+                read?;
                 node.outputs = outputs;
             }
             writer.entry(entry).map_err(to_error)?;

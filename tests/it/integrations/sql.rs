@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use crate::support::assertions::assert_success;
+use crate::support::cluster::cluster_with_config;
 use crate::support::project::TestProject;
 use crate::support::python::python;
 use crate::support::sql::{QUERIES, STEPS, check_shared_database};
@@ -24,6 +26,38 @@ fn projects_share_a_sqlite_database() {
     let shared = TestProject::new();
     let url = format!("sqlite:{}", shared.path("runs.db").display());
     check_shared_database(&url, &|sql| query(&shared, sql));
+}
+
+#[test]
+fn sending_a_run_keeps_the_series_and_logs_that_were_delivered() {
+    let pipeline = r"
+steps:
+  a:
+    command: echo kept; printf 'x=5\nx=6\n' >> $DAGMAR_METRICS
+  b:
+    needs: [a]
+    command: echo y=$DAGMAR_ATTEMPT | tee -a $DAGMAR_METRICS; test $DAGMAR_ATTEMPT = 2
+";
+    let shared = TestProject::new();
+    let services = format!(
+        "run_log_store: {{type: database, url: 'sqlite:{}'}}\n\
+         catalog: {{type: file-system, catalog_location: '{}'}}",
+        shared.path("runs.db").display(),
+        shared.path("files").display()
+    );
+    let cluster = cluster_with_config(TestProject::with(pipeline), "allow-any-url = true", &[]);
+    let project = &cluster.project;
+    project.write("services.yaml", &services);
+    project.dagmar(&["run", "-c", "services.yaml", "--run-id", "r"]);
+    assert_success(project.dagmar(&["send", "r", &cluster.address]));
+
+    for _ in 0..2 {
+        assert_success(cluster.dagmar(&["deliver", "r"]));
+        let rows = query(&shared, "SELECT name, value FROM metrics ORDER BY 1, 2");
+        assert_eq!(rows, "x|5.0\nx|6.0\ny|1.0\ny|2.0");
+        assert_eq!(shared.read("files/r/a.execution.log"), "kept\n");
+        assert_eq!(shared.read("files/r/b.execution.log"), "y=2\n");
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The run log goes to `LOCATION/RUN.json`, and the artifacts and the output of the steps to
 //! `LOCATION/RUN/`. This module decides what a copy contains. [`dagmar_storage::mirror`] writes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -108,6 +108,7 @@ impl RunSink for FileCopies {
             predates_manifests: run.record.context.uid_seed.is_none(),
             entries: BTreeMap::new(),
             unreadable: Vec::new(),
+            inherited: BTreeSet::new(),
             blobs: run,
         };
 
@@ -179,13 +180,20 @@ fn add_step_logs(
     temp: &Path,
 ) -> Result<Option<Error>, Error> {
     let mut logs = Vec::new();
+    let mut sent_steps = Vec::new();
     run.for_each_node(|node| {
-        if let Some(attempt) = node.attempts.last().filter(|last| last.log.is_some()) {
+        let Some(attempt) = node.attempts.last() else {
+            return Ok(());
+        };
+        if attempt.log.is_some() {
             let path = temp.join(logs.len().to_string());
             logs.push(StepLog {
                 step: node.path.to_string(),
                 content: local_entry(path, |file, path| write_output(run, attempt, file, path)),
             });
+        } else if attempt.started_at.0 > 0 && attempt.started_at < run.record.submitted_at {
+            // `dagmar send` has left the log behind, but the catalog may have it already.
+            sent_steps.push(node.path.clone());
         }
         Ok(())
     })?;
@@ -205,6 +213,10 @@ fn add_step_logs(
                 first_error.get_or_insert(error.with_detail(detail));
             }
         }
+    }
+    for step in sent_steps {
+        let name = step_log_name(mirror, location, &step);
+        mirror.inherited.insert(name);
     }
     Ok(first_error)
 }

@@ -2,11 +2,13 @@
 //!
 //! Projects and clusters may share a database, so a row belongs to its `run` and its `run_uid`.
 
+use std::collections::BTreeSet;
+
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::artifacts::{ArtifactLister, artifacts_in, is_unavailable};
-use dagmar_common::record::{NodeRecord, RunRecord, display};
+use dagmar_common::record::{AttemptRecord, NodeRecord, RunRecord, display};
 use dagmar_common::step_metrics::{self, MetricSource};
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
@@ -17,6 +19,10 @@ use dagmar_storage::tree::StoreLister;
 use super::{EndedRun, RunSink, path_as_text};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
 use crate::sql::{self, Database, Row, RowSink, SqlError, SqlTransaction, Table};
+
+/// [`attempt_key`] for a row of `metrics`.
+const ATTEMPT_KEY: &str = "COALESCE(CAST(attempt AS TEXT) || ' ' || step, '')";
+const KEYS_PER_STATEMENT: usize = 5_000;
 
 /// The tables that docs/guides/integrations.md describes. The last column of each is `run_uid`.
 const TABLES: [Table; 6] = [
@@ -119,20 +125,109 @@ fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<
     }
 
     let owns_old_rows = owns_rows_without_uid(transaction, run)?;
+    let metrics = StoredMetrics::find(transaction, run)?;
     for table in &TABLES {
         let delete = format!("DELETE FROM {} WHERE run = $1 AND run_uid = $2", table.name);
-        transaction.query(&delete, &[id, &uid])?;
+        if table.name == "metrics" && !metrics.kept.is_empty() {
+            metrics.delete_replaced(transaction, run)?;
+        } else {
+            transaction.query(&delete, &[id, &uid])?;
+        }
         if owns_old_rows {
             transaction.query(&delete, &[id, ""])?;
         }
         transaction.insert(table, &|emit| {
-            emit_rows(run, table.name, &mut |mut row| {
+            emit_rows(run, table.name, &metrics, &mut |mut row| {
                 row.push(Some(uid.clone()));
                 emit(row)
             })
         })?;
     }
     Ok(())
+}
+
+/// The attempts that have rows in `metrics`, by their [`attempt_key`].
+///
+/// A series is in the log of its attempt, which stays behind when a run is sent to a cluster. The
+/// rows of such an attempt cannot be written again, so they are kept.
+#[derive(Default)]
+struct StoredMetrics {
+    kept: BTreeSet<String>,
+    replaced: BTreeSet<String>,
+}
+
+impl StoredMetrics {
+    fn find(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<Self, SqlError> {
+        let id = run.record.run_id.as_str();
+        let uid = run.uid();
+        let select =
+            format!("SELECT DISTINCT {ATTEMPT_KEY} FROM metrics WHERE run = $1 AND run_uid = $2");
+        let mut stored = StoredMetrics::default();
+        stored
+            .replaced
+            .extend(transaction.query(&select, &[id, &uid])?);
+        if stored.replaced.is_empty() {
+            return Ok(stored);
+        }
+
+        let mut last_start = WallTime(0);
+        run.for_each_node(|node| {
+            for attempt in attempts_without_log(node) {
+                if let Some(key) = stored.replaced.take(&attempt_key(node, attempt)) {
+                    stored.kept.insert(key);
+                    last_start = last_start.max(attempt.started_at);
+                }
+            }
+            Ok(())
+        })
+        .map_err(SqlError::Rows)?;
+
+        // If the database has not seen these attempts, its rows are from others with their numbers.
+        let select = format!(
+            "SELECT run FROM attempts WHERE run = $1 AND run_uid = $2 AND started = CAST($3 AS {})",
+            transaction.type_name(Time)
+        );
+        let seen = transaction.query(&select, &[id, &uid, &last_start.rfc3339()])?;
+        if seen.is_empty() {
+            stored.replaced.append(&mut stored.kept);
+        }
+        Ok(stored)
+    }
+
+    fn delete_replaced(
+        &self,
+        transaction: &dyn SqlTransaction,
+        run: &EndedRun<'_>,
+    ) -> Result<(), SqlError> {
+        let uid = run.uid();
+        for keys in Vec::from_iter(&self.replaced).chunks(KEYS_PER_STATEMENT) {
+            let mut parameters = vec![run.record.run_id.as_str(), uid.as_str()];
+            let mut placeholders = Vec::new();
+            for key in keys {
+                parameters.push(key.as_str());
+                placeholders.push(format!("${}", parameters.len()));
+            }
+            let delete = format!(
+                "DELETE FROM metrics WHERE run = $1 AND run_uid = $2 AND {ATTEMPT_KEY} IN ({})",
+                placeholders.join(", ")
+            );
+            transaction.query(&delete, &parameters)?;
+        }
+        Ok(())
+    }
+}
+
+/// A lost attempt shares its number with its repetition, so only the last with a number counts.
+fn attempts_without_log(node: &NodeRecord) -> impl Iterator<Item = &AttemptRecord> {
+    node.attempts
+        .chunk_by(|first, second| first.number == second.number)
+        .filter_map(<[AttemptRecord]>::last)
+        .filter(|attempt| attempt.log.is_none())
+}
+
+fn attempt_key(node: &NodeRecord, attempt: &AttemptRecord) -> String {
+    let step = storable(&format_step_path(&node.path));
+    format!("{} {step}", attempt.number)
 }
 
 /// Whether the rows that Dagmar 0.1.0 wrote for this run id are those of this run. They then have
@@ -172,11 +267,16 @@ fn first_attempt_time(run: &EndedRun<'_>) -> Result<Option<WallTime>, Error> {
     Ok(first)
 }
 
-fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), SqlError> {
+fn emit_rows(
+    run: &EndedRun<'_>,
+    table: &str,
+    metrics: &StoredMetrics,
+    emit: RowSink<'_>,
+) -> Result<(), SqlError> {
     match table {
         "runs" => emit(run_row(run.record, run.pipeline)),
         "parameters" => emit_parameter_rows(run.record, emit),
-        "metrics" => emit_metric_rows(run, emit).map_err(SqlError::Rows),
+        "metrics" => emit_metric_rows(run, metrics, emit).map_err(SqlError::Rows),
         "files" => emit_file_rows(run, emit).map_err(SqlError::Rows),
         _ => emit_node_rows(run, table, emit).map_err(SqlError::Rows),
     }
@@ -246,10 +346,19 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
     Ok(())
 }
 
-fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
+fn emit_metric_rows(
+    run: &EndedRun<'_>,
+    stored: &StoredMetrics,
+    emit: RowSink<'_>,
+) -> Result<(), Error> {
     run.for_each_node(|node| {
         let step = format_step_path(&node.path);
         for source in MetricSource::all_of(node) {
+            if let Some(attempt) = source.attempt
+                && stored.kept.contains(&attempt_key(node, attempt))
+            {
+                continue;
+            }
             let source = source.alone();
             run.for_each_metric(&source, |value| {
                 let number = step_metrics::number(value.json).filter(|number| number.is_finite());

@@ -13,7 +13,7 @@ mod manifest;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -143,6 +143,8 @@ pub struct Mirror<'a> {
     pub entries: BTreeMap<PathBuf, MirrorEntry<'a>>,
     /// Paths whose content cannot be read now. An earlier copy of it is left alone.
     pub unreadable: Vec<PathBuf>,
+    /// Paths that are as in the previous generation, whose content stayed on another machine.
+    pub inherited: BTreeSet<PathBuf>,
     pub blobs: &'a dyn BlobSource,
 }
 
@@ -284,11 +286,12 @@ struct Plan<'a> {
 impl<'a> Update<'a> {
     /// Returns the paths that are blocked.
     fn run(mut self) -> Result<Vec<PathBuf>, Error> {
+        let has_previous = self.mirror.generation - self.manifest.generation <= 1;
         self.manifest.generation = self.mirror.generation;
         self.manifest.is_complete = false;
 
         // Remove first, because a file may have become a directory.
-        self.remove_outdated()?;
+        self.remove_outdated(has_previous)?;
         let Plan { writes, blocked } = self.plan()?;
         if !writes.is_empty() {
             self.save_manifest()?;
@@ -309,11 +312,15 @@ impl<'a> Update<'a> {
         self.store.write_manifest(&self.place.manifest, bytes)
     }
 
-    fn remove_outdated(&mut self) -> Result<(), Error> {
+    fn remove_outdated(&mut self, has_previous: bool) -> Result<(), Error> {
         let mut outdated: Vec<PathBuf> = self.manifest.files.keys().cloned().collect();
         outdated.retain(|path| {
             !self.mirror.entries.contains_key(path) && !self.mirror.unreadable.contains(path)
         });
+        // In the copy of an older generation, these files may be from other attempts.
+        if has_previous {
+            outdated.retain(|path| !self.mirror.inherited.contains(path));
+        }
         if outdated.is_empty() {
             return Ok(());
         }

@@ -89,6 +89,7 @@ fn deliver(store: &mut dyn MirrorStore, uid: &str, generation: usize) -> Result<
         predates_manifests: false,
         entries,
         unreadable: Vec::new(),
+        inherited: [].into(),
         blobs: &NoBlobs,
     };
     assert!(mirror.update(store)?.blocked.is_empty());
