@@ -81,7 +81,8 @@ pub fn start_tracking(
         return tracking;
     };
     config.variables.clear();
-    if continuation.generation == 0 || !is_key(&config.run_key) {
+    let is_continued = continuation.generation > 0 && is_key(&config.run_key);
+    if !is_continued {
         config.run_key = new_key(submission.request);
     }
 
@@ -97,6 +98,7 @@ pub fn start_tracking(
         name: submission.run.as_str(),
         tag: &submission.tag,
         given_id: tracker.accepted_id(given_id.as_deref()),
+        last_id: given_id.as_deref().filter(|_| is_continued),
     };
 
     match tracker.open(&generation, continuation, &mut tracking) {
@@ -107,7 +109,8 @@ pub fn start_tracking(
     config.variables = tracker.step_variables(&generation, opened_id, config.autolog);
     if config.mlflow_run_id.is_none() {
         // It may have no tags yet by which the delivery could find it.
-        config.mlflow_run_id = generation.given_id.map(str::to_owned);
+        let known_id = generation.given_id.or(generation.last_id);
+        config.mlflow_run_id = known_id.map(str::to_owned);
     }
     tracking
 }
@@ -281,6 +284,7 @@ impl Tracker {
             name: record.run_id.as_str(),
             tag: &record.tag,
             given_id: self.accepted_id(config.mlflow_run_id.as_deref()),
+            last_id: config.mlflow_run_id.as_deref(),
         };
         let client = self.client(DELIVERY_TIMEOUT)?;
         let family = RunFamily::find(&client, &generation)?;
@@ -316,6 +320,8 @@ impl Tracker {
         client.set_tag(&target.id, UID_TAG, &run.uid())?;
         copied?;
         logged?;
+        let remark = kept.report_overwritten()?;
+        run.remarks.borrow_mut().extend(remark);
         client.set_tag(&target.id, STATUS_TAG, status)
     }
 

@@ -154,6 +154,7 @@ def check_training(name, failures=1):
     expect(run.data.params, {"rate0": "low", "rate1": "low", **texts})
     expect([run.data.tags.get(key) for key in ("owner", "stale")], ["o'brien", None])
     expect([file.path for file in client.list_artifacts(run.info.run_id)], ["a b", "empty"])
+    expect(run.data.tags.get("dagmar.overwritten"), "empty")
     expect(len(run.outputs.model_outputs), 1)
     expect(len(client.search_logged_models([run.info.experiment_id])), failures + 1)
     children = f"tags.mlflow.parentRunId = '{run.info.run_id}'"
@@ -216,9 +217,11 @@ def a_deployed_pipeline_uses_a_named_tracker():
     dagmar("deploy", "-c", "tracker.yaml", *ON_CLUSTER)
     options = ["--run-id", "named", "--tag", "it's a \\ named", *ON_CLUSTER]
     dagmar("run", "nightly", *options, succeeds=False)
+    experiment = generations("named")[0].info.experiment_id
+    client.rename_experiment(experiment, "it's a \\ renamed")
     dagmar("retry", "named", *ON_CLUSTER)
     dagmar("deliver", "named", *ON_CLUSTER)
-    run = latest_after_failure("named")
+    run = latest_after_failure("renamed")
     expect(metrics(run), {"loss": "2"})
     assert run.info.run_id in dagmar("logs", "named/a", *ON_CLUSTER).stdout
 

@@ -42,6 +42,8 @@ def fit(item):
     if fails:
         mlflow.log_param("stale", 1)
         mlflow.set_tag("stale", 1)
+        mlflow.set_tag("owner", "nobody")
+        mlflow.log_text("", "empty")
         mlflow.log_text("stale", "stale.txt")
         sys.exit(1)
 

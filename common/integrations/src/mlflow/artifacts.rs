@@ -74,7 +74,7 @@ impl ArtifactRoot {
     }
 
     /// The size of each file, by path.
-    fn sizes(&self, client: &Client) -> Result<BTreeMap<String, u64>, MlflowError> {
+    pub fn sizes(&self, client: &Client) -> Result<BTreeMap<String, u64>, MlflowError> {
         let mut sizes = BTreeMap::new();
         let mut listed_bytes = 0;
         let mut directories = vec![String::new()];

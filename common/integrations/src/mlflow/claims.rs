@@ -20,6 +20,8 @@ use super::milliseconds;
 use crate::sinks::EndedRun;
 
 pub(super) const CLAIM_PREFIX: &str = "mlflow.dagmar.";
+/// Starts a tag with the value that one attempt has given to another tag.
+pub(super) const SAVED_TAG_PREFIX: &str = "mlflow.dagmar-tag.";
 /// Stands for the attempt in the claims of a delivery.
 const DELIVERY: &str = "delivery";
 /// These fit into the 5,000 characters that every server allows for a tag.
@@ -237,6 +239,33 @@ impl Claims {
         };
         let valid = authors.iter().rfind(|id| self.valid.contains(*id));
         valid.map_or(Verdict::Discarded, |id| Verdict::Valid(*id))
+    }
+
+    /// The value of a tag from the last attempt that has set it, among those that count.
+    pub fn saved_tag<'a>(&self, run: &'a MlflowRun, key: &str) -> Option<&'a String> {
+        let prefix = format!("{SAVED_TAG_PREFIX}{:016x}.", Fingerprint::of(&[key]).0);
+        let mut values_by_end = BTreeMap::new();
+        for (name, value) in run.tags.range(prefix.clone()..) {
+            let Some(author) = name.strip_prefix(&prefix) else {
+                break;
+            };
+            if let Some(id) = AttemptId::parse(author)
+                && self.valid.contains(&id)
+                && let Some(attempt) = self.attempts.find(id)
+            {
+                values_by_end.insert(*attempt.milliseconds.end(), value);
+            }
+        }
+        values_by_end.into_values().next_back()
+    }
+
+    /// Whether a discarded attempt has written the same artifact as a step that was not repeated.
+    pub fn is_overwritten(&self, path: &str) -> bool {
+        let Some(authors) = self.authors.get(&Fingerprint::of(&["path", path])) else {
+            return false;
+        };
+        let repeated = BTreeSet::from_iter(authors.difference(&self.valid).map(|id| id.step));
+        !repeated.is_empty() && authors.iter().any(|id| !repeated.contains(&id.step))
     }
 
     /// Judges a point that has no claim of its own.

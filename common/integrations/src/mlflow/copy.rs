@@ -5,14 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dagmar_common::error::sanitize;
 use dagmar_common::tracker_variables::AttemptId;
 use serde_json::json;
 
 use super::artifacts::ArtifactRoot;
-use super::claims::{self, CLAIM_PREFIX, Claims, Fingerprint, Verdict};
+use super::claims::{self, CLAIM_PREFIX, Claims, Fingerprint, SAVED_TAG_PREFIX, Verdict};
 use super::client::{Client, MlflowError, MlflowRun, POINTS_PER_BATCH, Point, Texts, text};
 
 const PARENT_TAG: &str = "mlflow.parentRunId";
+const OWN_TAGS: [&str; 3] = ["dagmar.", CLAIM_PREFIX, SAVED_TAG_PREFIX];
+const OVERWRITTEN_TAG: &str = "dagmar.overwritten";
+/// How many paths that tag lists.
+const LISTED_PATHS_MAX: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -57,6 +62,28 @@ impl KeptData<'_> {
         self.copy_artifacts()
     }
 
+    /// MLflow keeps no versions of an artifact, so one that a discarded attempt has overwritten cannot
+    /// be restored. Names those in a tag, and returns a remark for the user.
+    pub fn report_overwritten(&self) -> Result<Option<String>, MlflowError> {
+        let mut paths = BTreeSet::new();
+        for source in self.sources {
+            let files = ArtifactRoot::of_run(source).sizes(self.client)?.into_keys();
+            paths.extend(files.filter(|path| self.claims.is_overwritten(path)));
+        }
+        if paths.is_empty() {
+            return Ok(None);
+        }
+
+        let listed = Vec::from_iter(paths.into_iter().take(LISTED_PATHS_MAX)).join(", ");
+        self.client
+            .set_tag(&self.target.id, OVERWRITTEN_TAG, &listed)?;
+        Ok(Some(format!(
+            "a discarded attempt wrote to the same MLflow artifacts as another step, so these may \
+             be wrong or missing: {}; give each step its own path",
+            sanitize(&listed)
+        )))
+    }
+
     /// Whether to copy an entry that cannot be changed afterwards.
     pub fn keeps(&self, entry: Fingerprint) -> bool {
         match self.claims.judge(entry) {
@@ -83,11 +110,18 @@ impl KeptData<'_> {
 
     fn copy_tags(&self) -> Result<(), MlflowError> {
         let mut missing = Texts::new();
-        for (key, value) in self.sources.iter().rev().flat_map(|source| &source.tags) {
-            let is_ours = key.starts_with("dagmar.") || key.starts_with(CLAIM_PREFIX);
-            let verdict = self.claims.judge(Fingerprint::of(&["tag", key, value]));
-            if !is_ours && verdict != Verdict::Discarded {
-                missing.insert(key.clone(), value.clone());
+        for source in self.sources.iter().rev() {
+            for (key, value) in &source.tags {
+                if OWN_TAGS.iter().any(|prefix| key.starts_with(prefix)) {
+                    continue;
+                }
+                let kept = match self.claims.judge(Fingerprint::of(&["tag", key, value])) {
+                    Verdict::Discarded => self.claims.saved_tag(source, key),
+                    Verdict::Valid(_) | Verdict::Unclaimed => Some(value),
+                };
+                if let Some(value) = kept {
+                    missing.insert(key.clone(), value.clone());
+                }
             }
         }
         missing.retain(|key, _| !self.target.tags.contains_key(key));

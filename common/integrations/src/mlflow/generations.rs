@@ -23,6 +23,8 @@ pub(super) struct Generation<'a> {
     pub tag: &'a str,
     /// The MLflow run that the context names.
     pub given_id: Option<&'a str>,
+    /// The MLflow run that was opened last. It counts only if it has the key, so it needs no trust.
+    pub last_id: Option<&'a str>,
 }
 
 /// The MLflow runs of all generations, as seen from one of them.
@@ -46,7 +48,7 @@ impl Generation<'_> {
 
 impl<'a> RunFamily<'a> {
     pub fn find(client: &Client, generation: &'a Generation<'a>) -> Result<Self, MlflowError> {
-        let experiment = open_experiment(client, &names::experiment(generation.tag))?;
+        let experiment = experiment_of(client, generation)?;
         let mut runs = client.runs_with_tag(&experiment, KEY_TAG, generation.key)?;
         if let Some(id) = generation.given_id
             && !runs.iter().any(|run| run.id == id)
@@ -150,9 +152,19 @@ fn is_ended_by_delivery(run: &MlflowRun) -> bool {
     run.tags.contains_key(UID_TAG)
 }
 
-/// Takes a run that a client has created, such as Dagmar 0.1, as that of the first generation.
-/// Returns None if it is gone, or belongs to another run.
-fn adopt(client: &Client, id: &str, key: &str) -> Result<Option<MlflowRun>, MlflowError> {
+/// The ID of the experiment in which a run has begun, even if somebody has renamed it since.
+fn experiment_of(client: &Client, generation: &Generation<'_>) -> Result<String, MlflowError> {
+    if let Some(id) = generation.last_id
+        && let Some(run) = active_run(client, id)?
+        && run.tags.get(KEY_TAG).map(String::as_str) == Some(generation.key)
+    {
+        return Ok(run.experiment);
+    }
+    open_experiment(client, &names::experiment(generation.tag))
+}
+
+/// None if the run is gone.
+fn active_run(client: &Client, id: &str) -> Result<Option<MlflowRun>, MlflowError> {
     let found = match client.get("runs/get", &[("run_id", id)]) {
         Err(error) if error.is_missing() => return Ok(None),
         found => found?,
@@ -160,8 +172,15 @@ fn adopt(client: &Client, id: &str, key: &str) -> Result<Option<MlflowRun>, Mlfl
     if found["run"]["info"]["lifecycle_stage"] == "deleted" {
         return Ok(None);
     }
+    MlflowRun::from_json(&found["run"]).map(Some)
+}
 
-    let run = MlflowRun::from_json(&found["run"])?;
+/// Takes a run that a client has created, such as Dagmar 0.1, as that of the first generation.
+/// Returns None if it is gone, or belongs to another run.
+fn adopt(client: &Client, id: &str, key: &str) -> Result<Option<MlflowRun>, MlflowError> {
+    let Some(run) = active_run(client, id)? else {
+        return Ok(None);
+    };
     match run.tags.get(KEY_TAG) {
         Some(owner) if owner != key => return Ok(None),
         // The search has missed it, because it is in another experiment.

@@ -26,6 +26,8 @@ _ATTEMPT = "MLFLOW_DAGMAR_ATTEMPT"
 _PENDING_RUN = "MLFLOW_DAGMAR_PENDING_RUN"
 #: Starts the ID of a run that could not be created, because the server was down.
 _PLACEHOLDER = "pending-"
+#: Starts a hidden tag with the value that one attempt has given to a tag.
+_SAVED_TAG = "mlflow.dagmar-tag."
 
 _FINGERPRINTS_PER_TAG = 280
 #: Later points are claimed by the name of their metric, which costs no further requests.
@@ -101,6 +103,8 @@ def _wrap_client() -> None:
         journal = _journal()
         if run in (request.get("run_id"), request.get("run_uuid")):
             journal.claim(store, run, journal.entries(api.__name__, request))
+            tags = [request] if api.__name__ == "SetTag" else request.get("tags", [])
+            journal.save_tags(store, run, tags)
         response = call_endpoint(store, api, json_body, *args, **options)
         if api.__name__ == "CreateRun":
             journal.claim(store, run, [_fingerprint("child", response.run.info.run_id)])
@@ -165,13 +169,28 @@ class _Journal:
             for entry in request.get(f"{kind}s", ()):
                 key = entry.get("key", "")
                 # The claims themselves come through here, too.
-                if not key.startswith(self._prefix):
+                if not self._is_own(key):
                     yield _fingerprint(kind, key, entry.get("value", ""))
         for entry in request.get("datasets", ()):
             yield _fingerprint("dataset", entry["dataset"]["name"], entry["dataset"]["digest"])
         if method == "LogOutputs":
             for model in request.get("models", ()):
                 yield _fingerprint("model", model["model_id"])
+
+    def _is_own(self, key: str) -> bool:
+        return key.startswith((self._prefix, _SAVED_TAG))
+
+    def save_tags(self, store: Any, run: str, tags: list[dict[str, Any]]) -> None:
+        """Another step may overwrite these tags, and then fail."""
+        from mlflow.entities import RunTag
+
+        saved = [
+            RunTag(f"{_SAVED_TAG}{_fingerprint(tag['key'])}.{self._attempt}", tag.get("value", ""))
+            for tag in tags
+            if "key" in tag and not self._is_own(tag["key"])
+        ]
+        if saved:
+            store.log_batch(run, [], [], saved)
 
     def claim(self, store: Any, run: str, entries: Iterable[str]) -> None:
         from mlflow.entities import RunTag
@@ -225,6 +244,7 @@ def _files(local_path: Any, artifact_path: str) -> Iterator[str]:
         paths.extend(os.path.join(directory, name) for name in names)
     for path in filter(os.path.isfile, paths):
         name = posixpath.join(artifact_path, os.path.relpath(path, local_path))
+        yield _fingerprint("path", posixpath.normpath(name))
         yield _fingerprint("file", posixpath.normpath(name), str(os.path.getsize(path)))
 
 
