@@ -85,6 +85,27 @@ impl ClusterBackend {
         self.blobs.lock_for_run_start(submission)
     }
 
+    /// The part of a start that blocks deletions.
+    fn admit_and_launch(&self, launch: &mut RunLaunch, was_archived: bool) -> Result<RunId, Error> {
+        self.check_generation_is_new(launch)?;
+        let _guard = self.admit(&launch.submission)?;
+        let run = &launch.submission.run;
+        // The files of the steps that a retry keeps are gone with the run.
+        if was_archived && !self.is_archived(run)? {
+            let message = format!("{run} was removed while its retry was starting");
+            return Err(Error::new(Code::NotFound, message).with_help("start a new run"));
+        }
+
+        if launch.import.is_some() {
+            self.blobs.import_checkpoints(&mut launch.submission)?;
+        }
+        self.live.launch(launch, Some(&self.history))
+    }
+
+    fn is_archived(&self, run: &RunId) -> Result<bool, Error> {
+        Ok(!self.history()?.generations(run)?.is_empty())
+    }
+
     /// Whether a submission was sent twice, so that its run has the MLflow run of the first one.
     fn has_other_tracking(&self, run: &RunId, submission: &Submission) -> bool {
         let Some(submitted) = &submission.context.tracker else {
@@ -96,7 +117,12 @@ impl ClusterBackend {
     }
 
     /// Refuses to continue a run with a generation that this cluster has archived before.
-    fn check_generation_is_new(&self, run: &RunId, generation: u32) -> Result<(), Error> {
+    fn check_generation_is_new(&self, launch: &RunLaunch) -> Result<(), Error> {
+        let run = &launch.submission.run;
+        let generation = launch.import.as_ref().map_or(0, |import| import.generation);
+        if generation == 0 {
+            return Ok(());
+        }
         self.history.catch_up()?;
         let last_archived = self.history.index().last_generation(run)?;
         if last_archived.is_none_or(|last| last < generation) {
@@ -233,9 +259,7 @@ impl RunBackend for ClusterBackend {
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
         match self.live.summary(run) {
-            Err(error) if error.code == Code::NotFound => {
-                Ok(!self.history()?.generations(run)?.is_empty())
-            }
+            Err(error) if error.code == Code::NotFound => self.is_archived(run),
             result => result.map(|_| true),
         }
     }
@@ -255,18 +279,17 @@ impl RunBackend for ClusterBackend {
     fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {
         free_space::check(self.history.data_dir())?;
         self.history.backlog().wait_for_capacity()?;
-        if let Some(import) = &launch.import
-            && import.generation > 0
-        {
-            self.check_generation_is_new(&launch.submission.run, import.generation)?;
+        let run = &launch.submission.run;
+        let was_archived = launch.import.is_some() && self.is_archived(run)?;
+        if launch.submission.context.tracker.is_some() {
+            // A submission that is refused should leave nothing in MLflow.
+            self.check_generation_is_new(&launch)?;
+            drop(self.admit(&launch.submission)?);
         }
 
-        let _guard = self.admit(&launch.submission)?;
-        if launch.import.is_some() {
-            self.blobs.import_checkpoints(&mut launch.submission)?;
-        }
+        // MLflow may take minutes. With the lock held, an `rm` would wait, and all starts behind it.
         let tracking = launch.start_tracking(&self.destinations);
-        let launched = self.live.launch(&launch, Some(&self.history));
+        let launched = self.admit_and_launch(&mut launch, was_archived);
         let is_tracking_unused = match &launched {
             Ok(run) => self.has_other_tracking(run, &launch.submission),
             Err(error) => !may_have_started(&launch, error),
