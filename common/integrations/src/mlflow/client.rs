@@ -1,5 +1,6 @@
 //! A blocking client for the REST API of an MLflow tracking server.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::env;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde_json::{Value as Json, json};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use url::form_urlencoded;
 
 use crate::WebUrl;
@@ -27,10 +29,16 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const MESSAGE_LENGTH_MAX: usize = 500;
 /// The most points that are read of one metric.
 const HISTORY_POINTS_MAX: usize = 5_000_000;
+/// A client that holds more points needs one of [`LONG_HISTORY_TURNS`] to read on.
+const SHORT_HISTORY_POINTS_MAX: usize = 25_000;
 const POINTS_PER_PAGE: &str = "25000";
 /// A request may have 1 MB, which these stay below with the longest keys and values.
 pub(super) const POINTS_PER_BATCH: usize = 800;
 const TEXTS_PER_BATCH: usize = 20;
+
+/// Limits how many clients of this process have a long history in memory. Short ones need no turn,
+/// so a slow server does not delay ordinary runs.
+static LONG_HISTORY_TURNS: Semaphore = Semaphore::const_new(2);
 
 /// Parameters or tags.
 pub(super) type Texts = BTreeMap<String, String>;
@@ -42,6 +50,14 @@ pub(super) struct Client {
     authorization: Option<String>,
     /// No request starts after it.
     deadline: Instant,
+    held: RefCell<HeldPoints>,
+}
+
+/// What a client has read of the metric that it works on, from all MLflow runs.
+#[derive(Default)]
+struct HeldPoints {
+    count: usize,
+    turn: Option<SemaphorePermit<'static>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -160,6 +176,7 @@ impl Client {
             url: url.as_str().trim_end_matches('/').to_owned(),
             authorization,
             deadline: Instant::now() + timeout,
+            held: RefCell::default(),
         })
     }
 
@@ -195,7 +212,7 @@ impl Client {
         Ok(())
     }
 
-    /// All points of a metric.
+    /// All points of a metric. They count as held until [`Self::release_history`].
     pub fn history(&self, run: &MlflowRun, key: &str) -> Result<Vec<Point>, MlflowError> {
         let mut points = Vec::new();
         if !run.metrics.contains_key(key) {
@@ -204,6 +221,7 @@ impl Client {
 
         let mut token = String::new();
         while points.len() <= HISTORY_POINTS_MAX {
+            self.wait_for_history_turn()?;
             let query = [
                 ("run_id", run.id.as_str()),
                 ("metric_key", key),
@@ -212,12 +230,33 @@ impl Client {
             ];
             let page = self.get("metrics/get-history", &query)?;
             points.extend(list(&page["metrics"]).iter().map(Point::from_json));
+            self.held.borrow_mut().count += list(&page["metrics"]).len();
             token = text(&page["next_page_token"]);
             if token.is_empty() {
                 return Ok(points);
             }
         }
         Err(MlflowError::TooLarge("the history of a metric"))
+    }
+
+    /// A timeout loses nothing, because the next attempt to deliver continues the work.
+    fn wait_for_history_turn(&self) -> Result<(), MlflowError> {
+        let mut held = self.held.borrow_mut();
+        if held.count <= SHORT_HISTORY_POINTS_MAX || held.turn.is_some() {
+            return Ok(());
+        }
+        let time_left = self.time_left()?;
+        let wait = async { tokio::time::timeout(time_left, LONG_HISTORY_TURNS.acquire()).await };
+        let Ok(Ok(turn)) = self.runtime.block_on(wait) else {
+            return Err(MlflowError::Timeout);
+        };
+        held.turn = Some(turn);
+        Ok(())
+    }
+
+    /// Lets another client have its turn. Call it when done with the points of a metric.
+    pub fn release_history(&self) {
+        self.held.take();
     }
 
     /// Logs points in the form of [`Point::to_json`].

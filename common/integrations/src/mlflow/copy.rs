@@ -146,6 +146,7 @@ impl KeptData<'_> {
                 let batch = Vec::from_iter(batch.iter().map(|point| point.to_json(key)));
                 self.client.log_points(&self.target.id, &batch)?;
             }
+            self.client.release_history();
         }
         Ok(())
     }

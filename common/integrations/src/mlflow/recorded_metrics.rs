@@ -158,6 +158,7 @@ impl<'a> RecordedMetrics<'a> {
                 series = whole;
             }
             writer.add_series(key, &series)?;
+            writer.client.release_history();
         }
         Ok(())
     }
