@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
-use std::io::{BufWriter, Write as _};
+use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::AttemptRecord;
 use dagmar_common::record::watch::LogStream;
@@ -21,7 +22,7 @@ use dagmar_storage::mirror::{
 };
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::{EntryKind, Tree};
-use dagmar_storage::{bucket, files, hash};
+use dagmar_storage::{BlobSource, bucket, files, hash};
 
 use super::{EndedRun, RunSink, linked_files};
 
@@ -100,6 +101,11 @@ impl RunSink for FileCopies {
         let uid = run.uid();
         let temp = files::private_temp_dir()?;
         let artifacts;
+        let mut source = CatalogSource {
+            run,
+            temp: temp.path(),
+            logs: BTreeMap::new(),
+        };
         let mut mirror = Mirror {
             kind: self.kind,
             run_id: run.record.run_id.as_str(),
@@ -122,7 +128,8 @@ impl RunSink for FileCopies {
             MirrorKind::Catalog => {
                 artifacts = run.artifacts()?;
                 add_artifacts(&mut mirror, &artifacts, &location)?;
-                log_error = add_step_logs(&mut mirror, run, &location, temp.path())?;
+                log_error = add_step_logs(&mut mirror, &mut source, &location)?;
+                mirror.blobs = &source;
             }
         }
 
@@ -165,6 +172,55 @@ fn add_artifacts<'a>(
     Ok(())
 }
 
+/// The blobs and step logs of a run. All logs together may not fit into the temporary directory, so
+/// each is read once for its hash, and again when its batch is written.
+struct CatalogSource<'a, 'run> {
+    run: &'a EndedRun<'run>,
+    temp: &'a Path,
+    logs: BTreeMap<Digest, AttemptRecord>,
+}
+
+struct StagedLog {
+    /// It has no name, so closing it frees its space.
+    file: File,
+    hash: Digest,
+    size: u64,
+}
+
+impl CatalogSource<'_, '_> {
+    fn add_log(&mut self, attempt: &AttemptRecord) -> Result<MirrorEntry<'static>, Error> {
+        let StagedLog { hash, size, .. } = self.stage(attempt)?;
+        self.logs.insert(hash, attempt.clone());
+        Ok(MirrorEntry::Staged { hash, size })
+    }
+
+    fn stage(&self, attempt: &AttemptRecord) -> Result<StagedLog, Error> {
+        let to_error = |error| Error::storage("write to", self.temp, &error);
+        let mut file = tempfile::tempfile_in(self.temp).map_err(to_error)?;
+        write_output(self.run, attempt, &file, self.temp)?;
+        let size = file.stream_position().map_err(to_error)?;
+        file.rewind().map_err(to_error)?;
+        let hash = hash(&file).map_err(to_error)?;
+        file.rewind().map_err(to_error)?;
+        Ok(StagedLog { file, hash, size })
+    }
+}
+
+impl BlobSource for CatalogSource<'_, '_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let Some(attempt) = self.logs.get(&blob) else {
+            return self.run.open_blob(blob);
+        };
+        let staged = self.stage(attempt)?;
+        // The manifest has the first hash, so other content would count as somebody else's file.
+        if staged.hash != blob {
+            let message = "the output of a step changed while it was copied";
+            return Err(Error::new(Code::Busy, message).with_help("try again in a moment"));
+        }
+        Ok(staged.file)
+    }
+}
+
 struct StepLog {
     /// The dot path.
     step: String,
@@ -175,10 +231,10 @@ struct StepLog {
 /// rest of the run from its catalog, so its error is returned as a value.
 fn add_step_logs(
     mirror: &mut Mirror<'_>,
-    run: &EndedRun<'_>,
+    source: &mut CatalogSource<'_, '_>,
     location: &CopyLocation,
-    temp: &Path,
 ) -> Result<Option<Error>, Error> {
+    let run = source.run;
     let mut logs = Vec::new();
     let mut sent_steps = Vec::new();
     run.for_each_node(|node| {
@@ -186,10 +242,9 @@ fn add_step_logs(
             return Ok(());
         };
         if attempt.log.is_some() {
-            let path = temp.join(logs.len().to_string());
             logs.push(StepLog {
                 step: node.path.to_string(),
-                content: local_entry(path, |file, path| write_output(run, attempt, file, path)),
+                content: source.add_log(attempt),
             });
         } else if attempt.started_at.0 > 0 && attempt.started_at < run.record.submitted_at {
             // `dagmar send` has left the log behind, but the catalog may have it already.

@@ -36,6 +36,8 @@ pub const STEP_LOG_SUFFIX: &str = ".execution.log";
 const MANIFESTS_DIR: &str = ".dagmar-copies";
 /// How many files are open at a time.
 const FILES_PER_WRITE: usize = 64;
+/// A batch ends early once its temporary files have this size.
+const STAGED_BYTES_PER_WRITE: u64 = 64 << 20;
 /// How often an update starts if it meets other writers.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -43,7 +45,15 @@ const ATTEMPTS_MAX: u32 = 3;
 #[derive(Clone, Debug)]
 pub enum MirrorEntry<'a> {
     Stored(&'a FileContent),
-    Local { path: PathBuf, hash: Digest },
+    Local {
+        path: PathBuf,
+        hash: Digest,
+    },
+    /// A temporary file that [`Mirror::blobs`] creates when it is opened.
+    Staged {
+        hash: Digest,
+        size: u64,
+    },
     Link(&'a Path),
     EmptyDir,
 }
@@ -52,7 +62,7 @@ impl MirrorEntry<'_> {
     fn hash(&self) -> Digest {
         match self {
             MirrorEntry::Stored(content) => content.hash,
-            MirrorEntry::Local { hash, .. } => *hash,
+            MirrorEntry::Local { hash, .. } | MirrorEntry::Staged { hash, .. } => *hash,
             MirrorEntry::Link(target) => {
                 Digest::of(&[b"\0link\0", target.as_os_str().as_bytes()].concat())
             }
@@ -65,12 +75,17 @@ impl MirrorEntry<'_> {
     }
 
     /// None for an entry that is not a file.
-    fn open(&self, reader: &mut ContentReader<'_>) -> Result<Option<File>, Error> {
+    fn open(
+        &self,
+        reader: &mut ContentReader<'_>,
+        blobs: &dyn BlobSource,
+    ) -> Result<Option<File>, Error> {
         match self {
             MirrorEntry::Stored(content) => reader.open(content).map(Some),
             MirrorEntry::Local { path, .. } => File::open(path)
                 .map(Some)
                 .map_err(|error| Error::storage("read", path, &error)),
+            MirrorEntry::Staged { hash, .. } => blobs.open_blob(*hash).map(Some),
             MirrorEntry::Link(_) | MirrorEntry::EmptyDir => Ok(None),
         }
     }
@@ -382,9 +397,17 @@ impl<'a> Update<'a> {
         let mut reader = ContentReader::new(self.mirror.blobs);
         let mut remaining = writes.into_iter().peekable();
         while remaining.peek().is_some() {
-            let mut batch: Vec<_> = remaining.by_ref().take(FILES_PER_WRITE).collect();
-            for write in &mut batch {
-                write.file = write.entry.open(&mut reader)?;
+            let mut batch = Vec::new();
+            let mut staged_bytes = 0;
+            for mut write in remaining.by_ref().take(FILES_PER_WRITE) {
+                write.file = write.entry.open(&mut reader, self.mirror.blobs)?;
+                if let MirrorEntry::Staged { size, .. } = write.entry {
+                    staged_bytes += *size;
+                }
+                batch.push(write);
+                if staged_bytes >= STAGED_BYTES_PER_WRITE {
+                    break;
+                }
             }
 
             let written = self.store.write(&batch);
