@@ -20,11 +20,11 @@ FAILING = {
     "02-sequential/default_fail.py": "step 2",
     "02-sequential/on_failure_fail.py": "step_1",
     "06-parallel/parallel_branch_fail.py": "parallel_step.branch2.hello python",
-    "07-map/map_fail.py": "map_state.0.execute_python",
+    "07-map/map_fail.py": "map_state[0].execute_python",
     # These want a variable that is only set for the retry.
     "09-retry/conditional.py": "conditional.heads.check_envvar",
     "09-retry/linear.py": "check_envvar_task",
-    "09-retry/map.py": "map_state.0.execute_python",
+    "09-retry/map.py": "map_state[0].execute_python",
     "09-retry/parallel.py": "parallel_step.branch1.hello python",
     "09-retry/parameter_handling.py": "increment_parameter_task",
     "09-retry/simple_task.py": "check_envvar_task",
