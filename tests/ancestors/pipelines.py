@@ -57,7 +57,8 @@ def run(clone: Path, name: str, *options: str):
     """Returns the end of a run: its status, its parameters, and its steps with their states."""
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory, clone.name)
-        shutil.copytree(clone, copy, ignore=shutil.ignore_patterns(".git"))
+        # A cluster would install the ancestor's lockfile, without the extras that the examples need.
+        shutil.copytree(clone, copy, ignore=shutil.ignore_patterns(".git", "uv.lock"))
         # The description of a pipeline says which parameters it wants.
         named = re.findall(r"-p (\S+\.yaml)", (copy / name).read_text()) + PARAMETERS.get(name, [])
         files = [file for one in named for file in (one, f"examples/{one}")]

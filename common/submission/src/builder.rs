@@ -127,8 +127,10 @@ impl<'a> SubmissionBuilder<'a> {
             if file.starts_with("../") {
                 return Err(python_packages::outside_project_error(&path_from_steps));
             }
-            self.notices
-                .info(format!("using the Python packages of {file}"));
+            self.notices.info(format!(
+                "using the Python packages of {file}, as `uv run` would; \
+                 `python: false` selects those of the workers"
+            ));
         } else if source.is_precompiled() {
             self.notices.warn(format!(
                 "a compiled graph uses {file} only if its pipeline names it under `python`"
