@@ -13,6 +13,8 @@ RUN mkdir /minimal && cp --parents --dereference --target-directory=/minimal /li
   /lib/*-linux-gnu/libm.so.6 \
   /lib/*-linux-gnu/libpthread.so.0 \
   /lib/*-linux-gnu/libgcc_s.so.1
+# The coordinator stages the files that it delivers in /tmp.
+RUN mkdir --mode=1777 /minimal/tmp
 
 # The coordinator starts no other programs: its image has only the binary and a C library.
 FROM scratch AS coordinator
