@@ -1,5 +1,7 @@
 //! The templates that run a step in a pod.
 
+use std::path::Path;
+
 use dagmar_common::graph::Task;
 use dagmar_common::ids::TaskNo;
 use serde_json::{Value as Json, json};
@@ -10,6 +12,9 @@ use crate::{INPUTS_VARIABLE, delivery_option};
 /// The volume for the `dagmar` binary and the files of a step.
 const VOLUME: &str = "dagmar";
 const MOUNT_PATH: &str = "/dagmar";
+/// Replaces the default /dev/shm, whose 64 MB are too small for data loaders.
+const SHARED_MEMORY_VOLUME: &str = "shared-memory";
+const SHARED_MEMORY_PATH: &str = "/dev/shm";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
 const FRAMES_FILE: &str = "frames.json";
 /// The file whose text Argo shows next to a failed pod.
@@ -140,6 +145,9 @@ impl Writer<'_> {
         for (index, (_, path)) in self.argo.claims.iter().enumerate() {
             mounts.push(json!({ "name": claim_volume_name(index), "mountPath": path }));
         }
+        if !self.has_shared_memory_claim() {
+            mounts.push(json!({ "name": SHARED_MEMORY_VOLUME, "mountPath": SHARED_MEMORY_PATH }));
+        }
 
         let task_image = tasks
             .first()
@@ -219,7 +227,19 @@ impl Writer<'_> {
         let claims = self.argo.claims.iter().enumerate().map(|(index, (name, _))| {
             json!({ "name": claim_volume_name(index), "persistentVolumeClaim": { "claimName": name } })
         });
-        std::iter::once(binary_volume).chain(claims).collect()
+        let mut volumes = vec![binary_volume];
+        volumes.extend(claims);
+        if !self.has_shared_memory_claim() {
+            // Kubernetes sizes it to the memory limit of the pod, or else to the node's memory.
+            let source = json!({ "medium": "Memory" });
+            volumes.push(json!({ "name": SHARED_MEMORY_VOLUME, "emptyDir": source }));
+        }
+        volumes
+    }
+
+    fn has_shared_memory_claim(&self) -> bool {
+        let mut paths = self.argo.claims.iter().map(|(_, path)| Path::new(path));
+        paths.any(|path| path == Path::new(SHARED_MEMORY_PATH))
     }
 
     /// Argo defines the list of a workflow's parameters only if it is not empty.
