@@ -130,7 +130,7 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
         parameters: &[],
         is_precompiled: true,
     };
-    let place = Place::Local { gpus: None };
+    let place = Place::Local { machine: None };
     match places::review(workload, place).refused.first() {
         Some(refused) => {
             Err(Error::new(Code::Usage, refused.message(place)).with_help(refused.limitation.help))

@@ -39,7 +39,7 @@ while :; do sleep 0.05; done
 fn check_values_and_mounts(host: &Host) {
     let project = TestProject::with(&VALUES.replace("IMAGE", &host.image));
     let undefined = host.dagmar(&project, &["run"]).wait();
-    assert_exit(undefined, 1, &["DAGMAR_MOUNTS=data=PATH"]);
+    assert_exit(undefined, 2, &["E0170", "DAGMAR_MOUNTS"]);
 
     project.write("n", "42");
     let source = project.path("").display().to_string();

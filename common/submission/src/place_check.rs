@@ -3,11 +3,14 @@
 //! `dagmar_compiler::places` decides. This module gives it what only a client knows.
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use dagmar_api::Notices;
 use dagmar_common::graph::{self, GPUS, LocalCapacity, amount_of};
-use dagmar_compiler::places::{self, Place, Workload};
+use dagmar_common::host_variables::{CREDENTIALS_VARIABLE, MOUNTS_VARIABLE};
+use dagmar_common::namespace::{Granted, Namespace};
+use dagmar_compiler::places::{self, LocalMachine, Place, Workload};
 use dagmar_compiler::{CompiledPipeline, Diagnostics, ExportTarget, PipelineSource};
 
 use crate::code_snapshot::CodeSnapshot;
@@ -27,7 +30,11 @@ impl PlaceCheck<'_> {
         match self.pipeline.configuration.export_target() {
             Some(engine) => self.for_export(engine),
             None => self.for_place(Place::Local {
-                gpus: Some(amount_of(&capacity.amounts, GPUS)),
+                machine: Some(&LocalMachine {
+                    gpus: amount_of(&capacity.amounts, GPUS),
+                    mounts: defined_names(MOUNTS_VARIABLE),
+                    credentials: defined_names(CREDENTIALS_VARIABLE),
+                }),
             }),
         }
     }
@@ -99,4 +106,16 @@ impl SubmissionBuilder<'_> {
             notices: self.notices.clone(),
         }
     }
+}
+
+/// The names that a variable of the form `NAME=VALUE,…` defines. The worker checks the values.
+fn defined_names(variable: &str) -> BTreeSet<String> {
+    let text = std::env::var(variable).unwrap_or_default();
+    text.split(',').filter_map(defined_name).collect()
+}
+
+fn defined_name(definition: &str) -> Option<String> {
+    let (prefixed_name, _) = definition.split_once('=')?;
+    let grant = Granted::parse(prefixed_name, |name| Ok(name.to_owned())).ok()?;
+    grant.to(&Namespace::DEFAULT).cloned()
 }

@@ -58,6 +58,39 @@ fn a_local_run_refuses_what_it_would_drop() {
 }
 
 #[test]
+fn a_local_container_needs_its_names_defined() {
+    for (key, variable) in [
+        ("mounts: [team]", "DAGMAR_MOUNTS"),
+        ("registry_credentials: team", "DAGMAR_REGISTRY_CREDENTIALS"),
+    ] {
+        let step = format!("{PLAIN}, container: x, {key}");
+        assert_refused(&step, "{}", None, variable);
+
+        let project = project(&step, "{}");
+        assert_success(project.dagmar(&["lint", "--for", "cluster"]));
+        let mut lint = project.command(&["lint"]);
+        lint.env(variable, "other=/a,team=/b");
+        let output = lint.output().expect("lint starts");
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
+#[test]
+fn argo_pods_get_shared_memory_unless_a_claim_provides_it() {
+    for (claim_path, is_added) in [("/data", true), ("/dev/shm/", false)] {
+        let project = project(PLAIN, "{}");
+        let store = format!("file://{}", project.path(".store").display());
+        let configuration = ARGO.replace("/data", claim_path).replace("s3://b", &store);
+        project.write("c.yaml", &configuration);
+        assert_success(project.dagmar(&["compile", "-c", "c.yaml", "--to", "argo"]));
+
+        let workflow = project.read("argo-pipeline.yaml");
+        assert!(workflow.contains("/dev/shm"), "{workflow}");
+        assert_eq!(workflow.contains("shared-memory"), is_added);
+    }
+}
+
+#[test]
 fn an_export_refuses_what_it_would_drop() {
     let argo = |step, services, reason| {
         assert_refused(step, &format!("{ARGO}\n{services}"), Some("argo"), reason);

@@ -40,6 +40,17 @@ pub const MOUNTS: Limitation = Limitation {
     help: "set `container`; in an export or under a plugin, use the volumes of that system instead",
 };
 
+pub const UNDEFINED_MOUNT: Limitation = Limitation {
+    reason: "has a name in `mounts` that this machine does not define",
+    help: "set DAGMAR_MOUNTS=NAME=PATH, or use a cluster: `run --on ADDRESS`, `lint --for cluster`",
+};
+
+pub const UNDEFINED_CREDENTIALS: Limitation = Limitation {
+    reason: "has `registry_credentials` that this machine does not define",
+    help: "set DAGMAR_REGISTRY_CREDENTIALS=NAME=FILE, or use a cluster: `run --on ADDRESS`, \
+           `lint --for cluster`",
+};
+
 pub const PRECOMPILED: Limitation = Limitation {
     reason: "cannot change a compiled graph",
     help: "dagmar compile FILE -c CONFIGURATION    compiles the pipeline with it",

@@ -30,8 +30,8 @@ pub enum Place<'a> {
     /// Not chosen yet. Only what no place could honour is refused.
     Any,
     Local {
-        /// The number of GPUs of this machine; None if it is not to be checked.
-        gpus: Option<u64>,
+        /// None if it is not to be checked.
+        machine: Option<&'a LocalMachine>,
     },
     /// Only the coordinator knows which services its operator allows, so it checks those itself.
     Cluster,
@@ -49,6 +49,15 @@ impl<'a> Place<'a> {
             Place::Any | Place::Local { .. } | Place::Cluster => None,
         }
     }
+}
+
+/// What this machine can give to steps.
+pub struct LocalMachine {
+    pub gpus: u64,
+    /// The names that are defined for `mounts`.
+    pub mounts: BTreeSet<String>,
+    /// The names that are defined for `registry_credentials`.
+    pub credentials: BTreeSet<String>,
 }
 
 /// What is to be run.

@@ -143,6 +143,7 @@ impl Review<'_> {
         } = task;
         if let Some(limitation) = self
             .environment(environment)
+            .or(self.container_names(step, environment))
             .or(self.placement(step, placement))
         {
             return Some(limitation);
@@ -218,6 +219,30 @@ impl Review<'_> {
         }
     }
 
+    /// Only local names are known in advance: on a cluster, each worker defines its own.
+    fn container_names(&self, step: Step<'_>, environment: &TaskEnvironment) -> Option<Limitation> {
+        let Place::Local { machine } = self.place else {
+            return None;
+        };
+        let machine = machine?;
+        // Other steps may inherit the pipeline's credentials, but never use them.
+        if environment.container.is_none() || environment.executor.is_some() {
+            return None;
+        }
+
+        let has_mount = |name: &String| machine.mounts.contains(name);
+        let has_credentials = |name: &String| machine.credentials.contains(name);
+        let limitation = if !environment.mounts.iter().all(has_mount) {
+            limitations::UNDEFINED_MOUNT
+        } else if !environment.registry_credentials.iter().all(has_credentials) {
+            limitations::UNDEFINED_CREDENTIALS
+        } else {
+            return None;
+        };
+        // A step that the run may not reach fails only when it is reached.
+        (!step.is_optional()).then_some(limitation)
+    }
+
     /// Of all placement, only GPUs change what a step can do.
     fn placement(&self, step: Step<'_>, placement: &Placement) -> Option<Limitation> {
         let needed = placement.whole_amount(GPUS);
@@ -226,8 +251,8 @@ impl Review<'_> {
         }
         match self.place {
             // A step that the run may not reach fails only when it is reached.
-            Place::Local { gpus } => {
-                (needed > gpus? && !step.is_optional()).then_some(limitations::TOO_FEW_GPUS)
+            Place::Local { machine } => {
+                (needed > machine?.gpus && !step.is_optional()).then_some(limitations::TOO_FEW_GPUS)
             }
             Place::Export { engine, .. } => match engine {
                 ExportTarget::StepFunctions(settings) if settings.launch_type == "FARGATE" => {
