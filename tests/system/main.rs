@@ -26,6 +26,7 @@ mod failover;
 mod fsync;
 mod full_disks;
 mod git;
+mod hanging_trackers;
 mod hostile_requests;
 mod https;
 mod large_submissions;
