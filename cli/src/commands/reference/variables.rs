@@ -48,6 +48,18 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "The total size of the project files that a run in place records by hash. Default: `1GB`.",
     ),
     (
+        "DAGMAR_CONTAINER_ENGINE",
+        "`podman` or `apptainer` prefers that engine on a host that has several.",
+    ),
+    (
+        "DAGMAR_MOUNTS",
+        "The `mounts` of a local run: `NAME=SOURCE[:TARGET][:rw]`, separated by commas.",
+    ),
+    (
+        "DAGMAR_REGISTRY_CREDENTIALS",
+        "The `registry_credentials` of a local run: `NAME=FILE`, separated by commas.",
+    ),
+    (
         "DAGMAR_CONFIGURATION_FILE",
         "The configuration file, like `-c`. Also read with the prefixes `RUNNABLE_` and `MAGNUS_`.",
     ),
