@@ -79,6 +79,7 @@ fn a_local_container_needs_its_names_defined() {
 fn argo_pods_get_shared_memory_unless_a_claim_provides_it() {
     for (claim_path, is_added) in [("/data", true), ("/dev/shm/", false)] {
         let project = project(PLAIN, "{}");
+        std::fs::create_dir(project.path(".store")).expect("the project is writable");
         let store = format!("file://{}", project.path(".store").display());
         let configuration = ARGO.replace("/data", claim_path).replace("s3://b", &store);
         project.write("c.yaml", &configuration);
