@@ -97,9 +97,6 @@ impl Defaults<'_> {
         if let Some(field) = fields.get("container") {
             merged.environment.container = read_image(field, report);
         }
-        if let Some(field) = fields.get("mounts") {
-            merged.environment.mounts = read_mounts(field, report);
-        }
         if let Some(field) = fields.get("registry_credentials") {
             merged.environment.registry_credentials = read_credentials(field, report);
         }
@@ -209,7 +206,7 @@ fn is_turned_off(field: Field<'_>) -> bool {
     matches!(field.value.view(), View::Scalar(scalar) if scalar.is_null() || scalar.text == "false")
 }
 
-fn read_mounts(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
+pub(super) fn read_mounts(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
     let mut names = Vec::new();
     let Some(list) = field.list(report) else {
         return names;

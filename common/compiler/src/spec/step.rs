@@ -8,7 +8,7 @@ use dagmar_common::graph::{Catalog, Function, Task, TaskCommand};
 use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
 use dagmar_common::template::Template;
 
-use super::defaults::{Defaults, min_time_limit};
+use super::defaults::{Defaults, min_time_limit, read_mounts};
 use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
 use super::magnus_requests::ImplicitRequests;
@@ -257,10 +257,13 @@ pub(super) fn read_task<'t>(
     let mut policy = retry_and_limits::read(fields, report);
     wait::read_poll_policy(fields, &mut policy, report);
     let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
-    let settings = Defaults {
+    let mut settings = Defaults {
         is_resident,
         ..defaults.with_overrides(fields, report)
     };
+    if let Some(field) = fields.get("mounts") {
+        settings.environment.mounts = read_mounts(field, report);
+    }
     let returns = fields
         .get("returns")
         .map(|field| returns::read(field, report))
