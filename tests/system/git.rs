@@ -99,18 +99,20 @@ fn untracked_credential_files_are_not_uploaded() {
     let (files, warning) = uploaded("without-git");
     assert_eq!(files, "./pipeline.yaml\n");
     assert!(
-        warning.contains("code snapshot: .aws, .env, .netrc, keys/id_rsa, test.env\n"),
+        warning.contains("code snapshot: .aws, .netrc, keys/id_rsa\n"),
         "{warning}"
     );
+    assert!(warning.contains("do not get .env, test.env,"), "{warning}");
 
     git(project, &["init", "-q"]);
     git(project, &["add", "test.env"]);
     let (files, warning) = uploaded("with-git");
     assert_eq!(files, "./.env.example\n./pipeline.yaml\n./test.env\n");
     assert!(
-        warning.contains("code snapshot: .aws/credentials, .env, .netrc, keys/id_rsa\n"),
+        warning.contains("code snapshot: .aws/credentials, .netrc, keys/id_rsa\n"),
         "{warning}"
     );
+    assert!(warning.contains("do not get .env, so"), "{warning}");
 }
 
 /// Commits all files, and returns the commit.
