@@ -59,5 +59,7 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "`warm` with a list": _WARM + preloaded if mode.warm else [],
         "`reuse` and class tasks": ["private descriptor *"] if mode.is_resident else [],
         "Traced and cached steps": traced if mode.is_traced else [],
+        # No mode has a tracker.
+        "With a tracker": [],
         "Clusters": ["OOM score"] if mode.is_on_cluster else [],
     }

@@ -253,10 +253,6 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
         "export MAGNUS_PRM_x=2; mkdir -p \"$DAGMAR_OUTPUT.exports\"; : > \"$DAGMAR_OUTPUT\"",
         Err("exported variables: not a regular file"),
     );
-    check(
-        "export MAGNUS_PRM_x=2; DAGMAR_EXPORTS=/no/such/place",
-        Ok(&[]),
-    );
     check("export MAGNUS_PRM_x=2; DAGMAR_EXPORTS=/dev/full", Ok(&[]));
     let mut fixture = Fixture::new();
     let mut start = script(
@@ -278,6 +274,10 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
             ("z", "1", OutputSource::File)
         ]
     );
+
+    // The worker would find its file untouched, so the script itself must report the loss.
+    let outcome = fixture.script(6, "export MAGNUS_PRM_x=2; DAGMAR_EXPORTS=/no/such/place");
+    assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Code(125)));
 
     // As on a full disk: nothing can be written to files, and the script does not notice.
     let full = "trap '' XFSZ\nulimit -f 0\nexport MAGNUS_PRM_x=2";
