@@ -92,13 +92,18 @@ pub fn start_tracking(
         return tracking;
     };
     let given_id = config.mlflow_run_id.take();
+    let last_id = if is_continued {
+        given_id.as_deref()
+    } else {
+        None
+    };
     let generation = Generation {
         key: &config.run_key,
         number: continuation.generation,
         name: submission.run.as_str(),
         tag: &submission.tag,
         given_id: tracker.accepted_id(given_id.as_deref()),
-        last_id: given_id.as_deref().filter(|_| is_continued),
+        last_id,
     };
 
     match tracker.open(&generation, continuation, &mut tracking) {

@@ -76,7 +76,7 @@ pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<
     let spec: ContainerSpec = serde_json::from_str(spec).ok()?;
     let spec = ContainerSpec {
         tools: Some(tools.to_owned()),
-        // Ours would take the shell out of the terminal's foreground process group.
+        // Our init would take the shell out of the terminal's foreground process group.
         init: None,
         ..spec
     };

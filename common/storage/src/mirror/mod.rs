@@ -94,7 +94,7 @@ impl MirrorEntry<'_> {
 /// What a store has at a path.
 #[derive(Clone, Debug, Default)]
 pub struct FoundEntry {
-    /// As of a [`MirrorEntry`]. Zero for an obstacle that is none, such as a named pipe.
+    /// Comparable with the hash of a [`MirrorEntry`]. Zero for a special file, such as a pipe.
     hash: Digest,
     /// Only directories know this.
     is_executable: Option<bool>,
