@@ -327,11 +327,12 @@ impl Artifact {
     }
 }
 
-/// Records in the value of an artifact where inside a composite it was written.
+/// Appends to an artifact's value which step inside a composite, such as a map, has written it.
 ///
-/// If two trees contain the same path, the tree of the step with the higher rank wins. But outside
-/// a composite, all of its outputs have the rank of the composite. So their order is appended to
-/// their values: `at=3.2` stands for the step of rank 2 in item 3 of a map.
+/// When two steps put a file at the same path, the later step wins, and a step's *rank* is its
+/// place in that order. Steps after a map see all of its artifacts as outputs of the map, with one
+/// rank, so they could not tell which one is later. The suffix tells them: `at=3.2` means item 3,
+/// and within it the step of rank 2.
 ///
 /// Values of other kinds are returned unchanged.
 pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {

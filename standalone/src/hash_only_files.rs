@@ -216,19 +216,18 @@ impl<'a> HashOnlyFiles<'a> {
             .into_iter()
             .partition(|file| file.path.is_relative() && stored.contains(&file.hash));
         self.files = others;
+
         let mut selection = StoredInputs::default();
         let mut taken = HashSet::new();
         for HashOnlyFile { size, path, hash } in files {
             // Equal files share one blob, which is charged only once.
             let size = if taken.contains(&hash) { 0 } else { size };
             let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
-            if is_private || size > *remaining_bytes {
-                let reason = if is_private {
-                    Omission::Private
-                } else {
-                    Omission::TooLarge
-                };
-                self.omissions.add(reason, &path);
+            if is_private {
+                self.omissions.add(Omission::Private, &path);
+                selection.omitted.insert(hash);
+            } else if size > *remaining_bytes {
+                self.omissions.add(Omission::TooLarge, &path);
                 selection.omitted.insert(hash);
             } else {
                 *remaining_bytes -= size;

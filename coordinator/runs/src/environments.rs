@@ -70,9 +70,15 @@ fn recorded_pins(
 ) -> Result<Vec<Option<PythonPin>>, Error> {
     let run_log = archive.run_log()?;
     let original = images::unpinned(run_log.decode_graph()?);
+
+    // An environment is recorded as a blob. Many steps share one, so each is read only once.
     let mut pin_by_blob = BTreeMap::<Digest, Option<PythonPin>>::new();
+    // The first choice for a task: the environment in which it ran last. A task in a map runs as
+    // many steps, which may have had different ones.
     let mut latest_by_task = BTreeMap::<&Task, EnvironmentUse>::new();
+    // The second choice: any environment that was built from the same `python` setting.
     let mut blob_by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
+
     for_each_step(run_log.entries, |step| {
         let recorded = original
             .task_at(&step.path)
@@ -89,10 +95,11 @@ fn recorded_pins(
             return Ok(());
         }
         blob_by_definition.insert(recorded, blob);
-        let task = graph
-            .task_at(&step.path)
-            .filter(|task| definition(task).as_ref() == Some(recorded));
-        if let Some(task) = task {
+
+        // The recorded versions do not apply to a task whose `python` has been edited since.
+        if let Some(task) = graph.task_at(&step.path)
+            && definition(task).as_ref() == Some(recorded)
+        {
             let started_at = step.attempts.last().map(|attempt| attempt.started_at);
             let used = EnvironmentUse { started_at, blob };
             let latest = latest_by_task.entry(task).or_insert(used);

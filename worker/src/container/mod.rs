@@ -134,20 +134,41 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
+/// Which program runs a container.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EngineChoice {
+    Apptainer,
+    /// Docker or Podman, which have the same API.
+    Docker,
+    /// Docker or Podman if one of them responds, and Apptainer otherwise.
+    DockerOrElseApptainer,
+}
+
+fn choose_engine(spec: &ContainerSpec) -> Result<EngineChoice, ContainerError> {
+    // No other engine can run an image in Apptainer's format, whatever the host prefers.
+    if apptainer::is_own_image(&spec.image) {
+        return Ok(EngineChoice::Apptainer);
+    }
+
+    match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
+        "apptainer" => Ok(EngineChoice::Apptainer),
+        "" if apptainer::is_installed() => Ok(EngineChoice::DockerOrElseApptainer),
+        "" | "docker" | "podman" => Ok(EngineChoice::Docker),
+        other => Err(ContainerError::UnknownEngine {
+            name: other.to_owned(),
+        }),
+    }
+}
+
 /// Runs the command line `argv` in the specified container and returns its exit code.
 async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
-    let may_fall_back = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
-        _ if apptainer::is_own_image(&spec.image) => return apptainer::run(spec, argv).await,
-        "apptainer" => return apptainer::run(spec, argv).await,
-        "docker" | "podman" => false,
-        "" => apptainer::is_installed(),
-        other => {
-            return Err(ContainerError::UnknownEngine {
-                name: other.to_owned(),
-            });
-        }
-    };
+    let choice = choose_engine(spec)?;
+    if choice == EngineChoice::Apptainer {
+        return apptainer::run(spec, argv).await;
+    }
 
+    // A step that runs as a task user may not open the engine's socket. It asks the worker's broker
+    // to start the container instead. Either way, this returns unless no engine responds.
     let no_engine = match env::var_os(BROKER_VARIABLE) {
         Some(socket) => match brokered::request(Path::new(&socket), spec, argv.clone()).await? {
             brokered::Reply::Ended(exit) => {
@@ -162,7 +183,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerErr
         },
     };
 
-    if may_fall_back {
+    if choice == EngineChoice::DockerOrElseApptainer {
         apptainer::run(spec, argv).await
     } else {
         Err(no_engine)

@@ -273,9 +273,10 @@ impl<'t> Loader<'_, '_, 't> {
 
     /// Adds a new or aliased node to its parent, and counts `added_nodes` against the limit.
     fn attach(&mut self, subtree: Subtree, added_nodes: u64, span: SourceSpan) -> ControlFlow<()> {
-        // The parser limits the nesting as written, but an alias adds the height of its anchor.
-        // The limit is on collections, and a height also counts the innermost scalar, hence `+ 1`.
-        if self.open.len() + subtree.height > PIPELINE_DEPTH_MAX + 1 {
+        // The parser limits the nesting as written, but an alias inserts a whole subtree. Only
+        // collections count towards the limit, and not the scalar at the bottom of the subtree.
+        let nested_collections = self.open.len() + subtree.height.saturating_sub(1);
+        if nested_collections > PIPELINE_DEPTH_MAX {
             self.report_depth(span);
             return ControlFlow::Break(());
         }

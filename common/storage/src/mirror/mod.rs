@@ -235,7 +235,10 @@ impl Mirror<'_> {
         Ok(outcome)
     }
 
-    /// The first run with an id gets that name, and each other one gets `RUN~UID`.
+    /// Chooses the name of this run's mirror, and returns it with its manifest.
+    ///
+    /// Runs of different projects can have the same id, such as `nightly`. The first of them gets
+    /// the usual name `nightly`, and each other one gets the unique name `nightly~UID`.
     fn find_place(&self, store: &mut dyn MirrorStore) -> Result<(Place, Manifest), Error> {
         // No run id has a tilde. A run stays here even if the usual name becomes free.
         let unique = Place::new(self.kind, &format!("{}~{}", self.run_id, self.uid));
@@ -246,10 +249,11 @@ impl Mirror<'_> {
         let usual = Place::new(self.kind, self.run_id);
         let is_free = match Manifest::read(store, &usual.manifest)? {
             Some(manifest) if manifest.run_uid == self.uid => return Ok((usual, manifest)),
-            // Somebody may have deleted the other run's files. If it is not complete, they may be
-            // on their way instead.
+            // Another run owns the name, until somebody deletes its files. If its mirror is
+            // incomplete, the files may be absent only because it has not written them yet.
             Some(other) => other.is_complete && self.is_vacant(store, &usual)?,
-            None => self.is_vacant(store, &usual)? || self.fits_between_files(store, &usual)?,
+            // No run owns the name, but a user may have created a folder with it.
+            None => self.is_vacant(store, &usual)? || self.can_share_folder(store, &usual)?,
         };
         let place = if is_free { usual } else { unique };
         Ok((place, Manifest::new(self.uid)))
@@ -265,12 +269,9 @@ impl Mirror<'_> {
         Ok(is_folder && store.list(&place.name)? == Some(Vec::new()))
     }
 
-    /// Whether a folder without a manifest has neither another run nor anything in the way.
-    fn fits_between_files(
-        &self,
-        store: &mut dyn MirrorStore,
-        place: &Place,
-    ) -> Result<bool, Error> {
+    /// Whether this run can add its files to an existing folder that has no manifest. The folder
+    /// must not hold the copy of another run, nor a file at a path that this run needs.
+    fn can_share_folder(&self, store: &mut dyn MirrorStore, place: &Place) -> Result<bool, Error> {
         let names = store.list(&place.name)?.unwrap_or_default();
         // Magnus and Dagmar 0.1.0 wrote step logs, but no manifests.
         let has_run =
@@ -301,12 +302,12 @@ struct Plan<'a> {
 impl<'a> Update<'a> {
     /// Returns the paths that are blocked.
     fn run(mut self) -> Result<Vec<PathBuf>, Error> {
-        let has_previous = self.mirror.generation - self.manifest.generation <= 1;
+        let has_missed_generation = self.mirror.generation - self.manifest.generation > 1;
         self.manifest.generation = self.mirror.generation;
         self.manifest.is_complete = false;
 
         // Remove first, because a file may have become a directory.
-        self.remove_outdated(has_previous)?;
+        self.remove_outdated(has_missed_generation)?;
         let Plan { writes, blocked } = self.plan()?;
         if !writes.is_empty() {
             self.save_manifest()?;
@@ -327,13 +328,15 @@ impl<'a> Update<'a> {
         self.store.write_manifest(&self.place.manifest, bytes)
     }
 
-    fn remove_outdated(&mut self, has_previous: bool) -> Result<(), Error> {
+    /// Removes the files that an earlier generation wrote and this one does not have.
+    fn remove_outdated(&mut self, has_missed_generation: bool) -> Result<(), Error> {
         let mut outdated: Vec<PathBuf> = self.manifest.files.keys().cloned().collect();
         outdated.retain(|path| {
             !self.mirror.entries.contains_key(path) && !self.mirror.unreadable.contains(path)
         });
-        // In the copy of an older generation, these files may be from other attempts.
-        if has_previous {
+        // An inherited file is unchanged since the previous generation, so its copy can stay. But
+        // if the store never got that generation, its copy may have an older content.
+        if !has_missed_generation {
             outdated.retain(|path| !self.mirror.inherited.contains(path));
         }
         if outdated.is_empty() {
@@ -349,8 +352,9 @@ impl<'a> Update<'a> {
                     Some(found) if self.manifest.has(path, found.hash) => {
                         own.push(self.place.path_of(path));
                     }
+                    // Somebody else has replaced the file, so it is theirs now.
                     Some(_) => {}
-                    // An update that died may have left them.
+                    // An update may have died between removing the file and its directories.
                     None => self.store.remove_empty_parents(&self.place.path_of(path)),
                 }
                 self.manifest.files.remove(path);
@@ -373,8 +377,9 @@ impl<'a> Update<'a> {
             if let Some(found) = &found {
                 let is_own = self.manifest.has(path, found.hash);
                 let has_wrong_mode = found.is_executable == Some(!entry.is_executable());
-                // An equal file of somebody else will do, and stays theirs.
-                if found.hash == entry.hash() && !(is_own && has_wrong_mode) {
+                // An equal file of somebody else is accepted with any mode, and stays theirs.
+                let must_fix_mode = is_own && has_wrong_mode;
+                if found.hash == entry.hash() && !must_fix_mode {
                     continue;
                 }
                 if !is_own {
@@ -411,8 +416,14 @@ impl<'a> Update<'a> {
             }
 
             let written = self.store.write(&batch);
-            let is_reachable = !matches!(&written, Err(error) if error.code != Code::Busy);
-            if is_reachable && self.store.has_manifest_changed(&self.place.manifest)? {
+            if written
+                .as_ref()
+                .is_err_and(|error| error.code != Code::Busy)
+            {
+                return written;
+            }
+            // A write that met another writer may still have stored a part of the batch.
+            if self.store.has_manifest_changed(&self.place.manifest)? {
                 self.take_back(&batch)?;
                 return Err(other_writer_error(&self.place.name));
             }

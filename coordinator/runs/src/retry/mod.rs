@@ -80,6 +80,8 @@ pub fn retry(
     if let Err(error) = next.outdated_checkpoints.free(backend) {
         warnings.push(format!("cannot delete the discarded checkpoints: {error}"));
     }
+    // The run may have been imported from somebody else. It now runs the caller's own pipeline, so
+    // its record can be trusted like that of any local run.
     if has_callers_pipeline
         && let Some(tree) = backend.working_tree()
         && let Err(error) = tree.make_own(&run)
@@ -233,6 +235,7 @@ fn next_submission(
                 .as_ref()
                 .ok_or_else(|| not_deployed_error(&run))?;
             let latest = backend.latest_version(record, recorded)?;
+            // The run moves on to the version that is deployed now.
             deployment.clone_from(&latest.context.deployment);
             latest
         }
@@ -293,10 +296,9 @@ fn next_deployment(
         RetrySource::Recorded | RetrySource::Original => None,
     };
 
-    let (ticket, backfill) = due.map(|due| (due.ticket, due.backfill)).unzip();
     Ok(Some(RunDeployment {
-        ticket,
-        backfill,
+        ticket: due.map(|due| due.ticket),
+        backfill: due.map(|due| due.backfill),
         ..recorded
     }))
 }
