@@ -90,12 +90,16 @@ install_s3_server() {
   export DAGMAR_S3=$scratch/s3/gofakes3
 }
 
-install_minio() {
-  if has minio; then return; fi
-  has micromamba || fail 'install minio, or micromamba to fetch it'
-  micromamba create --yes --quiet --prefix "$scratch/minio" --channel conda-forge minio-server
-  PATH=$PATH:$scratch/minio/bin
+# conda_install PROGRAM PACKAGE installs a missing program from conda-forge.
+conda_install() {
+  local program=$1 package=$2
+  if has "$program"; then return; fi
+  has micromamba || fail "install $program, or micromamba to fetch it"
+  micromamba create --yes --quiet --prefix "$scratch/$program" --channel conda-forge "$package"
+  PATH=$PATH:$scratch/$program/bin
 }
+
+install_minio() { conda_install minio minio-server; }
 
 install_uv() {
   if has uv; then return; fi

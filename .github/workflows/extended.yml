@@ -19,6 +19,7 @@ jobs:
           - {run: web, minutes: 60}
           - {run: ecosystem, minutes: 60}
           - {run: matrix, minutes: 60}
+          - {run: production, minutes: 240}
           - {run: simulation, minutes: 120}
           - {run: models, minutes: 60}
           - {run: cache, minutes: 60}
