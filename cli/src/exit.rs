@@ -78,7 +78,7 @@ impl Exit {
             | Code::BadProject
             | Code::BadRunId => Exit::Usage,
             Code::Forbidden => Exit::Forbidden,
-            Code::Unreachable => Exit::Unreachable,
+            Code::Unreachable | Code::StoreUnavailable => Exit::Unreachable,
             Code::StillRunning => Exit::StillRunning,
             Code::Ambiguous | Code::NotFound => Exit::NotFound,
             Code::RunIdTaken

@@ -78,6 +78,16 @@ pub enum EnvelopeKind {
     AuditSegment = 33,
     /// The deliveries that the runs of a project still owe.
     DeliveryLedger = 34,
+    /// The cluster that owns an epoch of a shared store.
+    EpochClaim = 50,
+    /// The objects that an epoch has inherited from earlier ones.
+    EpochInheritance = 51,
+    /// The deployed versions that a backup file needs.
+    BackupTemplates = 52,
+    /// The chunks of a large file in a shared store.
+    ChunkList = 40,
+    /// Compressed log chunks in a history segment.
+    OutputBlock = 45,
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:

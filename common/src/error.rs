@@ -143,6 +143,11 @@ codes! {
     Unreachable = 501 => "UNREACHABLE",
     fix: "Check that the process named in the message is running and reachable.";
 
+    /// The cluster's store cannot be used: it is unreachable, overloaded, full or not mounted, or
+    /// it refuses the credentials.
+    StoreUnavailable = 502 => "STORE_UNAVAILABLE",
+    fix: "Fix the cause that the message names, and try again. `dagmar doctor` checks the store.";
+
     /// The name matches more than one run or other object.
     Ambiguous = 701 => "AMBIGUOUS",
     fix: "Give more of the name.";
@@ -184,6 +189,7 @@ impl Code {
             Code::Busy
                 | Code::NamespaceFull
                 | Code::Unreachable
+                | Code::StoreUnavailable
                 | Code::Storage
                 | Code::Interrupted
                 | Code::StillRunning

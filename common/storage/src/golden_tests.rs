@@ -1,4 +1,4 @@
-//! The stored forms of traces and the result cache.
+//! The stored forms of traces, the result cache and lists of chunks.
 
 use std::fs::File;
 use std::io::{Seek, Write as _};
@@ -14,6 +14,7 @@ use crate::BlobSource;
 use crate::replay::{RecordedResults, RecordedStep};
 use crate::result_cache::{CacheEntry, CachedResult, Selector};
 use crate::trace::*;
+use crate::transfer::ChunkList;
 
 /// A source with one blob, whatever hash is asked for.
 struct OneBlob(Vec<u8>);
@@ -192,4 +193,13 @@ fn recorded_results_are_stable() {
     };
     let golden = OneBlob(frozen("recorded-results-v1.bin", &results.to_bytes()));
     assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));
+}
+
+#[test]
+fn a_chunk_list_is_stable() {
+    let chunks = vec![digest(2), digest(3), digest(4)];
+    let list = ChunkList::new(digest(1), 12 << 20, chunks).unwrap();
+    let golden = frozen("chunk-list-v1.bin", &list.to_bytes());
+    assert_eq!(list.range_of(1), (4 << 20)..(8 << 20));
+    assert_eq!(ChunkList::from_bytes(digest(1), &golden), Ok(list));
 }

@@ -5,10 +5,13 @@
 //! The file is a sequence of envelopes, each after its length. New hashes are appended while an
 //! upload runs, and the file is rewritten at its end. It is only a cache: reading stops at the first
 //! damage, and a failed write costs time at the next submission.
+//!
+//! Hashes count only until the host reboots. A power failure can replace the content of a file with
+//! zeros, and leave its metadata as it was.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -20,11 +23,14 @@ use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::ids::Digest;
+use rustix::fs::OFlags;
 
 use crate::files::{self, AtomicFile, Durability};
+use crate::transfer::ChunkList;
 use crate::tree::PACKED_FILE_BYTES_MAX;
+use crate::unsynced::boot_id;
 
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const BLOCK_FILES_MAX: usize = 4_096;
 const BLOCK_BYTES_MAX: u32 = 1 << 20;
 /// File times are coarse, so a file this young can change again and keep its stamp.
@@ -82,6 +88,8 @@ impl FileStamp {
 /// The content of one envelope of the file.
 #[derive(Default, Encode, Decode)]
 struct Block {
+    /// The boot of the host in which the files were read.
+    boot: String,
     packs: Vec<Pack>,
     files: Vec<Record>,
 }
@@ -175,7 +183,9 @@ impl HashMemo {
             return known;
         };
         let mut reader = BufReader::new(file);
-        while let Some(Block { packs, files }) = Block::read(&mut reader) {
+        let mut valid_length = 0;
+        while let Some(Block { boot, packs, files }) = Block::read(&mut reader) {
+            valid_length = reader.stream_position().unwrap_or_default();
             // Pack indices are local to a block. Shift them to index the combined list.
             let first_pack = known.packs.len() as u32;
             known.packs.extend(packs.into_iter().map(Arc::new));
@@ -183,8 +193,26 @@ impl HashMemo {
                 if let Some(slot) = &mut record.slot {
                     slot.pack_index = first_pack.saturating_add(slot.pack_index);
                 }
+                if boot != boot_id() {
+                    // This stamp matches no file. The pack still saves an upload.
+                    record.stamp = FileStamp {
+                        size: record.stamp.size,
+                        ..FileStamp::default()
+                    };
+                }
                 known.files.push(record);
             }
+        }
+
+        // Blocks that are appended after damage would never be read.
+        if reader.stream_position().is_ok_and(|end| end > valid_length) {
+            self.write_with(|path| {
+                let file = File::options()
+                    .write(true)
+                    .custom_flags(OFlags::NOFOLLOW.bits() as i32)
+                    .open(path)?;
+                file.set_len(valid_length)
+            });
         }
         known.files.sort_unstable_by_key(|record| record.stamp);
         known
@@ -193,6 +221,7 @@ impl HashMemo {
     /// Remembers one hash at once, so that it survives an interruption.
     pub fn append(&self, stamp: FileStamp, hash: Digest) {
         let block = Block {
+            boot: boot_id().to_owned(),
             packs: Vec::new(),
             files: vec![Record {
                 stamp,
@@ -232,6 +261,53 @@ impl HashMemo {
     }
 }
 
+/// The lists of chunks that this user has computed. The list in a store may be forged, so without
+/// these an upload would have to read an unchanged large file again.
+#[derive(Debug)]
+pub struct ChunkListMemo {
+    directory: Option<PathBuf>,
+}
+
+impl ChunkListMemo {
+    /// Remembers nothing.
+    pub const NONE: ChunkListMemo = ChunkListMemo { directory: None };
+
+    /// In the directory of the memos of hashes, the lists expire together with those.
+    pub fn new(directory: Option<PathBuf>) -> ChunkListMemo {
+        ChunkListMemo { directory }
+    }
+
+    /// A list has a checksum, so one that a power cut has damaged is ignored.
+    pub(crate) fn load(&self, file: Digest) -> Option<ChunkList> {
+        let path = list_path(self.directory.as_ref()?, file);
+        ChunkList::from_bytes(file, &fs::read(path).ok()?).ok()
+    }
+
+    pub(crate) fn save(&self, list: &ChunkList) {
+        if let Some(directory) = &self.directory
+            && files::create_private_dir(directory).is_ok()
+            && let Err(error) = files::replace(&list_path(directory, list.file()), &list.to_bytes())
+        {
+            tracing::debug!("{error}");
+        }
+    }
+}
+
+fn list_path(directory: &Path, file: Digest) -> PathBuf {
+    directory.join(format!("{file}.chunks"))
+}
+
+/// Memos are in the user's cache, because several projects and clusters may read the same data.
+pub fn memo_dir() -> Option<PathBuf> {
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+    Some(cache.join("dagmar").join("hashes"))
+}
+
 fn remove_expired(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -260,7 +336,10 @@ fn pack_and_offset(content: &FileContent) -> Option<(Pack, u32)> {
 
 impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
-        let mut block = Block::default();
+        let mut block = Block {
+            boot: boot_id().to_owned(),
+            ..Block::default()
+        };
         let mut indices = HashMap::new();
         for (stamp, content) in contents {
             let mut slot = None;
@@ -286,7 +365,10 @@ impl Block {
         // A corrupt length must not cause a huge allocation. Opening the envelope detects it.
         let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
         reader.read_exact(&mut bytes).ok()?;
-        let (_, body) = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;
+        let (version, body) = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;
+        if version != VERSION {
+            return None;
+        }
         encoding::decode(body).ok()
     }
 
@@ -364,6 +446,23 @@ mod tests {
             [young, stamp(1)].map(|stamp| memo.load().hash(stamp)),
             [None, None]
         );
+    }
+
+    #[test]
+    fn a_power_failure_discards_hashes_and_keeps_packs() {
+        let dir = TempDir::new().unwrap();
+        let memo = HashMemo::new(dir.path(), dir.path());
+        let content = packed(1);
+        let mut block = Block::of([(stamp(1), &content)].into_iter());
+        block.boot = "an earlier boot".to_owned();
+        let mut file = File::create(memo.path.as_ref().unwrap()).unwrap();
+        block.write(&file).unwrap();
+        file.write_all(&[0; 100]).unwrap();
+
+        assert_eq!(memo.load().hash(stamp(1)), None);
+        assert_eq!(memo.load().packed().count(), 1);
+        memo.append(stamp(1), content.hash);
+        assert_eq!(memo.load().hash(stamp(1)), Some(content.hash));
     }
 
     #[test]

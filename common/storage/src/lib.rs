@@ -19,6 +19,7 @@ mod gitignore;
 #[cfg(test)]
 mod golden_tests;
 pub mod hash_memo;
+pub mod http_client;
 mod item_catalog;
 mod load_budget;
 pub mod local_packages;
@@ -36,14 +37,18 @@ mod result_cache;
 mod shared_store;
 mod store_errors;
 pub mod trace;
+pub mod transfer;
 pub mod tree;
+pub mod unsynced;
 pub mod upload;
 
-pub use blob_source::{BlobSource, Download, NoBlobs};
+pub use blob_source::{BlobPieces, BlobSource, Download, NoBlobs};
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, PinnedBlobs, hash};
 pub use code_snapshot::{artifact_mtime, is_unmodified_input};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use item_catalog::StoredItems;
 pub use load_budget::{Charge, LoadBudget};
 pub use result_cache::{CacheEntry, CachedResult, ResultCache, Selector};
-pub use shared_store::{REUPLOAD_AFTER, SharedStore};
+pub use shared_store::SharedStore;
+pub use shared_store::epochs;
+pub use shared_store::presign::{Presigner, SIGNED_UPLOAD_BYTES_MIN, SignedRequest};

@@ -1,8 +1,9 @@
 //! Turns object store errors into messages with a suggested fix.
 //!
-//! The error code also decides what the caller does: an upload is retried only after
-//! `Code::Unreachable`.
+//! The codes are those for a user's bucket, where a refusal is the user's to fix. A
+//! [`SharedStore`](crate::SharedStore) reports the same causes as `Code::StoreUnavailable`.
 
+use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
 
 use dagmar_common::error::{Code, Error, describe_io_error};
@@ -22,6 +23,7 @@ const EXPIRED: [&str; 5] = [
     "Signature not valid in the specified time frame",
 ];
 const CLOCK_SKEW: [&str; 2] = ["RequestTimeTooSkewed", "Request date header too old"];
+const FULL: [&str; 2] = ["QuotaExceeded", "StorageFull"];
 const MISSING_BUCKET: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 
 const ERRORS_METRIC: &str = "dagmar_store_errors_total";
@@ -87,7 +89,7 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
             error_with(Code::Forbidden, denied_message())
                 .with_help("run the command as the store's owner, or change the permissions")
         }
-        _ if os_error_kind == Some(ErrorKind::StorageFull) => {
+        _ if os_error_kind == Some(ErrorKind::StorageFull) || mentions(error, &FULL) => {
             error_with(Code::Unreachable, format!("{url} is full"))
                 .with_help("free up space in the store")
         }
@@ -133,19 +135,18 @@ fn mentions(error: &StoreError, codes: &[&str]) -> bool {
     codes.iter().any(|code| response.contains(code))
 }
 
-fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(
-        Some(error as &(dyn std::error::Error + 'static)),
-        |source| source.source(),
-    )
+fn chain<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&source| source.source())
 }
 
-fn os_error(error: &StoreError) -> Option<&io::Error> {
+pub fn os_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a io::Error> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
 /// The root cause, on one line.
-pub fn cause(error: &StoreError) -> String {
+pub fn cause(error: &(dyn StdError + 'static)) -> String {
     let text = match (os_error(error), chain(error).last()) {
         (Some(error), _) => describe_io_error(error),
         (None, last) => last.map_or_else(String::new, ToString::to_string),

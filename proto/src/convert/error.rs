@@ -112,7 +112,7 @@ fn grpc_code(code: Code) -> tonic::Code {
         | Code::Older => tonic::Code::FailedPrecondition,
         Code::Busy | Code::NamespaceFull => tonic::Code::ResourceExhausted,
         Code::Forbidden => tonic::Code::PermissionDenied,
-        Code::Unreachable => tonic::Code::Unavailable,
+        Code::Unreachable | Code::StoreUnavailable => tonic::Code::Unavailable,
         Code::NotFound => tonic::Code::NotFound,
         Code::Damaged | Code::Storage => tonic::Code::DataLoss,
         Code::Newer => tonic::Code::Unimplemented,

@@ -37,11 +37,11 @@ impl<'a> Patience<'a> {
         true
     }
 
-    /// Repeats `work` while the shared store is unreachable.
+    /// Repeats `work` while the shared store is unavailable.
     pub fn retry<T>(&mut self, work: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         loop {
             match work() {
-                Err(error) if error.code == Code::Unreachable && self.wait_after(&error) => {}
+                Err(error) if error.code == Code::StoreUnavailable && self.wait_after(&error) => {}
                 result => return result,
             }
         }

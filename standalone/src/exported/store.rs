@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::TrialName;
 use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::blobs;
@@ -33,7 +33,7 @@ impl ExportStore {
     /// Opens the store at a URL, with its cache in the directory `cache`.
     pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
         let runtime = dagmar_client::runtime()?;
-        let shared = SharedStore::open(url)?;
+        let shared = SharedStore::open_patiently(url)?;
         let cache = Arc::new(BlobStore::open(cache)?);
         Ok(ExportStore {
             shared,
@@ -135,7 +135,12 @@ impl RemoteStore for ExportStore {
         self.block_on(self.shared.fetch(store, blobs))
     }
 
-    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    /// Nothing collects garbage in the store of an exported run, so this only checks.
+    fn pin(&self, _: Fence, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        self.block_on(self.shared.missing(blobs))
+    }
+
+    fn send(&self, _: Fence, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         self.block_on(self.shared.upload(store, blobs))
     }
 
@@ -167,7 +172,7 @@ impl CheckpointStore for ExportStore {
     fn remove_marker(&self, name: &str) -> Result<(), Error> {
         match self.block_on(self.shared.remove_marker(name)) {
             // An exported run needs no right to delete, and never repeats a step that has succeeded.
-            Err(error) if error.code == Code::Forbidden => Ok(()),
+            Err(error) if error.code == Code::StoreUnavailable => Ok(()),
             removed => removed,
         }
     }

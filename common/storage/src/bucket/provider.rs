@@ -4,13 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::signer::Signer;
 use object_store::{ClientOptions, Error as StoreError, ObjectStore, RetryConfig};
 
-/// A request is retried if its response stalls for this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::http_client::ProgressConnector;
+
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -34,11 +35,6 @@ impl Provider {
             Provider::Google => "gs://",
             Provider::Azure => "az://",
         }
-    }
-
-    /// Whether the ETag of an object that was uploaded with one request is usually its MD5.
-    pub fn has_md5_tags(self) -> bool {
-        self != Provider::Azure
     }
 
     pub fn credentials_help(self) -> &'static str {
@@ -109,6 +105,16 @@ impl Bucket {
         endpoint: Option<&str>,
         retry_timeout: Duration,
     ) -> Result<Arc<dyn ObjectStore>, StoreError> {
+        Ok(self.connect(endpoint, retry_timeout, None)?.store)
+    }
+
+    /// Like [`open`](Self::open). S3 verifies each upload with `checksum`, and reports it back.
+    pub fn connect(
+        &self,
+        endpoint: Option<&str>,
+        retry_timeout: Duration,
+        checksum: Option<Checksum>,
+    ) -> Result<BucketClient, StoreError> {
         let retry = RetryConfig {
             retry_timeout,
             ..RetryConfig::default()
@@ -119,12 +125,16 @@ impl Bucket {
                 if let Some(endpoint) = endpoint {
                     builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
                 }
+                if let Some(checksum) = checksum {
+                    builder = builder.with_checksum_algorithm(checksum);
+                }
                 let endpoint = builder
                     .get_config_value(&AmazonS3ConfigKey::S3Endpoint)
                     .or(builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
-                Arc::new(
+                BucketClient::new(
                     builder
                         .with_client_options(client_options(endpoint))
+                        .with_http_connector(ProgressConnector)
                         .with_retry(retry)
                         .build()?,
                 )
@@ -136,9 +146,10 @@ impl Bucket {
                     builder = builder.with_base_url(endpoint);
                 }
                 let endpoint = builder.get_config_value(&GoogleConfigKey::BaseUrl);
-                Arc::new(
+                BucketClient::new(
                     builder
                         .with_client_options(client_options(endpoint))
+                        .with_http_connector(ProgressConnector)
                         .with_retry(retry)
                         .build()?,
                 )
@@ -149,9 +160,10 @@ impl Bucket {
                     builder = builder.with_endpoint(endpoint.to_owned());
                 }
                 let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
-                Arc::new(
+                BucketClient::new(
                     builder
                         .with_client_options(client_options(endpoint))
+                        .with_http_connector(ProgressConnector)
                         .with_retry(retry)
                         .build()?,
                 )
@@ -160,12 +172,25 @@ impl Bucket {
     }
 }
 
+/// Two views of one client, which share its cached credentials.
+pub struct BucketClient {
+    pub store: Arc<dyn ObjectStore>,
+    pub signer: Arc<dyn Signer>,
+}
+
+impl BucketClient {
+    fn new(client: impl ObjectStore + Signer) -> BucketClient {
+        let client = Arc::new(client);
+        BucketClient {
+            store: client.clone(),
+            signer: client,
+        }
+    }
+}
+
 fn client_options(endpoint: Option<String>) -> ClientOptions {
-    // A large transfer may take any time, so only a stalled response times out.
     ClientOptions::new()
         .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
-        .with_timeout_disabled()
-        .with_read_timeout(READ_TIMEOUT)
 }
 
 impl fmt::Display for Bucket {

@@ -56,7 +56,7 @@ pub trait BlobSink {
 pub struct PackSize(u64);
 
 impl PackSize {
-    /// Large packs, which save requests but are still too small to need a multipart upload.
+    /// Large packs, which save requests but are still too small to be cut into chunks.
     pub const DATA: PackSize = PackSize(4 << 20);
     /// Small packs, so that an edit causes a small upload even without [`TreeWriter::reuse`].
     pub const CODE: PackSize = PackSize(256 << 10);

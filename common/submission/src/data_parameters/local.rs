@@ -4,7 +4,7 @@
 //! *memo* in the user's cache maps the *stamp* of each file (its metadata) to its hash. Small files
 //! are stored together in *packs*, which the memo remembers too.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +16,7 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::ParameterKind;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX};
-use dagmar_storage::hash_memo::{FileStamp, HashMemo};
+use dagmar_storage::hash_memo::{FileStamp, HashMemo, memo_dir};
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::{
     self, BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, Tree,
@@ -33,6 +33,8 @@ pub(super) struct LocalInput {
     /// None for a file.
     listing: Option<Listing>,
     memo: HashMemo,
+    /// The hash that the memo has for a file, if the destination is known to have that blob.
+    stored_hash: Option<Digest>,
 }
 
 #[derive(Default)]
@@ -93,7 +95,27 @@ impl LocalInput {
             path,
             listing,
             memo,
+            stored_hash: None,
         })
+    }
+
+    /// Asks which of the unchanged files among `inputs` the destination has. One question for all
+    /// of them saves a round trip for each file of a long list.
+    pub fn find_stored<'a>(
+        inputs: impl Iterator<Item = &'a mut LocalInput>,
+        sink: &mut dyn BlobSink,
+    ) -> Result<(), Error> {
+        let mut files: Vec<_> = inputs.filter(|input| input.listing.is_none()).collect();
+        for file in &mut files {
+            let (_, _, stamp) = open(&file.path).map_err(read_error(&file.path))?;
+            file.stored_hash = file.memo.load().hash(stamp);
+        }
+        let remembered: Vec<Digest> = files.iter().filter_map(|file| file.stored_hash).collect();
+        let missing: HashSet<Digest> = sink.missing(&remembered)?.into_iter().collect();
+        for file in files {
+            file.stored_hash = file.stored_hash.filter(|hash| !missing.contains(hash));
+        }
+        Ok(())
     }
 
     /// Stores the input. Returns its reference and, for a directory, its listing.
@@ -120,7 +142,7 @@ impl LocalInput {
         let size = metadata.len();
         meter.add_work(size);
         let (hash, size) = match self.memo.load().hash(stamp) {
-            Some(hash) if sink.missing(&[hash])?.is_empty() => (hash, size),
+            Some(hash) if self.stored_hash == Some(hash) => (hash, size),
             Some(hash) => {
                 sink.put_hashed(hash, size, file, &self.path)?;
                 (hash, size)
@@ -341,17 +363,6 @@ fn read_error(path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| Error::storage("read", path, &error)
 }
 
-/// In the user's cache, because several projects and clusters may read the same data.
-fn memo_dir() -> Option<PathBuf> {
-    let variable = |name| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-    Some(cache.join("dagmar").join("hashes"))
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
@@ -410,6 +421,7 @@ mod tests {
             path: root.clone(),
             listing: None,
             memo,
+            stored_hash: None,
         };
         let meter = Meter::new(&notices, "data", DataMode::Upload);
         let store_dir = |sink: &mut dyn BlobSink| input.store_dir(list(&root)?, sink, &meter);

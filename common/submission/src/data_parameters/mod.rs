@@ -50,6 +50,15 @@ enum Input {
     BucketDir(Tree),
 }
 
+impl Input {
+    fn as_local(&mut self) -> Option<&mut LocalInput> {
+        match self {
+            Input::Local(input) => Some(input),
+            Input::BucketFile(_) | Input::BucketDir(_) => None,
+        }
+    }
+}
+
 /// A parameter whose inputs have been listed, but not stored yet.
 struct ListedParameter<'a> {
     name: &'a str,
@@ -139,11 +148,12 @@ impl SubmissionBuilder<'_> {
         // The service calls this again if blobs were deleted during the upload. The first call
         // consumes the inputs, which can be too large to clone, so a later call lists them anew.
         let mut write = |sink: &mut dyn BlobSink| {
-            let inputs = match unused_inputs.take() {
+            let mut inputs = match unused_inputs.take() {
                 Some(inputs) => inputs,
                 None => list_inputs(project, parameter, markers)?,
             };
             references.clear();
+            LocalInput::find_stored(inputs.iter_mut().filter_map(Input::as_local), sink)?;
             for (marker, input) in markers.iter().zip(inputs) {
                 let (reference, listing) =
                     store_input(project, parameter, marker, input, sink, &meter)?;

@@ -1,0 +1,127 @@
+//! The lists of chunks of a shared store, at `chunk-lists/XX/HASH`.
+//!
+//! Anybody who may upload can claim any list for any hash. The first list is accepted unread, since
+//! readers verify the whole file anyway. It is replaced only by a list that has been verified. So a
+//! forged list cannot replace the true one, and cannot keep the true one out.
+
+use std::time::SystemTime;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use object_store::path::Path as Key;
+use object_store::{Error as StoreError, GetOptions, PutMode, PutOptions};
+
+use super::blobs::confirms;
+use super::{MAX_CONCURRENCY, SharedStore};
+use crate::transfer::{self, Bytes, ChunkList, LIST_BYTES_MAX, for_each_concurrent, retry};
+
+const LISTS_DIR: &str = "chunk-lists";
+
+impl SharedStore {
+    /// The list of a large file. Fails with [`Code::Damaged`] if it is malformed.
+    pub async fn chunk_list(&self, file: Digest) -> Result<Option<ChunkList>, Error> {
+        retry(|| self.request_chunk_list(file)).await
+    }
+
+    /// The distinct chunks of a file. Empty if it has no list, or a malformed one.
+    pub async fn chunks_of(&self, file: Digest) -> Result<Vec<Digest>, Error> {
+        let list = self.readable_chunk_list(file).await?;
+        let chunks = list.iter().flat_map(ChunkList::blobs);
+        Ok(chunks.map(|chunk| chunk.blob).collect())
+    }
+
+    /// All files that have a list, each with the time when that was stored.
+    pub async fn list_chunked(&self) -> Result<Vec<(Digest, SystemTime)>, Error> {
+        self.list_by_hash(LISTS_DIR).await
+    }
+
+    /// Deletes lists, but not their chunks, which other files may share. Missing lists are ignored.
+    pub async fn remove_chunk_lists(&self, files: &[Digest]) -> Result<(), Error> {
+        let remove = |file| async move { self.delete(&self.list_key(file)).await };
+        for_each_concurrent(MAX_CONCURRENCY, files, remove, Ok).await
+    }
+
+    pub(super) async fn readable_chunk_list(
+        &self,
+        file: Digest,
+    ) -> Result<Option<ChunkList>, Error> {
+        match self.chunk_list(file).await {
+            Err(error) if error.code == Code::Damaged => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Reads a list. A malformed one is read a second time, since the fault may be on the way.
+    pub(super) async fn request_chunk_list(
+        &self,
+        file: Digest,
+    ) -> Result<Option<ChunkList>, Error> {
+        match self.read_list_once(file).await {
+            Err(error) if error.code == Code::Damaged => self.read_list_once(file).await,
+            result => result,
+        }
+    }
+
+    async fn read_list_once(&self, file: Digest) -> Result<Option<ChunkList>, Error> {
+        let key = self.list_key(file);
+        let Some(object) = self.request_object(&key, GetOptions::new()).await? else {
+            return Ok(None);
+        };
+        if object.meta.size > LIST_BYTES_MAX as u64 {
+            let message = format!("{key} in {} is too large for a list of chunks", self.url);
+            return Err(Error::new(Code::Damaged, message));
+        }
+        ChunkList::from_bytes(file, &self.body_of(object).await?).map(Some)
+    }
+
+    pub(super) async fn store_chunk_list(&self, list: &ChunkList) -> Result<(), Error> {
+        // Reading first also protects a true list on a server that ignores conditions.
+        match self.request_chunk_list(list.file()).await {
+            Ok(Some(stored)) if stored == *list => Ok(()),
+            Ok(None) => self.write_list(list, PutMode::Create).await,
+            Err(error) if error.code != Code::Damaged => Err(error),
+            Ok(Some(_)) | Err(_) => {
+                transfer::verify_list(self, list).await?;
+                self.write_list(list, PutMode::Overwrite).await
+            }
+        }
+    }
+
+    async fn write_list(&self, list: &ChunkList, mode: PutMode) -> Result<(), Error> {
+        let key = self.list_key(list.file());
+        let bytes = Bytes::from(list.to_bytes());
+        let put = |mode| {
+            let options = PutOptions {
+                mode,
+                extensions: self.transfer_extensions(),
+                ..PutOptions::default()
+            };
+            let request = self.store.put_opts(&key, bytes.clone().into(), options);
+            self.while_mounted(async { Ok(request.await) })
+        };
+
+        let mut response = put(mode).await?;
+        // The user has set `AWS_CONDITIONAL_PUT=disabled` for a server without conditions.
+        if matches!(response, Err(StoreError::NotImplemented { .. })) {
+            transfer::verify_list(self, list).await?;
+            response = put(PutMode::Overwrite).await?;
+        }
+        match response {
+            Ok(response) if confirms(&response, Digest::of(&bytes), &bytes) => return Ok(()),
+            Ok(_) | Err(StoreError::AlreadyExists { .. } | StoreError::Precondition { .. }) => {}
+            Err(error) => return Err(self.error("writing", &error)),
+        }
+
+        // The store gave no checksum, or another upload was faster. If the stored list differs from
+        // this one, the caller's next attempt finds out which is true.
+        if self.readable_chunk_list(list.file()).await?.as_ref() == Some(list) {
+            Ok(())
+        } else {
+            Err(self.not_stored_intact(list.file()))
+        }
+    }
+
+    fn list_key(&self, file: Digest) -> Key {
+        self.key_by_hash(LISTS_DIR, file)
+    }
+}

@@ -1,0 +1,363 @@
+//! Downloads: each ordinary blob is checked against its own hash, and a large file also against the
+//! hash of the whole, because its list of chunks may be forged.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use futures_util::future::try_join;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep;
+
+use super::chunk_list::{chunk_count, chunk_range};
+use super::{
+    BlobTransport, Bytes, ChunkList, FileHash, HASHERS, Stored, blocking, for_each_concurrent,
+    hash_of, retry, retry_for,
+};
+use crate::BlobStore;
+use crate::blob_source::read_range;
+use crate::blob_store::{HELP_RESUBMIT, HELP_RETRY_STEP};
+use crate::disk_space::{Disk, Footprint};
+
+const CONCURRENT_REQUESTS: usize = 32;
+/// How many pieces [`read`] requests before its caller needs them.
+const READ_AHEAD: usize = 4;
+/// For a blob that arrives corrupt, or is not yet visible in an eventually consistent store.
+const ATTEMPTS_MAX: u32 = 5;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+/// A large download that gives up loses what has arrived, so its pieces are tried for longer.
+const PIECE_RETRY_PERIOD: Duration = Duration::from_secs(60);
+
+/// Limits the memory of all downloads to files in this process.
+static REQUESTS: Semaphore = Semaphore::const_new(CONCURRENT_REQUESTS);
+
+/// Downloads blobs into a local store. After an error, the blobs that have arrived are kept.
+pub async fn fetch(
+    from: &impl BlobTransport,
+    into: &BlobStore,
+    blobs: &[Digest],
+) -> Result<(), Error> {
+    let blobs = Vec::from_iter(BTreeSet::from_iter(blobs.iter().copied()));
+    let mut writer = into.writer()?;
+    let mut arrived = Vec::new();
+    let stage = |blob| fetch_to_path(from, into, blob, writer.staged_path(blob));
+    let fetched = for_each_concurrent(CONCURRENT_REQUESTS, &blobs, stage, |blob| {
+        arrived.push(blob);
+        Ok(())
+    })
+    .await;
+
+    for blob in arrived {
+        writer.add_staged(blob);
+    }
+    let committed = writer.commit();
+    fetched.and(committed)
+}
+
+/// Downloads a blob to a path inside a local store, and returns its name.
+async fn fetch_to_path(
+    from: &impl BlobTransport,
+    into: &BlobStore,
+    blob: Digest,
+    path: PathBuf,
+) -> Result<Digest, Error> {
+    let write_error = |error| Error::storage("write to", into.root(), &error);
+    let request = REQUESTS.acquire().await;
+    match find(from, blob).await? {
+        Found::Small(bytes) => {
+            let written = blocking(move || fs::write(path, bytes)).await?;
+            written.map_err(write_error)?;
+        }
+        Found::Large(large) => {
+            drop(request);
+            // A list that repeats one chunk can claim terabytes.
+            let mut footprint = Footprint::default();
+            footprint.add_entry(large.size);
+            Disk::measure(into.root())?.check(footprint)?;
+            let file = File::create_new(&path).map_err(write_error)?;
+            large.download(from, file, &path).await?;
+        }
+    }
+    Ok(blob)
+}
+
+/// Downloads a blob into an empty file that is open for reading and writing. After an error, its
+/// content must not be used. `path` is used only in messages.
+pub async fn fetch_file(
+    from: &impl BlobTransport,
+    blob: Digest,
+    file: File,
+    path: &Path,
+) -> Result<(), Error> {
+    let request = REQUESTS.acquire().await;
+    match find(from, blob).await? {
+        Found::Small(bytes) => write_at(Arc::new(file), path, bytes, 0).await,
+        Found::Large(large) => {
+            drop(request);
+            large.download(from, file, path).await
+        }
+    }
+}
+
+/// Streams a blob without using the disk. Its last piece comes only if the whole matches its hash.
+pub fn read<T: BlobTransport>(from: &T, blob: Digest) -> BoxStream<'_, Result<Bytes, Error>> {
+    let open = async move {
+        let pieces = match find(from, blob).await? {
+            Found::Small(bytes) => stream::iter([Ok(bytes)]).boxed(),
+            Found::Large(large) => large.stream(from),
+        };
+        Ok::<_, Error>(pieces)
+    };
+    stream::once(open).try_flatten().boxed()
+}
+
+/// Reads all chunks of a list, and fails unless they make up its file.
+pub(crate) async fn verify_list(from: &impl BlobTransport, list: &ChunkList) -> Result<(), Error> {
+    let mut pieces = LargeFile::chunked(list.file(), list.clone()).stream(from);
+    while pieces.try_next().await?.is_some() {}
+    Ok(())
+}
+
+/// Like [`BlobTransport::get`], with retries. The bytes of a [`Stored::Whole`] match the hash.
+pub async fn get_verified(from: &impl BlobTransport, blob: Digest) -> Result<Stored, Error> {
+    let mut wrong_hashes = BTreeSet::new();
+    for attempt in 1..=ATTEMPTS_MAX {
+        if attempt > 1 {
+            sleep(ATTEMPT_PAUSE).await;
+        }
+        match retry(|| from.get(blob)).await {
+            Ok(Stored::Whole(bytes)) => {
+                let hash = hash_of(bytes.clone()).await?;
+                if hash == blob {
+                    return Ok(Stored::Whole(bytes));
+                }
+                wrong_hashes.insert(hash);
+            }
+            Err(error) if error.code == Code::NotFound && attempt < ATTEMPTS_MAX => {}
+            result => return result,
+        }
+    }
+    Err(give_up(from, blob, &wrong_hashes).await)
+}
+
+/// The error for an object of which every download had a wrong hash.
+async fn give_up(from: &impl BlobTransport, blob: Digest, hashes: &BTreeSet<Digest>) -> Error {
+    // A corrupt object has the same wrong hash each time. Otherwise the fault is on the way.
+    if hashes.len() > 1 {
+        let message = format!("blob {blob} keeps being damaged on its way from the store");
+        return Error::new(Code::StoreUnavailable, message)
+            .with_help("check the network and the proxies between this host and the store");
+    }
+    if from.discard_corrupt(blob).await {
+        corrupt(blob, "the corrupt object was deleted")
+    } else {
+        corrupt(
+            blob,
+            "this host cannot delete the corrupt object; delete it manually first",
+        )
+    }
+}
+
+enum Found {
+    Small(Bytes),
+    Large(LargeFile),
+}
+
+async fn find(from: &impl BlobTransport, blob: Digest) -> Result<Found, Error> {
+    Ok(match get_verified(from, blob).await? {
+        Stored::Whole(bytes) => Found::Small(bytes),
+        Stored::Chunked(list) => Found::Large(LargeFile::chunked(blob, list)),
+        Stored::Oversized { size } => Found::Large(LargeFile {
+            blob,
+            size,
+            list: None,
+        }),
+    })
+}
+
+/// A file that is downloaded in pieces: its chunks if it has a list, or else ranges of one object.
+#[derive(Clone)]
+struct LargeFile {
+    blob: Digest,
+    size: u64,
+    list: Option<ChunkList>,
+}
+
+impl LargeFile {
+    fn chunked(blob: Digest, list: ChunkList) -> LargeFile {
+        LargeFile {
+            blob,
+            size: list.size(),
+            list: Some(list),
+        }
+    }
+
+    async fn download(
+        &self,
+        from: &impl BlobTransport,
+        file: File,
+        path: &Path,
+    ) -> Result<(), Error> {
+        let file = Arc::new(file);
+        let mut wrong_hashes = BTreeSet::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let (on_written, written) = mpsc::unbounded_channel();
+            let writing = self.write_pieces(from, &file, path, on_written);
+            let ((), hash) = try_join(writing, self.hash_pieces(&file, path, written)).await?;
+            if hash == self.blob {
+                return Ok(());
+            }
+            // Each chunk has matched its own hash, so another attempt would end the same way.
+            if self.list.is_some() {
+                return Err(self.mismatch());
+            }
+            wrong_hashes.insert(hash);
+        }
+        Err(give_up(from, self.blob, &wrong_hashes).await)
+    }
+
+    /// Writes the pieces in the order of their arrival, and reports the index of each.
+    async fn write_pieces(
+        &self,
+        from: &impl BlobTransport,
+        file: &Arc<File>,
+        path: &Path,
+        on_written: mpsc::UnboundedSender<usize>,
+    ) -> Result<(), Error> {
+        let indexes = Vec::from_iter(0..chunk_count(self.size));
+        let write = |index| async move {
+            let _request = REQUESTS.acquire().await;
+            let bytes = self.piece(from, index).await?;
+            let offset = chunk_range(self.size, index).start;
+            write_at(file.clone(), path, bytes, offset).await?;
+            Ok(index)
+        };
+        for_each_concurrent(CONCURRENT_REQUESTS, &indexes, write, |index| {
+            // If the receiver has failed, it reports its own error.
+            let _ = on_written.send(index);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Hashes the file as far as it has no gaps, while the rest is still arriving. The pieces are
+    /// read back, so that those behind a slow one need not wait in memory.
+    async fn hash_pieces(
+        &self,
+        file: &Arc<File>,
+        path: &Path,
+        mut written: mpsc::UnboundedReceiver<usize>,
+    ) -> Result<Digest, Error> {
+        let mut hash = FileHash::default();
+        let mut waiting = BTreeSet::new();
+        let mut next = 0;
+        while let Some(index) = written.recv().await {
+            waiting.insert(index);
+            while waiting.remove(&next) {
+                let _hasher = HASHERS.acquire().await;
+                let file = file.clone();
+                let range = chunk_range(self.size, next);
+                let piece = blocking(move || read_range(&file, range)).await?;
+                let piece = piece.map_err(|error| Error::storage("read", path, &error))?;
+                hash.add(piece.into()).await?;
+                next += 1;
+            }
+        }
+        Ok(hash.digest())
+    }
+
+    /// This takes nothing from [`REQUESTS`], or a caller that stops reading would block all others.
+    fn stream<T: BlobTransport>(self, from: &T) -> BoxStream<'_, Result<Bytes, Error>> {
+        let count = chunk_count(self.size);
+        let file = self.clone();
+        let requests = stream::iter(0..count).map(move |index| {
+            let file = file.clone();
+            async move { file.piece(from, index).await }
+        });
+        let reader = VerifyingReader {
+            file: self,
+            pieces: requests.buffered(READ_AHEAD).boxed(),
+            remaining: count,
+            hash: FileHash::default(),
+        };
+        stream::try_unfold(reader, |mut reader| async move {
+            let piece = reader.next_piece().await?;
+            Ok(piece.map(|piece| (piece, reader)))
+        })
+        .boxed()
+    }
+
+    async fn piece(&self, from: &impl BlobTransport, index: usize) -> Result<Bytes, Error> {
+        let range = chunk_range(self.size, index);
+        let bytes = match &self.list {
+            Some(list) => self.chunk(from, list.chunks()[index]).await?,
+            None => {
+                let get = || from.get_range(self.blob, range.clone());
+                retry_for(PIECE_RETRY_PERIOD, get).await?
+            }
+        };
+        if bytes.len() as u64 != range.end - range.start {
+            return Err(self.mismatch());
+        }
+        Ok(bytes)
+    }
+
+    async fn chunk(&self, from: &impl BlobTransport, chunk: Digest) -> Result<Bytes, Error> {
+        match retry_for(PIECE_RETRY_PERIOD, || get_verified(from, chunk)).await {
+            Ok(Stored::Whole(bytes)) => Ok(bytes),
+            Ok(Stored::Chunked(_) | Stored::Oversized { .. }) => Err(self.mismatch()),
+            Err(error) => Err(error.with_detail(format!("while reading blob {}", self.blob))),
+        }
+    }
+
+    fn mismatch(&self) -> Error {
+        match self.list {
+            Some(_) => corrupt(self.blob, "its list of chunks describes another file"),
+            None => corrupt(self.blob, "its content has another hash"),
+        }
+    }
+}
+
+struct VerifyingReader<'a> {
+    file: LargeFile,
+    pieces: BoxStream<'a, Result<Bytes, Error>>,
+    remaining: usize,
+    hash: FileHash,
+}
+
+impl VerifyingReader<'_> {
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, Error> {
+        let piece = self.pieces.try_next().await?;
+        if let Some(piece) = &piece {
+            self.hash.add(piece.clone()).await?;
+            self.remaining -= 1;
+        }
+        if self.remaining == 0 && self.hash.digest() != self.file.blob {
+            return Err(self.file.mismatch());
+        }
+        Ok(piece)
+    }
+}
+
+async fn write_at(file: Arc<File>, path: &Path, bytes: Bytes, offset: u64) -> Result<(), Error> {
+    let written = blocking(move || file.write_all_at(&bytes, offset)).await?;
+    written.map_err(|error| Error::storage("write", path, &error))
+}
+
+fn corrupt(blob: Digest, detail: &str) -> Error {
+    crate::store_errors::count("reading", Code::Damaged);
+    Error::new(
+        Code::Damaged,
+        format!("blob {blob} is corrupt in the store"),
+    )
+    .with_detail(detail)
+    .with_help(HELP_RESUBMIT)
+    .with_help(HELP_RETRY_STEP)
+}
