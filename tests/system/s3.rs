@@ -210,7 +210,7 @@ fn a_store_that_denies_access_is_reported_at_startup() {
         .args(["--store", "s3://files/team"])
         .envs(settings.variables);
     let output = RunningCommand::start(command).wait();
-    assert_eq!(output.code, Some(4), "{output:?}");
+    assert_eq!(output.code, Some(5), "{output:?}");
     assert!(
         output
             .err
@@ -299,4 +299,24 @@ steps:
     let keys = listing.split("<Key>blå/r/out/").skip(1);
     let names: Vec<_> = keys.filter_map(|rest| rest.split('<').next()).collect();
     assert_eq!(names, ["d/Tromsø#1%", "l/Tromsø#1%", "mine"]);
+}
+
+#[test]
+fn a_failed_multipart_upload_is_aborted_once_the_bucket_allows_it() {
+    let bucket = Bucket::start();
+    let project =
+        TestProject::with("steps: {a: {command: 'truncate -s 9M x', catalog: {put: [x]}}}\n");
+    project.write("c.yaml", "catalog: {type: s3, bucket: files, prefix: data}");
+    // Both parts are refused, and so is the first attempt to abort.
+    let refusals = &bucket.proxy.multipart_refusals;
+    refusals.store(3, Ordering::Relaxed);
+
+    let mut command = project.command(&["run", "-c", "c.yaml"]);
+    command.envs(bucket.variables());
+    let output = RunningCommand::start(command).wait();
+
+    assert_eq!(refusals.load(Ordering::Relaxed), 0, "{output:?}");
+    let unfinished = bucket.list("data&uploads");
+    assert!(unfinished.contains("ListMultipartUploads"), "{unfinished}");
+    assert!(!unfinished.contains("<Upload>"), "{unfinished}");
 }

@@ -51,6 +51,8 @@ pub struct Proxy {
     /// While this is true, finished runs cannot be deleted.
     pub protects_history: AtomicBool,
     pub denied_deletions: AtomicU32,
+    /// How many more requests about a started multipart upload are refused.
+    pub multipart_refusals: AtomicU32,
 }
 
 impl Proxy {
@@ -59,6 +61,13 @@ impl Proxy {
             return Some(Fault::Expired);
         }
         self.faults.lock().expect("not poisoned").pop_front()
+    }
+
+    fn take_multipart_refusal(&self) -> bool {
+        let take = |left: u32| left.checked_sub(1);
+        self.multipart_refusals
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .is_ok()
     }
 
     /// Truncates a blob on its way to the server when it is due, and returns the matching headers.
@@ -230,6 +239,10 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
     if proxy.protects_history.load(Ordering::Relaxed) && deletes_history(&head, &body) {
         proxy.denied_deletions.fetch_add(1, Ordering::Relaxed);
         return refuse(client, "403 Forbidden");
+    }
+
+    if head.contains("uploadId=") && proxy.take_multipart_refusal() {
+        return refuse_with(client, "400 Bad Request", EXPIRED);
     }
 
     let fault = proxy.next_fault();

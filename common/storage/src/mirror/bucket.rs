@@ -3,10 +3,9 @@
 //! Each object has the hash of its content as metadata, which is lost when somebody overwrites it.
 //! So one HEAD request tells whether an object is still the one that a manifest lists.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::fmt;
-use std::fs::File;
-use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,23 +16,33 @@ use dagmar_common::ids::Digest;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as Key;
 use object_store::{
-    Attribute, Attributes, Error as StoreError, GetOptions, GetResult, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion, WriteMultipart,
+    Attribute, Attributes, Error as StoreError, GetOptions, GetResult, MultipartUpload, ObjectMeta,
+    ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::manifest::{MANIFEST_BYTES_MAX, unreadable_error};
 use super::{FoundEntry, MirrorStore, MirrorWrite, other_writer_error};
 use crate::bucket::{self, Bucket, Provider};
 use crate::portable_name::NameRules;
-use crate::shared_store::{CONCURRENT_PARTS, PART_BYTES, PARTS_MAX};
 use crate::store_errors;
+use crate::tree::ContentStream;
 
 /// Short, because a user may be waiting, and the next delivery continues where this one failed.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_REQUESTS: usize = 16;
+/// Other tools read a mirror, so a larger file is one object that is uploaded in parts.
+const PART_BYTES: u64 = 8 << 20;
+const CONCURRENT_PARTS: usize = 4;
+/// The limit of S3 and GCS for one upload.
+const PARTS_MAX: u64 = 10_000;
+/// The outage that has failed an upload also fails its abort at first, so that is tried for longer.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
+const ABORT_PAUSE: Duration = Duration::from_secs(1);
 /// The limit of all providers.
 const KEY_BYTES_MAX: usize = 1024;
 /// Azure allows no hyphen in this name, and proxies drop headers with an underscore.
@@ -244,11 +253,9 @@ impl MirrorBucket {
         let attributes = Attributes::from_iter([(hash_attribute(), hash)]);
         let replaces = write.replaces.as_ref();
         let expected = replaces.and_then(|found| found.version.clone());
-        let metadata = file
-            .metadata()
-            .map_err(|error| Error::storage("read", path, &error))?;
-        if metadata.len() <= PART_BYTES {
-            let content = read_part(file, path, PART_BYTES)?;
+        let size = file.borrow().size();
+        if size <= PART_BYTES {
+            let content = file.borrow_mut().read_part(PART_BYTES, path)?;
             self.put(path, content.into(), attributes, expected).await?;
             return Ok(());
         }
@@ -257,42 +264,52 @@ impl MirrorBucket {
         let write_error = |error| self.error("writing", &error);
         let key = self.key(path)?;
         let upload = self.store.put_multipart_opts(&key, attributes.into()).await;
-        let part_bytes = PART_BYTES.max(metadata.len().div_ceil(PARTS_MAX));
-        let mut parts =
-            WriteMultipart::new_with_chunk_size(upload.map_err(write_error)?, part_bytes as usize);
+        let mut upload = upload.map_err(write_error)?;
+        let part_bytes = PART_BYTES.max(size.div_ceil(PARTS_MAX));
         let sent = async {
-            self.send_parts(file, path, part_bytes, &mut parts).await?;
+            self.send_parts(file, path, part_bytes, &mut *upload)
+                .await?;
             // The client cannot make such an upload conditional, so check just before its end.
             if self.has_changed(path, expected.as_ref()).await? {
                 return Err(other_writer_error(path));
             }
-            Ok(())
+            upload.complete().await.map_err(write_error)
         };
-        if let Err(error) = sent.await {
-            // This only frees the space of the parts.
-            let _ = parts.abort().await;
+        let Err(error) = sent.await else {
+            return Ok(());
+        };
+        if abort(&mut *upload).await {
             return Err(error);
         }
-        parts.finish().await.map_err(write_error)?;
-        Ok(())
+        Err(error
+            .with_detail(format!("the unfinished upload of {key} cannot be aborted"))
+            .with_help("add a lifecycle rule that aborts incomplete multipart uploads"))
     }
 
+    /// Returns only when no part is in flight, because one that arrives after an abort may be kept.
     async fn send_parts(
         &self,
-        file: &File,
+        file: &RefCell<ContentStream>,
         path: &Path,
         part_bytes: u64,
-        parts: &mut WriteMultipart,
+        upload: &mut dyn MultipartUpload,
     ) -> Result<(), Error> {
-        let write_error = |error| self.error("writing", &error);
+        let mut parts = JoinSet::new();
+        let mut result = Ok(());
+        let mut has_more = true;
         loop {
-            let part = read_part(file, path, part_bytes)?;
-            if part.is_empty() {
-                return parts.wait_for_capacity(0).await.map_err(write_error);
+            while has_more && result.is_ok() && parts.len() < CONCURRENT_PARTS {
+                match file.borrow_mut().read_part(part_bytes, path) {
+                    Ok(part) if part.is_empty() => has_more = false,
+                    Ok(part) => drop(parts.spawn(upload.put_part(part.into()))),
+                    Err(error) => result = Err(error),
+                }
             }
-            let has_room = parts.wait_for_capacity(CONCURRENT_PARTS).await;
-            has_room.map_err(write_error)?;
-            parts.put(part.into());
+            let Some(joined) = parts.join_next().await else {
+                return result;
+            };
+            let sent = joined.unwrap_or_else(|panic| Err(panic.into()));
+            result = result.and(sent.map_err(|error| self.error("writing", &error)));
         }
     }
 
@@ -379,6 +396,21 @@ impl MirrorStore for MirrorBucket {
     }
 }
 
+/// Frees the parts of a failed upload, which are billed although no listing shows them. Returns
+/// whether they are gone.
+async fn abort(upload: &mut dyn MultipartUpload) -> bool {
+    let attempts = async {
+        loop {
+            match upload.abort().await {
+                Ok(()) | Err(StoreError::NotFound { .. }) => return true,
+                Err(StoreError::PermissionDenied { .. }) => return false,
+                Err(_) => sleep(ABORT_PAUSE).await,
+            }
+        }
+    };
+    timeout(ABORT_TIMEOUT, attempts).await.unwrap_or(false)
+}
+
 fn hash_attribute() -> Attribute {
     Attribute::Metadata(HASH_METADATA.into())
 }
@@ -388,12 +420,4 @@ fn version_of(object: &ObjectMeta) -> UpdateVersion {
         e_tag: object.e_tag.clone(),
         version: object.version.clone(),
     }
-}
-
-fn read_part(file: &File, path: &Path, bytes_max: u64) -> Result<Vec<u8>, Error> {
-    let mut part = Vec::new();
-    file.take(bytes_max)
-        .read_to_end(&mut part)
-        .map_err(|error| Error::storage("read", path, &error))?;
-    Ok(part)
 }
