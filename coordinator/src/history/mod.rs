@@ -13,7 +13,7 @@ mod backlog;
 mod cache;
 mod compaction;
 mod damage;
-mod output;
+pub(crate) mod output;
 pub mod store;
 mod sync;
 
@@ -39,7 +39,6 @@ use dagmar_runs::history::segment_index::{
 };
 use dagmar_runs::logs::LogReader;
 use dagmar_storage::files;
-pub use output::OUTPUT_GRACE_PERIOD;
 
 use self::backlog::Backlog;
 use self::cache::BlockCache;
@@ -47,6 +46,7 @@ use self::damage::DamagedSegments;
 use self::store::SegmentStore;
 use self::sync::Rounds;
 use crate::allowance;
+use crate::disk_budget::DiskBudget;
 use crate::raft::handle::NamespaceHandle;
 use crate::worker_logs::WorkerLogs;
 
@@ -59,8 +59,8 @@ const SHORT_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct HistoryConfig<'a> {
     pub data_dir: &'a Path,
     pub store: SegmentStore,
-    /// The disk space for blocks of segments; 0 if the store is on the same disk.
-    pub cache_bytes: u64,
+    /// The budget for the index and for blocks of segments; None if the store is on the same disk.
+    pub disk: Option<DiskBudget>,
     pub logs: Arc<WorkerLogs>,
     pub driver: NamespaceHandle,
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
@@ -98,19 +98,24 @@ impl ClusterHistory {
         let HistoryConfig {
             data_dir,
             store,
-            cache_bytes,
+            disk,
             logs,
             driver,
             is_leader,
         } = config;
         let _ = std::fs::remove_dir_all(data_dir.join(STAGING_DIR));
         files::create_dir_all(&data_dir.join(STAGING_DIR))?;
+        if let Some(disk) = &disk {
+            disk.measure(data_dir.join(STAGING_DIR));
+            disk.measure(data_dir.join(INDEX_FILE));
+            disk.measure(data_dir.join(format!("{INDEX_FILE}-wal")));
+        }
         let (wake, woken) = crossbeam_channel::bounded(1);
         let shared = Arc::new(Shared {
             data_dir: data_dir.to_owned(),
             store,
             index: SegmentIndex::open(&data_dir.join(INDEX_FILE))?,
-            cache: BlockCache::new(data_dir.join(CACHE_DIR), cache_bytes)?,
+            cache: BlockCache::new(data_dir.join(CACHE_DIR), disk)?,
             backlog: Backlog::default(),
             rounds: Rounds::new(wake),
             damaged: DamagedSegments::default(),
@@ -151,28 +156,36 @@ impl ClusterHistory {
         self.0.rounds.health_error(self.0.damaged.messages())
     }
 
-    /// The output of a run, from this coordinator's copies or else from the history.
+    /// The output of a run, from the history and this coordinator's memory.
     pub fn output_of(&self, run: &RunId) -> Arc<dyn LogReader> {
         Arc::new(output::RunOutputReader::new(self.clone(), run.clone()))
     }
 
     /// Makes the index have every run that has left the state by now.
     pub fn catch_up(&self) -> Result<(), Error> {
-        if self.is_current()? {
-            Ok(())
-        } else {
-            self.refresh()
+        if !self.is_current()? {
+            return self.refresh();
         }
+        if self.0.rounds.is_outdated() {
+            self.try_refresh();
+        }
+        Ok(())
     }
 
     /// Like [`catch_up`](Self::catch_up), but a slow or failing store is not an error. The index
     /// then stays behind.
     pub fn try_catch_up(&self) -> Result<(), Error> {
-        if !self.is_current()? && !self.0.rounds.is_failing() {
+        if !self.is_current()? || self.0.rounds.is_outdated() {
+            self.try_refresh();
+        }
+        Ok(())
+    }
+
+    fn try_refresh(&self) {
+        if !self.0.rounds.is_failing() {
             // The `sync` thread logs the error of a failed round.
             let _ = self.0.rounds.wait(SHORT_SYNC_TIMEOUT);
         }
-        Ok(())
     }
 
     /// Makes the index have every segment in the store, including those that were never committed.
@@ -240,7 +253,8 @@ impl ClusterHistory {
             while writer.bytes() < SEGMENT_BYTES
                 && let Some(run) = runs.next()
             {
-                let generation = self.index().last_generation(run)?.unwrap_or(0);
+                // A quarantined generation has no archive, but may have output.
+                let generation = self.index().last_generation_with_entries(run)?;
                 writer.add(run, generation, kind.clone(), std::mem::take(&mut details))?;
             }
             self.append(writer, position)?;

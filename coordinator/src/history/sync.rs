@@ -1,23 +1,25 @@
 //! The thread that keeps a coordinator's index equal to the store, and compacts while it leads.
 //!
 //! Each pass is a *round*: list the segments in the store, index the new ones, and drop those that
-//! are gone. Rounds run periodically, and on demand for requests that need a current index.
+//! are gone. Stores charge for each listing, so a round runs only after the replicated state has
+//! announced a change, for requests that read the history, and otherwise once an hour.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::HistoryPosition;
 use dagmar_common::record::display::format_count;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::history::UnreadableArchive;
 use dagmar_runs::history::segment_index::{SegmentContents, StoredSegment};
 
-use super::output::OutputCompleter;
 use super::store::{CONCURRENCY, SegmentStore};
 use super::{ClusterHistory, Shared};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// A round starts again if a segment is merged while it is being read.
 const ATTEMPTS_MAX: u32 = 5;
 /// A round is a rebuild if it adds this much, and more than the index has.
@@ -35,6 +37,7 @@ pub(super) struct Rounds {
 struct Status {
     rounds_started: u64,
     rounds_finished: u64,
+    last_started_at: Option<Instant>,
     /// The error of the last round.
     error: Option<Error>,
     unreadable: Vec<UnreadableArchive>,
@@ -77,6 +80,21 @@ impl Rounds {
                     .with_help("dagmar doctor --on ADDRESS    checks the store"),
             ),
         }
+    }
+
+    /// Whether a reader should look for segments that no coordinator has announced, such as those
+    /// of exported runs, or those that an operator has restored.
+    pub fn is_outdated(&self) -> bool {
+        let is_idle = {
+            let status = self.status();
+            status.rounds_started == status.rounds_finished
+        };
+        is_idle && self.is_older_than(POLL_INTERVAL)
+    }
+
+    fn is_older_than(&self, age: Duration) -> bool {
+        let started_at = self.status().last_started_at;
+        started_at.is_none_or(|at| at.elapsed() >= age)
     }
 
     pub fn is_failing(&self) -> bool {
@@ -134,6 +152,7 @@ impl Rounds {
     fn run(&self, round: impl FnOnce() -> Result<Vec<UnreadableArchive>, Error>) -> bool {
         let started_at = Instant::now();
         self.status().rounds_started += 1;
+        self.status().last_started_at = Some(started_at);
         let result = round();
         let mut status = self.status();
         match &result {
@@ -178,36 +197,66 @@ fn rebuilding_error(percent: u64) -> Error {
 
 /// Serves until the history is dropped.
 pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
-    let mut output = OutputCompleter::default();
+    // What the last round has started from, if it has left nothing to do.
+    let mut settled = None;
     while let Some(history) = history.upgrade().map(ClusterHistory) {
-        let is_synced = history.0.rounds.run(|| isolated(|| sync(&history)));
-        let mut has_more = false;
-        if is_synced {
-            match isolated(|| maintain(&history, &mut output)) {
-                Ok(is_more_due) => has_more = is_more_due,
-                Err(error) => {
-                    tracing::warn!("cannot compact the finished runs, will retry: {error}");
+        let mut wait = POLL_INTERVAL;
+        let view = ClusterView::of(&history);
+        if settled.is_none() || settled != view || needs_round(&history) {
+            settled = None;
+            if history.0.rounds.run(|| isolated(|| sync(&history))) {
+                match isolated(|| compact_if_leader(&history)) {
+                    Ok(true) => wait = Duration::ZERO,
+                    Ok(false) => settled = view,
+                    Err(error) => {
+                        tracing::warn!("cannot compact the finished runs, will retry: {error}");
+                    }
                 }
             }
         }
 
         // Do not keep the history alive during the wait. Dropping it disconnects `woken`.
         drop(history);
-        let wait = if has_more {
-            Duration::ZERO
-        } else {
-            POLL_INTERVAL
-        };
-
-        if woken.recv_timeout(wait) == Err(RecvTimeoutError::Disconnected) {
-            return;
+        match woken.recv_timeout(wait) {
+            Ok(()) => settled = None,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
-/// Adds missing output, and compacts on the leader. Returns whether more compaction may be due.
-fn maintain(history: &ClusterHistory, output: &mut OutputCompleter) -> Result<bool, Error> {
-    output.complete(history)?;
+/// What a coordinator knows about changes of the history without asking the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ClusterView {
+    position: HistoryPosition,
+    is_leader: bool,
+}
+
+impl ClusterView {
+    fn of(history: &ClusterHistory) -> Option<ClusterView> {
+        let position = history.driver().read(|state| state.history_position());
+        Some(ClusterView {
+            position: position.ok()?,
+            is_leader: history.is_leader(),
+        })
+    }
+}
+
+/// Whether the store may change, or the index needs a repair, although no change was committed.
+fn needs_round(history: &ClusterHistory) -> bool {
+    let rounds = &history.0.rounds;
+    // The leader is about to rewrite such segments, and this coordinator must then drop its copies.
+    let stale = history.index().segments_with_removed_runs();
+    let awaits_erasure = !stale.is_ok_and(|segments| segments.is_empty());
+    let awaits_deletion = !history.lock_segments().is_empty();
+    let awaits_repair = history.index().is_corrupt()
+        || !rounds.unreadable().is_empty()
+        || !history.0.damaged.segments().is_empty();
+    awaits_erasure || awaits_deletion || awaits_repair || rounds.is_older_than(IDLE_INTERVAL)
+}
+
+/// Returns whether more compaction may be due.
+fn compact_if_leader(history: &ClusterHistory) -> Result<bool, Error> {
     if history.is_leader() {
         history.compact()
     } else {
