@@ -1,5 +1,6 @@
 //! A worker that runs as root and starts steps as another user.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
@@ -204,4 +205,43 @@ fn a_step_cannot_return_what_the_task_user_cannot_read() {
         result.code == Some(1) && result.err.contains("outside"),
         "{result:?}"
     );
+}
+
+/// Each item notes which copy of the project it has, and leaves a link to a directory of the host
+/// where the next item gets its artifact. Item 3 also modifies the project.
+const ITEMS_THAT_PLANT_LINKS: &str = "
+parameters: {items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]}
+steps:
+  write: {command: mkdir data; echo input > data/in, catalog: {put: [data/in]}}
+  each:
+    type: map
+    needs: [write]
+    iterate_on: items
+    iterate_as: item
+    branch:
+      steps:
+        use:
+          mutex: turns
+          catalog: {get: [data/in]}
+          command: |
+            set -e
+            [ $(cat code.txt) = original ]
+            [ $(cat data/in) = input ]
+            stat -c '%i %z' code.txt >> HOST/copies
+            rm -r data
+            ln -s HOST data
+            [ $item != 3 ] || echo modified > code.txt
+";
+
+#[test]
+fn a_copy_of_the_project_is_reused_unless_a_step_has_modified_it() {
+    let cluster = cluster_with_task_user(&[], &[]);
+    cluster.project.write("code.txt", "original");
+    assert_succeeds(&cluster, ITEMS_THAT_PLANT_LINKS);
+
+    let copies = cluster.project.read("host/copies");
+    let distinct: BTreeSet<&str> = copies.lines().collect();
+    assert_eq!(copies.lines().count(), 12);
+    assert!(distinct.len() < 9, "{copies}");
+    assert!(!cluster.project.path("host/in").exists());
 }

@@ -4,12 +4,13 @@
 //! abort the worker with a stack overflow, again after each restart.
 
 use std::ffi::CStr;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::{fs, io};
 
 use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
 use rustix::io::Errno;
+use rustix::path::Arg;
 
 use crate::run_as::open_directory;
 
@@ -19,13 +20,18 @@ const RECURSION_DEPTH_MAX: usize = 8;
 
 /// Removes a file, or a directory with its content. Links are not followed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
-    let root = match open_directory(CWD, path) {
-        Err(Errno::NOTDIR | Errno::LOOP) => return fs::remove_file(path),
+    remove_all_at(CWD, path)
+}
+
+/// Like [`remove_all`], for an entry of an open directory.
+pub fn remove_all_at(parent: BorrowedFd<'_>, name: impl Arg + Copy) -> io::Result<()> {
+    let root = match open_directory(parent, name) {
+        Err(Errno::NOTDIR | Errno::LOOP) => return Ok(unlinkat(parent, name, AtFlags::empty())?),
         opened => opened?,
     };
     // A pass may miss the directories that it has moved to the top, so repeat until none moves.
     while empty_dir(root.as_fd(), root.as_fd(), 0)? {}
-    fs::remove_dir(path)
+    Ok(unlinkat(parent, name, AtFlags::REMOVEDIR)?)
 }
 
 /// Empties a directory that is `depth` levels below `root`. Returns whether a subdirectory was too

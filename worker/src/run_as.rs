@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, chownat, fchown, fstat, openat};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, chownat, fchown, fstat, openat, statat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
@@ -308,7 +308,12 @@ impl RunAs {
                         current = child;
                     }
                     Err(Errno::NOTDIR | Errno::LOOP) => {
-                        chownat(&current, &name, user, group, AtFlags::SYMLINK_NOFOLLOW)?;
+                        // Even a change to the same owner sets the ctime, which would make a
+                        // file of a reused project look modified.
+                        let flags = AtFlags::SYMLINK_NOFOLLOW;
+                        if statat(&current, &name, flags)?.st_uid != self.uid {
+                            chownat(&current, &name, user, group, flags)?;
+                        }
                     }
                     Err(errno) => return Err(errno.into()),
                 }

@@ -3,20 +3,31 @@
 //! Unpacking a project for each short trial is slow. So after a trial, `restore` deletes what was
 //! added, and checks by metadata that the rest is untouched. It repairs nothing: a modified copy is
 //! discarded.
+//!
+//! With a task user, a copy belongs to that user, whose other steps can change it at any moment. So
+//! it is restored with the rights of that user, through open directories, and no link is followed
+//! (decision 0129).
 
 use std::collections::HashMap;
-use std::ffi::OsString;
-use std::fs::{self, Metadata};
+use std::ffi::{CStr, CString, OsStr};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
-use dagmar_storage::code_snapshot;
-use dagmar_storage::tree::Tree;
+use dagmar_storage::hash;
+use dagmar_storage::tree::{EntryKind, Tree};
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, chownat, fchmod, fchown, flistxattr, fstat,
+    openat, readlinkat, statat,
+};
+use rustix::process::{Gid, Uid, getegid, geteuid};
 
-use crate::remove_dir::remove_all;
+use crate::remove_dir::remove_all_at;
+use crate::run_as::{self, RunAs, open_directory};
 
 /// Seconds and nanoseconds by the clock of the file system.
 type FileTime = (i64, i64);
@@ -42,7 +53,10 @@ pub struct ProjectCopy {
 #[derive(Debug)]
 struct Node {
     stamp: Stamp,
-    children: HashMap<OsString, Node>,
+    children: HashMap<CString, Node>,
+    /// For a directory, the length of the list of its extended attributes. A default ACL is one of
+    /// these, and would affect the files of later trials.
+    attribute_bytes: usize,
 }
 
 #[derive(Debug, PartialEq)]
@@ -50,15 +64,33 @@ struct Stamp {
     inode: u64,
     mode: u32,
     owner: (u32, u32),
-    /// The link count and ctime, which no program can set. None for directories, whose ctime
-    /// changes with every file that a step adds.
-    changes: Option<(u64, FileTime)>,
+    /// None for directories, whose times change with every file that a step adds.
+    changes: Option<Changes>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Changes {
+    links: u64,
+    size: u64,
+    modified_at: i64,
+    /// No program can set this time.
+    changed_at: FileTime,
+}
+
+/// Why a copy is compared with its original state.
+#[derive(Clone, Copy, PartialEq)]
+enum Visit {
+    /// To remove what was added.
+    Restore,
+    /// To take the directories away from the task user. Nothing may have been added.
+    LockOut,
 }
 
 impl ProjectCopy {
-    /// Takes a directory into which the project was just unpacked.
+    /// Takes a directory into which the project was just unpacked, and gives it to the task user.
     pub fn new(code: Digest, snapshot: Arc<Tree>, path: PathBuf) -> io::Result<ProjectCopy> {
-        let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
+        let user = run_as::current();
+        let root = Node::read_directory(open_directory(CWD, &path)?.as_fd(), user.as_deref())?;
         Ok(ProjectCopy {
             code,
             path,
@@ -72,88 +104,215 @@ impl ProjectCopy {
         fs::rename(&self.path, &path)?;
         self.path = path;
         if RELIABLE_CTIME_FILESYSTEMS.contains(&(rustix::fs::statfs(&self.path)?.f_type as u32)) {
-            self.moved_at = Some(ctime_of(&fs::symlink_metadata(&self.path)?));
+            self.moved_at = Some(ctime_of(&rustix::fs::lstat(&self.path)?));
         }
         Ok(())
     }
 
     /// Removes everything that a trial added. Returns whether the copy is now pristine.
     pub fn restore(&self) -> bool {
-        let metadata = fs::symlink_metadata(&self.path);
-        let is_same = metadata.is_ok_and(|metadata| Stamp::of(&metadata) == self.root.stamp);
-        is_same && self.restore_dir(&self.path, &self.root).unwrap_or(false)
+        run_as::impersonate(|| self.visit(Visit::Restore)).unwrap_or(false)
     }
 
-    fn restore_dir(&self, dir: &Path, expected: &Node) -> io::Result<bool> {
-        let mut missing = expected.children.len();
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let metadata = entry.metadata()?;
-            let Some(node) = expected.children.get(&entry.file_name()) else {
-                remove_all(&entry.path())?;
-                continue;
-            };
+    /// Makes it safe for root to add files, until `RunAs::chown_tree` returns the copy. Otherwise a
+    /// running step could replace a directory with a link, and have root write anywhere.
+    pub fn lock_out_task_user(&self) -> io::Result<()> {
+        if run_as::current().is_none() || self.visit(Visit::LockOut)? {
+            return Ok(());
+        }
+        Err(io::Error::other("another step has modified the directory"))
+    }
 
-            let is_intact = if Stamp::of(&metadata) != node.stamp {
-                false
-            } else if metadata.is_dir() {
-                self.restore_dir(&entry.path(), node)?
-            } else {
-                // The clock is coarse, so a recent file may have changed and kept its ctime.
-                let predates_trial = self
-                    .moved_at
-                    .is_some_and(|moved_at| ctime_of(&metadata) < moved_at);
-                predates_trial || self.has_original_content(&entry.path())
-            };
+    /// Returns whether the copy is pristine.
+    fn visit(&self, visit: Visit) -> io::Result<bool> {
+        let root = open_directory(CWD, &self.path)?;
+        self.visit_directory(root.as_fd(), Path::new(""), &self.root, visit)
+    }
 
-            if !is_intact {
+    /// `path` is that of the directory within the project.
+    fn visit_directory(
+        &self,
+        directory: BorrowedFd<'_>,
+        path: &Path,
+        expected: &Node,
+        visit: Visit,
+    ) -> io::Result<bool> {
+        if Stamp::of(&fstat(directory)?) != expected.stamp {
+            return Ok(false);
+        }
+        if visit == Visit::LockOut {
+            fchown(directory, Some(geteuid()), Some(getegid()))?;
+            // Until a moment ago, the user could still make the directory writable for all.
+            if fstat(directory)?.st_mode != expected.stamp.mode {
                 return Ok(false);
             }
-            missing = missing.saturating_sub(1);
+        }
+        if attribute_bytes(directory) != expected.attribute_bytes {
+            return Ok(false);
+        }
+
+        let mut missing = expected.children.len();
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            match expected.children.get(name) {
+                None if is_dot(name) => {}
+                None if visit == Visit::Restore => remove_all_at(directory, name)?,
+                Some(node) if self.visit_entry(directory, path, name, node, visit)? => {
+                    missing = missing.saturating_sub(1);
+                }
+                _ => return Ok(false),
+            }
         }
         Ok(missing == 0)
     }
 
-    fn has_original_content(&self, file: &Path) -> bool {
-        file.strip_prefix(&self.path)
-            .is_ok_and(|name| code_snapshot::is_unmodified_copy(&self.snapshot, name, file))
+    fn visit_entry(
+        &self,
+        parent: BorrowedFd<'_>,
+        parent_path: &Path,
+        name: &CStr,
+        node: &Node,
+        visit: Visit,
+    ) -> io::Result<bool> {
+        let path = || parent_path.join(OsStr::from_bytes(name.to_bytes()));
+        if is_directory(node.stamp.mode) {
+            let directory = open_directory(parent, name)?;
+            return self.visit_directory(directory.as_fd(), &path(), node, visit);
+        }
+
+        let metadata = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if Stamp::of(&metadata) != node.stamp {
+            return Ok(false);
+        }
+        // The clock is coarse, so a recent file may have changed and kept its ctime.
+        let predates_trial = self
+            .moved_at
+            .is_some_and(|moved_at| ctime_of(&metadata) < moved_at);
+        Ok(predates_trial || self.has_original_content(parent, name, &path())?)
+    }
+
+    fn has_original_content(
+        &self,
+        parent: BorrowedFd<'_>,
+        name: &CStr,
+        path: &Path,
+    ) -> io::Result<bool> {
+        match self.snapshot.get(path).map(|entry| &entry.kind) {
+            Some(EntryKind::File(content)) => {
+                // The name may be that of a pipe or of a huge file by now.
+                let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+                let file = File::from(openat(parent, name, flags, Mode::empty())?);
+                let metadata = file.metadata()?;
+                let has_size = metadata.is_file() && metadata.len() == content.size;
+                Ok(has_size && hash(file)? == content.hash)
+            }
+            Some(EntryKind::Link(target)) => {
+                let found = readlinkat(parent, name, Vec::new())?;
+                Ok(found.as_bytes() == target.as_os_str().as_bytes())
+            }
+            Some(EntryKind::EmptyDir) | None => Ok(false),
+        }
     }
 }
 
 impl Node {
-    fn read(path: &Path, metadata: &Metadata) -> io::Result<Node> {
+    /// Records a directory with its content, and gives all of it to `user`.
+    fn read_directory(directory: BorrowedFd<'_>, user: Option<&RunAs>) -> io::Result<Node> {
+        let mut stamp = Stamp::of(&fstat(directory)?);
+        let attribute_bytes = attribute_bytes(directory);
+        // A change of owner sets the ctime, so files are recorded only after it. The directory is
+        // closed meanwhile, or a step could change a file in between.
+        if user.is_some() {
+            fchmod(directory, Mode::RWXU)?;
+        }
+
         let mut children = HashMap::new();
-        if metadata.is_dir() {
-            for entry in fs::read_dir(path)? {
-                let entry = entry?;
-                children.insert(
-                    entry.file_name(),
-                    Node::read(&entry.path(), &entry.metadata()?)?,
-                );
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if !is_dot(name) {
+                children.insert(name.to_owned(), Node::read(directory, name, user)?);
             }
         }
 
+        if let Some(user) = user {
+            fchmod(directory, Mode::from_raw_mode(stamp.mode))?;
+            give_to(user, directory, c".")?;
+            stamp.owner = (user.uid, user.gid);
+        }
         Ok(Node {
-            stamp: Stamp::of(metadata),
+            stamp,
             children,
+            attribute_bytes,
+        })
+    }
+
+    fn read(parent: BorrowedFd<'_>, name: &CStr, user: Option<&RunAs>) -> io::Result<Node> {
+        let mut metadata = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if is_directory(metadata.st_mode) {
+            return Node::read_directory(open_directory(parent, name)?.as_fd(), user);
+        }
+        if let Some(user) = user {
+            give_to(user, parent, name)?;
+            metadata = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(Node {
+            stamp: Stamp::of(&metadata),
+            children: HashMap::new(),
+            attribute_bytes: 0,
         })
     }
 }
 
 impl Stamp {
-    fn of(metadata: &Metadata) -> Stamp {
-        let changes = (!metadata.is_dir()).then(|| (metadata.nlink(), ctime_of(metadata)));
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the types depend on the architecture"
+    )]
+    fn of(metadata: &Stat) -> Stamp {
+        let changes = (!is_directory(metadata.st_mode)).then(|| Changes {
+            links: metadata.st_nlink.into(),
+            size: metadata.st_size.unsigned_abs(),
+            modified_at: metadata.st_mtime,
+            changed_at: ctime_of(metadata),
+        });
         Stamp {
-            inode: metadata.ino(),
-            mode: metadata.mode(),
-            owner: (metadata.uid(), metadata.gid()),
+            inode: metadata.st_ino,
+            mode: metadata.st_mode,
+            owner: (metadata.st_uid, metadata.st_gid),
             changes,
         }
     }
 }
 
-fn ctime_of(metadata: &Metadata) -> FileTime {
-    (metadata.ctime(), metadata.ctime_nsec())
+fn give_to(user: &RunAs, parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    let owner = Some(Uid::from_raw(user.uid));
+    let group = Some(Gid::from_raw(user.gid));
+    Ok(chownat(
+        parent,
+        name,
+        owner,
+        group,
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+/// Zero on a file system without extended attributes.
+fn attribute_bytes(directory: BorrowedFd<'_>) -> usize {
+    flistxattr(directory, &mut [0_u8; 0]).unwrap_or(0)
+}
+
+fn is_dot(name: &CStr) -> bool {
+    name == c"." || name == c".."
+}
+
+fn is_directory(mode: u32) -> bool {
+    FileType::from_raw_mode(mode) == FileType::Directory
+}
+
+fn ctime_of(metadata: &Stat) -> FileTime {
+    (metadata.st_ctime, metadata.st_ctime_nsec as i64)
 }
 
 #[cfg(test)]
@@ -161,8 +320,8 @@ mod tests {
     use std::process::Command;
 
     use dagmar_common::data::{FileContent, FileLocation};
-    use dagmar_storage::BlobStore;
     use dagmar_storage::tree::Entry;
+    use dagmar_storage::{BlobStore, code_snapshot};
     use tempfile::TempDir;
 
     use super::*;
@@ -233,11 +392,26 @@ mod tests {
     }
 
     #[test]
+    fn root_adds_no_files_to_a_copy_with_a_planted_link() {
+        for (script, is_safe) in [
+            ("true", true),
+            ("ln -s /etc a/data", false),
+            ("mv a ../a; ln -s ../a a", false),
+            ("chmod o+w,+t a", false),
+        ] {
+            let directory = TempDir::new().unwrap();
+            let visited = copy_after(script, directory.path()).visit(Visit::LockOut);
+            assert_eq!(visited.unwrap_or(false), is_safe, "{script}");
+        }
+    }
+
+    #[test]
     fn a_change_within_one_clock_tick_is_detected() {
         let directory = TempDir::new().unwrap();
         let mut copy = copy_after("cp -p b/f a/f", directory.path());
         // Take the stamps again, as if the change had left the ctime as it was.
-        copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();
+        let root = open_directory(CWD, &copy.path).unwrap();
+        copy.root = Node::read_directory(root.as_fd(), None).unwrap();
         assert!(!copy.restore());
     }
 

@@ -28,6 +28,8 @@ pub struct SpareCopies {
     copies: Mutex<Vec<Spare>>,
     /// The number in the name of the next copy.
     next: AtomicU64,
+    /// Held while a copy is made ahead of time.
+    copying_ahead: Mutex<()>,
 }
 
 struct Spare {
@@ -42,6 +44,7 @@ impl SpareCopies {
         SpareCopies {
             copies: Mutex::default(),
             next: AtomicU64::new(first),
+            copying_ahead: Mutex::default(),
         }
     }
 
@@ -84,10 +87,18 @@ fn next_expiry(copies: &[Spare]) -> Option<Instant> {
 impl Workspaces {
     /// Puts a copy of a project at `path`.
     pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
-        let mut copy = match self.spare_copies.take(code) {
-            Some(spare) => spare,
-            None => self.new_copy(code)?,
-        };
+        while let Some(spare) = self.spare_copies.take(code) {
+            let copy = self.move_copy(spare, path)?;
+            // A spare copy belongs to the task user, so a step may have changed it while it waited.
+            if run_as::current().is_none() || copy.restore() {
+                return Ok(copy);
+            }
+            self.remove(path);
+        }
+        self.move_copy(self.new_copy(code)?, path)
+    }
+
+    fn move_copy(&self, mut copy: ProjectCopy, path: &Path) -> Result<ProjectCopy, Error> {
         if let Err(error) = copy.move_to(path.to_owned()) {
             self.remove(&copy.path);
             return Err(Error::storage("move", &copy.path, &error));
@@ -97,6 +108,10 @@ impl Workspaces {
 
     /// Copies a project for the next trial that needs it, which then starts without a wait.
     pub fn prepare_ahead(&self, code: Digest) {
+        // One copy is enough, however many trials were prepared at the same time.
+        let Ok(_turn) = self.spare_copies.copying_ahead.try_lock() else {
+            return;
+        };
         // A local run, which has no remote store, prepares nothing: its directory is removed when
         // the run ends, which could be in the middle of the copying.
         let is_needed =
@@ -117,12 +132,7 @@ impl Workspaces {
 
     /// Restores a used copy to its original state. Returns whether another trial can have it.
     fn make_spare(&self, copy: &mut ProjectCopy) -> bool {
-        // With a task user, the worker would restore the copy as root, and could follow links that
-        // a step has put there.
-        if run_as::current().is_some() || self.is_detached() {
-            return false;
-        }
-        if !copy.restore() {
+        if self.is_detached() || !copy.restore() {
             return false;
         }
         // In a local run the copy keeps its name. The run's directory may be in the middle of its

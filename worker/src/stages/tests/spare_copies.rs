@@ -1,6 +1,5 @@
 //! Tests of the copies of projects that wait for a trial.
 
-use super::super::jobs::run_job;
 use super::*;
 use crate::run_as::{RunAs, StepRights};
 
@@ -38,13 +37,12 @@ fn spares_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     };
 
     // No thread is started, so no copy is made ahead.
-    let mut stages = Stages::isolated(
+    let stages = Stages::isolated(
         directory.path(),
         Box::new(remote),
         StorageSettings::single_user(),
     )
     .unwrap();
-    let (job_queue, _) = stages.unstarted_channels.take().unwrap();
     let workspaces = &stages.workspaces;
     let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);
     workspace.is_reusable = true;
@@ -61,16 +59,15 @@ fn spares_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     };
     let outcome = outcome(start.fence, status);
     let is_awaited = Arc::default();
-    drop(run_job(
-        workspaces,
-        Job::Publish {
-            outcome,
-            ended,
-            is_awaited,
-            lock: None,
-        },
-    ));
-    run_job(workspaces, job_queue.recv().unwrap());
+    let runner = stages.job_runner();
+    runner.run(Job::Publish {
+        outcome,
+        ended,
+        is_awaited,
+        lock: None,
+    });
+    drop(stages.results.recv().unwrap());
+    runner.run(stages.jobs.take());
     assert!(!path.exists());
 
     for spare in workspaces.list() {
@@ -90,11 +87,11 @@ fn only_the_copy_of_a_successful_trial_is_reused() {
 }
 
 #[test]
-fn a_copy_owned_by_another_user_is_not_reused() {
+fn the_copy_of_a_task_user_is_reused() {
     // With the current user as the task user, file owners stay the same, so this needs no root.
     let mut run_as = RunAs::find(&rustix::process::geteuid().as_raw().to_string()).unwrap();
     run_as.gid = rustix::process::getegid().as_raw();
-    assert_eq!(spares_after(TrialStatus::Succeeded, Some(run_as)), 0);
+    assert_eq!(spares_after(TrialStatus::Succeeded, Some(run_as)), 1);
 }
 
 #[test]
