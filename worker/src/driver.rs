@@ -13,6 +13,7 @@ mod cpu_weight;
 mod mailbox;
 mod recovery;
 mod resident_resources;
+mod sync_gate;
 mod tenant;
 mod tenant_handle;
 
@@ -452,11 +453,11 @@ impl WorkerDriver {
         self.inputs.push(AgentInput::Received { stream, message });
     }
 
-    /// Why files of ended trials are not stored yet, if this takes long.
-    pub fn publish_stall_reason(&self) -> Option<String> {
+    /// Why trials wait for the store.
+    pub fn transfer_stall_reason(&self) -> Option<String> {
         self.tenants
             .values()
-            .find_map(|tenant| tenant.publish_stall.clone())
+            .find_map(|tenant| tenant.transfer_stall.clone())
     }
 
     /// Processes all events since the last tick. An error means that this host cannot start
@@ -526,7 +527,7 @@ impl WorkerDriver {
                     tenant.fault = fault;
                     self.report_fault();
                 }
-                Report::PublishStall(reason) => tenant.publish_stall = reason,
+                Report::TransferStall(reason) => tenant.transfer_stall = reason,
                 Report::CachesEvicted => tenant.is_evicting = false,
                 Report::Killed(fences) => self.on_killed(&id, fences),
                 Report::Failed(failure) => self.on_failed(&id, failure),

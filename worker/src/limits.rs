@@ -18,6 +18,17 @@ pub const REPEATED_VALUES_BYTES_MAX: usize = 512 << 20;
 /// After that, the trial is returned.
 pub const LOAD_TIMEOUT: Span = Span::from_secs(120);
 
+/// Trials that a tenant prepares at once, and trials that it publishes at once. Others wait.
+pub const STAGING_THREADS_MAX: usize = 64;
+/// Threads that help trials to fetch their lists of files. Without one, a trial fetches one file at
+/// a time.
+pub const FETCHING_THREADS_MAX: usize = 32;
+/// Ended trials that give up their CPUs while their results are uploaded. Further ones keep them,
+/// so that no more results pile up.
+pub const BACKGROUND_UPLOADS_MAX: usize = 32;
+/// The results of one such trial. A trial with more keeps its CPUs, too.
+pub const BACKGROUND_UPLOAD_BYTES_MAX: u64 = 2 << 20;
+
 /// Connections to one socket that have not sent their request. The oldest is told to try again.
 pub const IDLE_CONNECTIONS_MAX: usize = 32;
 /// The size of one request that a step sends to a socket of its worker. A longer one is refused.

@@ -6,4 +6,5 @@ pub mod lost_after;
 pub mod placement;
 pub mod restarts;
 pub mod scaling;
+pub mod store_outages;
 pub mod usage;

@@ -109,11 +109,15 @@ impl Admission {
         *self.tenant_millis.entry(tenant).or_default() += request;
     }
 
-    /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
-    pub fn release(&mut self, lease: &Lease) {
+    pub fn free_cpus(&mut self, lease: &Lease) {
         let request = self.capped_request(lease.cpu_millis);
         self.dispatched_millis -= request;
         *self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
+    }
+
+    /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
+    pub fn release(&mut self, lease: &Lease) {
+        self.free_cpus(lease);
         let Some(trial) = &lease.trial else { return };
         // At most one lease of a trial is parked, because a newer one returns those before it.
         let next = self

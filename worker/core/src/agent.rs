@@ -185,6 +185,7 @@ impl Agent {
                 }
             }
             AgentInput::ProcessStarted { fence, at } => self.on_process_started(fence, at),
+            AgentInput::CpusFreed { fence } => self.on_cpus_freed(fence),
             AgentInput::ProcessEnded(outcome) => self.on_process_ended(outcome),
             AgentInput::ProcessNotStarted { fence } => {
                 self.end_without_outcome(fence, LeasePhase::Gone { started: false })
@@ -543,6 +544,16 @@ impl Agent {
                 fence,
                 started_at: at,
             });
+        }
+    }
+
+    fn on_cpus_freed(&mut self, fence: Fence) {
+        if let Some(lease) = self.fences.get_mut(fence)
+            && lease.is_running()
+        {
+            self.admission.free_cpus(lease);
+            // The end of the trial must not free them a second time.
+            lease.cpu_millis = 0;
         }
     }
 

@@ -26,10 +26,16 @@ pub enum AgentInput {
         fence: Fence,
         at: WallTime,
     },
+    /// The process has exited and its results are being stored, so another trial may start.
+    /// `ProcessEnded` follows.
+    CpusFreed {
+        fence: Fence,
+    },
     /// The process ended, ran into its time limit, or could not be started. The agent decides
     /// whether the outcome counts as cancelled.
     ProcessEnded(Outcome),
-    /// The trial never ran, because it was recalled or the host lacks processes.
+    /// The trial never ran, because it was recalled, the host lacks processes, or the store is
+    /// unavailable.
     ProcessNotStarted {
         fence: Fence,
     },

@@ -17,7 +17,7 @@ use crate::task::secret_cache::SECRET_FAILURES;
 const COORDINATOR: Check = Check::required("coordinator", "the worker is not connected");
 const DISK: Check = Check::required("disk", "the disk is full or read-only");
 const PROCESSES: Check = Check::required("processes", "the worker cannot start steps");
-const UPLOADS: Check = Check::advisory("uploads", "the files of finished steps are not stored");
+const UPLOADS: Check = Check::advisory("uploads", "steps wait for the store");
 
 pub const STAGING_FAILURES: &str = "dagmar_worker_staging_failures_total";
 pub const SUPERVISOR_CRASHES: &str = "dagmar_worker_supervisor_crashes_total";

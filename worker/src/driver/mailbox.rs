@@ -91,8 +91,8 @@ pub(super) enum Report {
     Holdings(Holdings),
     /// Why it cannot start trials; None: it can again.
     Fault(Option<String>),
-    /// Why files of ended trials are not stored yet, if this takes long.
-    PublishStall(Option<String>),
+    /// Why trials wait for the store.
+    TransferStall(Option<String>),
     CachesEvicted,
     /// No process of these trials is left. It comes from the thread that kills a lost tenant.
     Killed(Vec<Fence>),

@@ -24,6 +24,7 @@ use super::cpu_weight::CpuWeight;
 use super::mailbox::{Exit, Mailbox, Report, Request, TenantError};
 use super::recovery::Recovery;
 use super::resident_resources::Holdings;
+use super::sync_gate::{GateEvent, SyncGate};
 use crate::container_broker::Broker;
 use crate::error_text::error_text;
 use crate::executor::TrialReport;
@@ -87,6 +88,7 @@ struct Tenant {
     /// Events for the agent, which the stages have yet to see.
     inputs: Vec<AgentInput>,
     batch: ExecutorRequests,
+    sync_gate: SyncGate,
     /// Trials that wait until other tenants have freed their resources.
     deferred: BTreeMap<Fence, Admitted>,
     /// Trials that the supervisor was asked to stop, until they are forgotten.
@@ -104,7 +106,7 @@ struct Tenant {
 struct Reported {
     holdings: Option<Holdings>,
     fault: Option<String>,
-    publish_stall: Option<String>,
+    transfer_stall: Option<String>,
 }
 
 /// The channel from the listener thread to the tenant.
@@ -117,7 +119,7 @@ struct ReportSender {
 /// The requests of one turn to the executor, in batches.
 #[derive(Default)]
 struct ExecutorRequests {
-    /// A trial whose GPUs are in use stays here for the next turn.
+    /// A trial that waits for its GPUs or for a sync stays here for the next turn.
     starts: Vec<StartTrial>,
     cancels: Vec<Fence>,
     kills: Vec<Fence>,
@@ -225,6 +227,7 @@ impl Tenant {
 
         let recovery = Recovery::take_from(&mut runner, &id);
         let cpu_weight = initial_cpu_weight(&config, &recovery);
+        let sync_gate = SyncGate::new(config.sync_requests.clone(), mailbox.clone());
         Ok(Tenant {
             id,
             host,
@@ -238,6 +241,7 @@ impl Tenant {
             needs_supervisor: false,
             inputs: Vec::new(),
             batch: ExecutorRequests::default(),
+            sync_gate,
             deferred: BTreeMap::new(),
             stopping: BTreeSet::new(),
             cpu_weight,
@@ -290,6 +294,7 @@ impl Tenant {
         // Report outcomes first, so that the leader processes them while new trials start here.
         self.drain_trial_reports()?;
         self.drain_staged();
+        self.drain_syncs();
         self.settle_inputs()?;
         self.report_changes();
 
@@ -371,10 +376,10 @@ impl Tenant {
             self.outbox.push(Report::Fault(self.fault.clone()));
         }
 
-        let publish_stall = self.stages.publish_stall_reason();
-        if self.reported.publish_stall != publish_stall {
-            self.reported.publish_stall.clone_from(&publish_stall);
-            self.outbox.push(Report::PublishStall(publish_stall));
+        let transfer_stall = self.stages.transfer_stall_reason();
+        if self.reported.transfer_stall != transfer_stall {
+            self.reported.transfer_stall.clone_from(&transfer_stall);
+            self.outbox.push(Report::TransferStall(transfer_stall));
         }
 
         if !self.outbox.is_empty() {
@@ -441,8 +446,28 @@ impl Tenant {
         }
 
         self.update_cpu_weight(&inputs);
-        self.outbox.extend(inputs.into_iter().map(Report::Agent));
+        for input in inputs {
+            if let Some(input) = self.sync_gate.pass(input) {
+                self.outbox.push(Report::Agent(input));
+            }
+        }
         Ok(())
+    }
+
+    /// Continues with the trials that have waited for a sync.
+    fn drain_syncs(&mut self) {
+        while let Some(event) = self.sync_gate.poll() {
+            match event {
+                GateEvent::Released(input) => self.outbox.push(Report::Agent(input)),
+                GateEvent::CannotStart { fence, error } => {
+                    if self.withdraw(fence) {
+                        let reason = error.to_string();
+                        self.inputs
+                            .push(AgentInput::StagingFailed { fence, reason });
+                    }
+                }
+            }
+        }
     }
 
     fn update_cpu_weight(&mut self, inputs: &[AgentInput]) {
@@ -647,6 +672,10 @@ impl Tenant {
                     self.runner.record_outcome(&outcome, ended);
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }
+                StagedTrial::Postponed(fence) => {
+                    self.inputs.push(AgentInput::ProcessNotStarted { fence });
+                }
+                StagedTrial::Uploading(fence) => self.inputs.push(AgentInput::CpusFreed { fence }),
                 StagedTrial::CacheHit(outcome) => {
                     self.inputs.push(AgentInput::ProcessEnded(outcome))
                 }
@@ -663,7 +692,7 @@ impl Tenant {
         }
     }
 
-    /// Gives the trial back if the host or the store is at fault. Any other error fails the step.
+    /// Gives the trial back if the host is at fault. Any other error fails the step.
     fn on_preparation_failed(&mut self, fence: Fence, error: &Error) {
         if is_staging_failure(error) {
             let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
@@ -684,8 +713,10 @@ impl Tenant {
             cancels,
             kills,
         } = &mut self.batch;
-        let awaiting_gpus: Vec<StartTrial> = starts
-            .extract_if(.., |start| self.runner.must_await_gpus(start))
+        let delayed: Vec<StartTrial> = starts
+            .extract_if(.., |start| {
+                self.sync_gate.must_wait(start) || self.runner.must_await_gpus(start)
+            })
             .collect();
         if !starts.is_empty() {
             // These starts show whether an earlier fault persists: if so, it is set again below.
@@ -700,7 +731,7 @@ impl Tenant {
             }
             starts.clear();
         }
-        starts.extend(awaiting_gpus);
+        starts.extend(delayed);
         self.runner.yield_idle_gpus();
 
         if !cancels.is_empty() {

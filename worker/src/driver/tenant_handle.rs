@@ -37,7 +37,7 @@ pub(super) struct TenantHandle {
     /// The open trials that the tenant was asked to stop.
     pub stopping: BTreeSet<Fence>,
     pub fault: Option<String>,
-    pub publish_stall: Option<String>,
+    pub transfer_stall: Option<String>,
     /// The size of its caches, once it has been told one.
     pub cache_share: Option<u64>,
     pub is_evicting: bool,
@@ -59,7 +59,7 @@ impl TenantHandle {
             open: BTreeSet::new(),
             stopping: BTreeSet::new(),
             fault: None,
-            publish_stall: None,
+            transfer_stall: None,
             cache_share: None,
             is_evicting: false,
             has_mail: false,

@@ -12,6 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Instant;
 
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
@@ -84,6 +85,8 @@ pub struct Attempt {
     pub(super) cache_miss: Mutex<Option<Miss>>,
     /// Why this host could not provide the arguments of the step's function.
     pub(super) staging_failure: OnceLock<Error>,
+    /// When those arguments first had to wait for the store.
+    pub(super) awaits_store_since: OnceLock<Instant>,
     /// The files of its resident process.
     pub(super) resident: OnceLock<Weak<ResidentFiles>>,
 }
@@ -145,6 +148,7 @@ impl Attempt {
             requests: Mutex::default(),
             cache_miss: Mutex::default(),
             staging_failure: OnceLock::new(),
+            awaits_store_since: OnceLock::new(),
             resident: OnceLock::new(),
         }
     }
@@ -455,10 +459,15 @@ impl Workspaces {
         for (name, value) in &values {
             self.prefetch(&large_value::references_in(value))?;
             self.check_fits_variable(start, name, value)?;
-            for list in reader.data_lists(value) {
-                for reference in &list?.references {
-                    self.provide_input(&attempt, reference)?;
-                }
+        }
+
+        // The references that the parameters hold directly are fetched together. They are the first
+        // list of each value, and each further list is that of a large value.
+        let direct: Vec<DataRef> = values.values().flat_map(data::references_in).collect();
+        self.provide_inputs(&attempt, &direct)?;
+        for value in values.values() {
+            for list in reader.data_lists(value).skip(1) {
+                self.provide_inputs(&attempt, &list?.references)?;
             }
         }
 

@@ -31,14 +31,17 @@ use serde_json::{Value as Json, json};
 
 use super::attempts::Attempt;
 use super::jobs::spawn_stage_thread;
-use super::workspaces::{Workspaces, is_staging_failure, is_transient};
+use super::outages::is_outage;
+use super::workspaces::{Workspaces, is_staging_failure};
 use crate::error_text::single_line;
 use crate::limits::{ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
 use crate::run_as;
 use crate::step_socket::{self, Refusal, Slots, StepSocket};
 use crate::task::resident_functions::process_arguments;
 
-/// For how long an unavailable store is tried again, and how often.
+/// How long the arguments of a function wait for the store before their trial is returned.
+const ARGUMENT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// For how long a request is tried again after another temporary error, and how often.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -186,9 +189,20 @@ fn serve(
         Subject::Artifacts(pattern) => session.send_artifacts(pattern),
     };
 
+    let trial = &session.attempt.start.name;
     match served {
-        Ok(()) => reply(stream, &json!({ "end": true }), None),
+        Ok(()) => {
+            workspaces.store_waits.note_fetched(trial);
+            reply(stream, &json!({ "end": true }), None)
+        }
         Err(Failure::Connection(error)) => Err(error),
+        Err(Failure::Data(error)) if session.must_wait(&subject, &error) => {
+            // The client asks again, so a long wait holds neither a thread nor memory here.
+            workspaces
+                .store_waits
+                .pause_after_failed_fetch(trial, &error);
+            reply(stream, &json!({ "busy": true }), None)
+        }
         Err(Failure::Data(error)) => {
             // The function has not been called yet and the host is at fault, so the trial will be
             // returned instead of failed. See `Stages::observe`.
@@ -224,6 +238,20 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
+    /// Whether the step should repeat a request that failed. A function that is running waits for
+    /// as long as an outage lasts. One that has not been called is returned after a while, so that
+    /// the wait does not use up its `timeout`.
+    fn must_wait(&self, subject: &Subject, error: &Error) -> bool {
+        if !self.workspaces.must_await_store(error) {
+            return false;
+        }
+        let Subject::Argument(_) = subject else {
+            return true;
+        };
+        let since = self.attempt.awaits_store_since.get_or_init(Instant::now);
+        since.elapsed() < ARGUMENT_WAIT_MAX
+    }
+
     /// Sends each reference in a parameter: with a path, or with the open blob of an object.
     fn send_parameter(&self, name: &str) -> Result<(), Failure> {
         let Session {
@@ -266,6 +294,10 @@ impl Session<'_> {
             .map(DataRef::hash)
             .collect();
         self.retry(|| workspaces.prefetch(&objects))?;
+        // The loop below would fetch one file at a time.
+        if references.len() > 1 && workspaces.remote.is_some() {
+            self.retry(|| workspaces.provide_inputs(attempt, references))?;
+        }
         for reference in references {
             let path = self.retry(|| workspaces.provide_input(attempt, reference))?;
             let blob = match reference {
@@ -323,11 +355,12 @@ impl Session<'_> {
         let deadline = Instant::now() + RETRY_PERIOD;
         let fence = self.attempt.start.fence;
 
-        // Unlike an outage, a refusal is unlikely to end while the step waits.
-        let is_outage = |error: &Error| is_transient(error) && error.code != Code::Forbidden;
+        // On a cluster, `serve` deals with outages. A local run can only meet that of a bucket.
+        let is_local = self.workspaces.remote.is_none();
+        let may_pass = |error: &Error| error.code == Code::Busy || (is_local && is_outage(error));
         loop {
             match fetch() {
-                Err(error) if is_outage(&error) && Instant::now() < deadline => {
+                Err(error) if may_pass(&error) && Instant::now() < deadline => {
                     if self.workspaces.attempts.get(fence).is_none() {
                         return Err(Failure::Data(Error::new(
                             Code::NotFound,

@@ -7,13 +7,14 @@
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::{Digest, Fence, RunNo};
-use dagmar_common::lease::{Outcome, OutputValue};
+use dagmar_common::lease::{Outcome, OutputValue, TrialStatus};
 use dagmar_daemon::spawn_thread;
 use dagmar_supervisor::sync::lock;
 use dagmar_supervisor::variables::Variables;
@@ -42,17 +43,21 @@ pub(super) struct Recordings {
 }
 
 pub(super) struct Recording {
+    /// The trial that has started it.
+    fence: Fence,
     source: EnvironmentSource,
     task: Arc<Task>,
     project: PathBuf,
     is_copy: bool,
     report: PathBuf,
-    /// Set when the recording is complete: to None if the environment is unknown or was not stored.
-    result: OnceLock<Option<StoredEnvironment>>,
+    /// Set when the recording is complete: to None if the environment is unknown.
+    result: OnceLock<Option<DescribedEnvironment>>,
 }
 
-struct StoredEnvironment {
+struct DescribedEnvironment {
     blob: Digest,
+    /// The content of the blob until it is stored, which an outage of the store delays.
+    unstored: Mutex<Option<Arc<[u8]>>>,
     /// Tells whether packages have been installed since.
     watched: Watched,
 }
@@ -70,7 +75,7 @@ impl Recording {
 
 impl Attempt {
     /// Adds the environment, if there is one, to the sorted outputs. Returns false only if the
-    /// caller has to wait for an incomplete recording.
+    /// caller has to wait for a recording that is incomplete or not stored yet.
     pub fn add_environment(&self, outputs: &mut Vec<OutputValue>) -> bool {
         let Some(recording) = self.environment.get() else {
             return true;
@@ -80,6 +85,9 @@ impl Attempt {
         };
 
         if let Some(stored) = result {
+            if lock(&stored.unstored).is_some() {
+                return false;
+            }
             let output = HostEnvironment::output(stored.blob);
             if let Err(index) = outputs.binary_search_by(|other| other.key.cmp(&output.key)) {
                 outputs.insert(index, output);
@@ -105,6 +113,7 @@ impl Attempts {
         let source = EnvironmentSource::of(&start.task, program, managed);
         let new_recording = |source: &EnvironmentSource| {
             Arc::new(Recording {
+                fence: start.fence,
                 source: source.clone(),
                 task: start.task.clone(),
                 project: project.to_owned(),
@@ -169,12 +178,21 @@ impl Attempts {
 
 impl Workspaces {
     /// Adds the environment to the outcome of an ended attempt, and waits for it if necessary.
-    pub(super) fn publish_environment(&self, outcome: &mut Outcome) {
+    pub(super) fn publish_environment(&self, outcome: &mut Outcome, is_awaited: &AtomicBool) {
         let Some(attempt) = self.attempts.get(outcome.fence) else {
             return;
         };
         if let Some(recording) = attempt.environment.get() {
             self.complete_recording(recording);
+            // A step that has failed or timed out is reported without waiting for the store.
+            if outcome.status == TrialStatus::Succeeded
+                && let Some(Some(described)) = recording.result.get()
+                && let Err(error) = self.repeat_during_outage(is_awaited, || {
+                    self.store_environment(outcome.fence, described)
+                })
+            {
+                warn!("cannot record the environment of a step: {error}");
+            }
         }
         attempt.add_environment(&mut outcome.outputs);
     }
@@ -196,28 +214,40 @@ impl Workspaces {
             };
             let mut watched = Watched::default();
             let environment = recording.source.describe(location, &mut watched)?;
-            match self.store_environment(&environment) {
-                Ok(blob) => Some(StoredEnvironment { blob, watched }),
-                Err(error) => {
-                    warn!("cannot record the environment of a step: {error}");
-                    None
-                }
+            let bytes = environment.to_json().to_string().into_bytes();
+            let described = DescribedEnvironment {
+                blob: Digest::of(&bytes),
+                unstored: Mutex::new(Some(bytes.into())),
+                watched,
+            };
+            if let Err(error) = self.store_environment(recording.fence, &described) {
+                debug!("{error}; storing the environment when the step has ended");
             }
+            Some(described)
         });
     }
 
-    fn store_environment(&self, environment: &HostEnvironment) -> Result<Digest, Error> {
+    /// Does nothing if the environment is stored already.
+    fn store_environment(
+        &self,
+        fence: Fence,
+        described: &DescribedEnvironment,
+    ) -> Result<(), Error> {
+        let Some(bytes) = lock(&described.unstored).clone() else {
+            return Ok(());
+        };
         let store = self.store()?;
-        let bytes = environment.to_json().to_string().into_bytes();
-        let blob = Digest::of(&bytes);
+        let blob = described.blob;
         if store.read(blob).is_err() || !store.renew(blob) {
             let mut writer = store.writer()?;
             writer.add_open_file(&bytes[..], Path::new("the description of the environment"))?;
-            writer.commit()?;
+            // Runs will refer to it, and it is new only when the host has changed.
+            writer.commit_durably()?;
         }
         if let Some(remote) = &self.remote {
-            remote.send(store, &[blob])?;
+            remote.send(fence, store, &[blob])?;
         }
-        Ok(blob)
+        *lock(&described.unstored) = None;
+        Ok(())
     }
 }

@@ -2,19 +2,31 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+use std::thread;
 
+use dagmar_common::data::DataRef;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_storage::bucket::AllowedInputs;
 use dagmar_storage::disk_space::{Disk, Footprint};
+use dagmar_storage::tree::{ContentReader, Tree};
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::default_min_free_bytes;
 use tracing::warn;
 
+use super::attempts::Attempt;
+use super::jobs::stage_thread;
 use super::workspaces::Workspaces;
+use crate::limits::FETCHING_THREADS_MAX;
+use crate::run_as;
 use crate::task::secret_grants::HostSecrets;
+
+/// Larger inputs are fetched one after another, because each first makes room for itself on the
+/// disk. Their chunks are downloaded side by side anyway.
+const CONCURRENT_INPUT_BYTES_MAX: u64 = 8 << 20;
 
 /// What a worker may read, and how much of its disk it may use.
 #[derive(Clone, Debug)]
@@ -98,6 +110,80 @@ impl Drop for Claim<'_> {
 }
 
 impl Workspaces {
+    /// Unpacks the files and directories among `references` for an attempt. Small ones are fetched
+    /// side by side, since each would spend most of its time waiting for the store.
+    pub(super) fn provide_inputs(
+        &self,
+        attempt: &Attempt,
+        references: &[DataRef],
+    ) -> Result<(), Error> {
+        let (small_downloads, others): (Vec<&DataRef>, Vec<&DataRef>) = references
+            .iter()
+            .filter(|reference| !matches!(reference, DataRef::Object { .. }))
+            .partition(|reference| {
+                self.remote.is_some()
+                    && reference.size() <= CONCURRENT_INPUT_BYTES_MAX
+                    && !self.inputs.is_unpacked(reference)
+            });
+        for reference in others {
+            self.provide_input(attempt, reference)?;
+        }
+        self.provide_concurrently(attempt, &small_downloads)
+    }
+
+    fn provide_concurrently(
+        &self,
+        attempt: &Attempt,
+        references: &[&DataRef],
+    ) -> Result<(), Error> {
+        let next = AtomicUsize::new(0);
+        let failure = OnceLock::new();
+        let provide_remaining = || {
+            while failure.get().is_none()
+                && let Some(reference) = references.get(next.fetch_add(1, Ordering::Relaxed))
+            {
+                if let Err(error) = self.provide_input(attempt, reference) {
+                    failure.get_or_init(|| error);
+                }
+            }
+        };
+
+        // The calling thread takes part, so a single input needs no further thread.
+        let has_room = |holders: &[_]| holders.len() < FETCHING_THREADS_MAX;
+        let slots: Vec<_> = (1..references.len())
+            .map_while(|_| {
+                self.fetching_threads
+                    .take(attempt.start.fence, has_room)
+                    .ok()
+            })
+            .collect();
+        thread::scope(|scope| {
+            for _ in &slots {
+                // If a thread cannot start, the others do its share.
+                let _ =
+                    stage_thread("fetch").spawn_scoped(scope, run_as::inherit(provide_remaining));
+            }
+            provide_remaining();
+        });
+        failure.into_inner().map_or(Ok(()), Err)
+    }
+
+    /// Downloads the files of several trees together. Unpacking would download one tree at a time.
+    pub(super) fn prefetch_trees(&self, trees: &[Tree]) -> Result<(), Error> {
+        if self.remote.is_none() || trees.len() < 2 {
+            return Ok(());
+        }
+        let small_trees = trees.iter().filter(|tree| {
+            let sizes = tree.blob_sizes().into_values();
+            sizes.fold(0, u64::saturating_add) <= CONCURRENT_INPUT_BYTES_MAX
+        });
+        let blobs: HashMap<Digest, u64> = small_trees.clone().flat_map(Tree::blob_sizes).collect();
+        self.make_room_for(self.store()?.root(), Footprint::default(), &blobs)?;
+
+        let files = small_trees.flat_map(Tree::files);
+        ContentReader::new(self).prefetch(files.map(|(_, content)| content))
+    }
+
     /// Checks that `files` fit into `dir`, and the missing ones of `blobs` into the cache. Other
     /// blobs are evicted if that makes them fit.
     pub(super) fn make_room_for(

@@ -1,4 +1,4 @@
-//! The jobs of the stages, and the loop of the threads that run them.
+//! The jobs of the stages, which run on the threads of a `JobQueue`.
 //!
 //! `Stages` queues these for the slow work around a process. *Preparing* sets up the workspace,
 //! consults the cache and fetches the inputs. *Publishing* stores the files, the trace and the
@@ -8,19 +8,19 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::Sender;
 use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use tracing::warn;
 
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
 use super::workspaces::{PreparedWorkspace, Workspaces};
+use crate::limits::BACKGROUND_UPLOAD_BYTES_MAX;
 use crate::path_locks::PathLock;
 use crate::run_as;
 use crate::task::location::runs_directly;
@@ -51,97 +51,94 @@ pub(super) enum JobResult {
         Result<Option<PreparedWorkspace>, Error>,
         Option<PathLock>,
     ),
+    /// The trial could not be prepared, because the store is unavailable.
+    Postponed(Fence),
+    /// The trial has begun to upload its results, which are small. `Published` follows.
+    UploadsLittle(Fence),
     Published(Outcome, EndedTrial),
     /// A cached or replayed result, with the workspace that the trial did not need after all.
     CacheHit(Outcome, Option<PreparedWorkspace>),
 }
 
-impl JobResult {
-    /// The code snapshot of a trial that was prepared successfully.
-    fn prepared_snapshot(&self) -> Option<Digest> {
-        match self {
-            JobResult::Prepared(start, Ok(_), _) => start.code_snapshot,
-            JobResult::Prepared(_, Err(_), _)
-            | JobResult::Published(..)
-            | JobResult::CacheHit(..) => None,
-        }
-    }
+/// Runs jobs, and passes their results to the tenant's loop.
+#[derive(Clone)]
+pub(super) struct JobRunner {
+    pub workspaces: Arc<Workspaces>,
+    pub results: Sender<JobResult>,
+    pub wake: Arc<dyn Fn() + Send + Sync>,
 }
 
-/// Starts a thread for the current tenant. Its stack is large enough to search a workspace
-/// recursively, down to the longest possible path.
+/// A thread whose stack is large enough to search a workspace recursively, down to the longest
+/// possible path.
+pub(super) fn stage_thread(name: &str) -> thread::Builder {
+    thread::Builder::new()
+        .name(name.to_owned())
+        .stack_size(16 << 20)
+}
+
+/// Starts a [`stage_thread`] for the current tenant.
 pub(super) fn spawn_stage_thread(
     name: &str,
     work: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new()
-        .name(name.to_owned())
-        .stack_size(16 << 20)
-        .spawn(run_as::inherit(work))
+    stage_thread(name).spawn(run_as::inherit(work))
 }
 
-/// The loop of a stage thread.
-pub(super) fn serve(
-    workspaces: &Workspaces,
-    job_queue: &Receiver<Job>,
-    results: &Sender<JobResult>,
-    wake: &dyn Fn(),
-) {
-    loop {
-        workspaces.remove_surplus(Instant::now());
-        let job = match workspaces.spare_copies.next_expiry() {
-            Some(due) => job_queue.recv_deadline(due),
-            None => job_queue.recv().map_err(RecvTimeoutError::from),
-        };
-        let result = match job {
-            Ok(job) => run_job(workspaces, job),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
-
-        let Some(result) = result else { continue };
-        let snapshot = result.prepared_snapshot();
-        // Sending fails only after the end of the worker.
-        let _ = results.send(result);
-        wake();
-        // The next trial often has the same project, so use idle time to make a copy for it.
-        if let Some(snapshot) = snapshot
-            && job_queue.is_empty()
-        {
-            workspaces.prepare_ahead(snapshot);
+impl JobRunner {
+    pub fn run(&self, job: Job) {
+        let workspaces = &*self.workspaces;
+        match job {
+            Job::Remove(path) => workspaces.remove(&path),
+            Job::Recycle(copy) => workspaces.recycle(*copy),
+            Job::ResizeCaches => {
+                if let Err(error) = workspaces.resize_caches() {
+                    warn!("cannot evict files: {error}");
+                }
+            }
+            Job::Prepare(start, Err(error)) => {
+                self.report(JobResult::Prepared(start, Err(error), None));
+            }
+            Job::Prepare(start, Ok(lock)) => {
+                self.report_preparation(prepare(workspaces, start, lock));
+            }
+            Job::RestoreCheckpoint(start) => {
+                let prepared = workspaces.restore_checkpoint(&start).and(Ok(None));
+                self.report_preparation(JobResult::Prepared(start, prepared, None));
+            }
+            Job::Publish {
+                outcome,
+                ended,
+                is_awaited,
+                lock,
+            } => self.report(publish(self, outcome, ended, &is_awaited, lock)),
         }
     }
-}
 
-pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
-    workspaces.jobs_started.fetch_add(1, Ordering::Relaxed);
-    match job {
-        Job::Remove(path) => {
-            workspaces.remove(&path);
-            None
-        }
-        Job::Recycle(copy) => {
-            workspaces.recycle(*copy);
-            None
-        }
-        Job::ResizeCaches => {
-            if let Err(error) = workspaces.resize_caches() {
-                warn!("cannot evict files: {error}");
+    fn report_preparation(&self, result: JobResult) {
+        let workspaces = &*self.workspaces;
+        let waits = &workspaces.store_waits;
+        match &result {
+            JobResult::Prepared(start, Err(error), _) if workspaces.must_await_store(error) => {
+                waits.pause_after_failed_fetch(&start.name, error);
+                self.report(JobResult::Postponed(start.fence));
             }
-            None
+            JobResult::Prepared(start, Ok(_), _) => {
+                waits.note_fetched(&start.name);
+                let snapshot = start.code_snapshot;
+                self.report(result);
+                // The next trial often has the same project, so make a copy for it.
+                if let Some(snapshot) = snapshot {
+                    workspaces.prepare_ahead(snapshot);
+                }
+            }
+            _ => self.report(result),
         }
-        Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
-        Job::Prepare(start, Ok(lock)) => Some(prepare(workspaces, start, lock)),
-        Job::RestoreCheckpoint(start) => Some(match workspaces.restore_checkpoint(&start) {
-            Ok(()) => JobResult::Prepared(start, Ok(None), None),
-            Err(error) => JobResult::Prepared(start, Err(error), None),
-        }),
-        Job::Publish {
-            outcome,
-            ended,
-            is_awaited,
-            lock,
-        } => Some(publish(workspaces, outcome, ended, &is_awaited, lock)),
+    }
+
+    fn report(&self, result: JobResult) {
+        // Sending fails only after the end of the worker.
+        let _ = self.results.send(result);
+        (self.wake)();
     }
 }
 
@@ -158,12 +155,16 @@ fn prepare(workspaces: &Workspaces, start: StartTrial, lock: Option<PathLock>) -
     };
     // The lookup needs the workspace, but not the `file` and `dir` inputs, so a hit saves their
     // download.
-    if let Some(outcome) = workspaces.cached_outcome(&start, project) {
-        workspaces.discard_unneeded_checkpoint(&start);
-        return JobResult::CacheHit(outcome, workspace);
-    }
+    let provided = match workspaces.cached_outcome(&start, project) {
+        Ok(Some(outcome)) => {
+            workspaces.discard_unneeded_checkpoint(&start);
+            return JobResult::CacheHit(outcome, workspace);
+        }
+        Ok(None) => provide_inputs(workspaces, &start, workspace.as_mut()),
+        Err(error) => Err(error),
+    };
 
-    if let Err(error) = provide_inputs(workspaces, &start, workspace.as_mut()) {
+    if let Err(error) = provided {
         if let Some(workspace) = &workspace {
             workspaces.remove(&workspace.path);
         }
@@ -186,17 +187,25 @@ fn provide_inputs(
 }
 
 fn publish(
-    workspaces: &Workspaces,
+    runner: &JobRunner,
     mut outcome: Outcome,
     mut ended: EndedTrial,
     is_awaited: &AtomicBool,
     lock: Option<PathLock>,
 ) -> JobResult {
+    let workspaces = &*runner.workspaces;
+    let fence = outcome.fence;
+    let on_upload = |bytes| {
+        if bytes <= BACKGROUND_UPLOAD_BYTES_MAX {
+            runner.report(JobResult::UploadsLittle(fence));
+        }
+    };
+
     let process_succeeded = outcome.status == TrialStatus::Succeeded;
     if outcome.status != TrialStatus::Cancelled {
         // Observe first, because publishing may move or rewrite the step's files.
-        let recording = workspaces.observe(&outcome, &ended);
-        outcome = workspaces.publish(outcome, &ended, is_awaited);
+        let recording = workspaces.observe(&outcome, &ended, is_awaited);
+        outcome = workspaces.publish(outcome, &ended, is_awaited, &on_upload);
         if let Some(recording) = recording {
             workspaces.record(recording, &mut outcome, &ended, is_awaited);
         }
@@ -208,7 +217,8 @@ fn publish(
     if !process_succeeded
         && let Some(workspace) = &ended.workspace
         && let Some(run) = &workspace.run
-        && let Err(error) = workspaces.register_failed_files(&outcome)
+        && let Err(error) = workspaces
+            .repeat_during_outage(is_awaited, || workspaces.register_failed_files(&outcome))
     {
         warn!(
             "cannot register the files of lease {} for removal with {run}: {error}",

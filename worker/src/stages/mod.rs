@@ -10,12 +10,13 @@ mod catalog_put;
 mod checkpoints;
 mod data_socket;
 mod environment_records;
-mod extra_threads;
 mod failed_files;
 mod fetching;
+mod job_queue;
 mod jobs;
 mod large_values;
 mod matches;
+mod outages;
 mod project_copy;
 mod remote_store;
 mod replay;
@@ -49,9 +50,9 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Tree;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
-use extra_threads::ExtraThreads;
 pub use fetching::StorageSettings;
-use jobs::{Job, JobResult, serve, spawn_stage_thread};
+use job_queue::JobQueue;
+use jobs::{Job, JobResult, JobRunner, spawn_stage_thread};
 use project_copy::ProjectCopy;
 pub use remote_store::RemoteStore;
 pub use resident_files::ResidentFiles;
@@ -62,6 +63,7 @@ pub use workspaces::{is_staging_failure, is_transient};
 
 use crate::container::PROGRAM_DIR;
 use crate::error_text::error_text;
+use crate::limits::{BACKGROUND_UPLOADS_MAX, STAGING_THREADS_MAX};
 use crate::path_locks::{PathLock, PathLocks};
 use crate::task::homes::HOMES_DIR;
 use crate::task::secret_cache::SecretCaches;
@@ -80,17 +82,18 @@ pub const STEP_DIRS: [&str; 7] = [
 
 /// Publishing that takes longer than this is reported to users.
 const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
-/// Threads that prepare and publish.
-const THREADS: usize = 2;
+/// The staging threads of a local run on a host with few CPUs.
+const LOCAL_THREADS_MIN: usize = 4;
 
 /// The stages around the trials of one worker.
 pub struct Stages {
     workspaces: Arc<Workspaces>,
-    jobs: Sender<Job>,
+    jobs: JobQueue,
+    /// The jobs that wait for as long as the store is unavailable. They have threads of their own,
+    /// so that they hold up no other job.
+    uploads: JobQueue,
     results: Receiver<JobResult>,
-    /// The ends of both channels for threads that have not started yet.
-    unstarted_channels: Option<(Receiver<Job>, Sender<JobResult>)>,
-    extra_threads: Option<ExtraThreads>,
+    result_sender: Sender<JobResult>,
     wake: Arc<dyn Fn() + Send + Sync>,
     /// Abandoning a trial removes it from here or from `publishing`, but does not stop its job.
     preparing: HashSet<Fence>,
@@ -121,7 +124,7 @@ pub struct Workspace {
     /// No process of the trial is left, so the copy can serve another one.
     pub(crate) is_reusable: bool,
     run: Option<RunId>,
-    jobs: Sender<Job>,
+    jobs: JobQueue,
 }
 
 /// A trial whose process has ended, before its files are stored.
@@ -140,6 +143,10 @@ pub struct EndedTrial {
 pub enum StagedTrial {
     /// The trial can start: in its workspace, or in place.
     Prepared(StartTrial, Result<Option<Workspace>, Error>),
+    /// The trial must be returned unstarted, because the store is unavailable.
+    Postponed(Fence),
+    /// The trial is still being published, but the next one may have its CPUs.
+    Uploading(Fence),
     Published(Outcome, EndedTrial),
     /// The trial reused the result of an earlier run.
     CacheHit(Outcome),
@@ -209,11 +216,11 @@ impl Stages {
         for path in self.workspaces.list() {
             if !trial_of(&path).is_some_and(&is_running) && !in_use.contains(&path) {
                 // Done by the threads, which start with the first trial that needs them.
-                let _ = self.jobs.send(Job::Remove(path));
+                self.jobs.send(Job::Remove(path));
             }
         }
         for scratch in self.workspaces.attempts.forget_stale(is_running) {
-            let _ = self.jobs.send(Job::Remove(scratch));
+            self.jobs.send(Job::Remove(scratch));
         }
     }
 
@@ -222,7 +229,7 @@ impl Stages {
     }
 
     /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
-    /// because this host could not provide its arguments becomes a staging failure.
+    /// because this host could not provide its arguments is returned instead.
     pub fn observe(&mut self, input: &mut AgentInput) -> io::Result<()> {
         let Some(fence) = input.ended_trial() else {
             return Ok(());
@@ -234,8 +241,12 @@ impl Stages {
             && let Some(attempt) = self.workspaces.attempts.get(fence)
             && let Some(error) = attempt.staging_failure.get()
         {
-            let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
-            *input = AgentInput::StagingFailed { fence, reason };
+            *input = if self.workspaces.must_await_store(error) {
+                AgentInput::ProcessNotStarted { fence }
+            } else {
+                let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
+                AgentInput::StagingFailed { fence, reason }
+            };
         }
 
         if let AgentInput::ProcessStopped { .. } = input {
@@ -249,7 +260,7 @@ impl Stages {
 
     /// Removes a directory on another thread.
     pub fn remove_later(&mut self, path: PathBuf) -> io::Result<()> {
-        let _ = self.jobs.send(Job::Remove(path));
+        self.jobs.send(Job::Remove(path));
         self.start_threads()
     }
 
@@ -259,7 +270,7 @@ impl Stages {
         if limit.swap(bytes_max, Ordering::Relaxed) == bytes_max {
             return Ok(());
         }
-        let _ = self.jobs.send(Job::ResizeCaches);
+        self.jobs.send(Job::ResizeCaches);
         self.start_threads()
     }
 
@@ -269,14 +280,13 @@ impl Stages {
     }
 
     fn new(workspaces: Workspaces) -> Stages {
-        let (jobs, job_queue) = unbounded();
-        let (sender, results) = unbounded();
+        let (result_sender, results) = unbounded();
         Stages {
             workspaces: Arc::new(workspaces),
-            jobs,
+            jobs: JobQueue::new(),
+            uploads: JobQueue::new(),
             results,
-            unstarted_channels: Some((job_queue, sender)),
-            extra_threads: None,
+            result_sender,
             wake: Arc::new(|| ()),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
@@ -328,19 +338,22 @@ impl Stages {
         self.workspaces.evict_caches(bytes, is_idle)
     }
 
-    /// Why files of ended trials are not stored yet, if this takes long.
-    pub fn publish_stall_reason(&self) -> Option<String> {
-        let is_slow = self
-            .publishing
-            .values()
-            .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER);
-        if !is_slow {
-            return None;
+    /// Why trials wait for their inputs, or have waited long for their files to be stored.
+    pub fn transfer_stall_reason(&self) -> Option<String> {
+        let waits = &self.workspaces.store_waits;
+        if !self.is_publishing_slow() {
+            return waits.fetch_reason();
         }
-        let reason = self.workspaces.stall_reason();
+        let reason = waits.upload_reason().or_else(|| waits.fetch_reason());
         Some(
             reason.unwrap_or_else(|| "is still storing the artifacts of finished steps".to_owned()),
         )
+    }
+
+    fn is_publishing_slow(&self) -> bool {
+        self.publishing
+            .values()
+            .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER)
     }
 
     /// A reader of large values.
@@ -378,13 +391,12 @@ impl Stages {
         self.preparing.insert(start.fence);
         self.start_threads()?;
         if self.workspaces.may_have_checkpoint(&start) && !self.always_needs_preparation(&start) {
-            let _ = self.jobs.send(Job::RestoreCheckpoint(start));
+            self.jobs.send(Job::RestoreCheckpoint(start));
             return Ok(());
         }
 
         let jobs = self.jobs.clone();
-        // Sending cannot fail, because the threads outlive this sender.
-        let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
+        let enqueue = move |start, lock| jobs.send(Job::Prepare(start, lock));
         if let Some(locks) = &mut self.locks
             && PathLocks::is_needed(&start)
         {
@@ -411,7 +423,11 @@ impl Stages {
             .as_mut()
             .and_then(|locks| locks.take(outcome.fence));
         self.start_threads()?;
-        let _ = self.jobs.send(Job::Publish {
+
+        // A cancelled trial does not wait for the store, and must not queue behind those that do.
+        let may_wait = self.workspaces.remote.is_some() && outcome.status != TrialStatus::Cancelled;
+        let queue = if may_wait { &self.uploads } else { &self.jobs };
+        queue.send(Job::Publish {
             outcome,
             ended,
             is_awaited,
@@ -420,19 +436,26 @@ impl Stages {
         Ok(())
     }
 
-    fn start_threads(&mut self) -> io::Result<()> {
-        if let Some((job_queue, results)) = self.unstarted_channels.take() {
-            for _ in 0..THREADS {
-                let workspaces = self.workspaces.clone();
-                let wake = self.wake.clone();
-                let job_queue = job_queue.clone();
-                let results = results.clone();
-                let work = move || serve(&workspaces, &job_queue, &results, &*wake);
-                spawn_stage_thread("stages", work)?;
-            }
-            self.extra_threads = Some(ExtraThreads::new(job_queue, results));
+    fn start_threads(&self) -> io::Result<()> {
+        if self.jobs.is_started() {
+            return Ok(());
         }
-        Ok(())
+        if self.workspaces.remote.is_none() {
+            // The jobs of a local run mostly hash and copy, so more threads would only compete.
+            let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+            let threads_max = cpus.clamp(LOCAL_THREADS_MIN, STAGING_THREADS_MAX / 2);
+            return self.jobs.start(self.job_runner(), threads_max);
+        }
+        self.uploads.start(self.job_runner(), STAGING_THREADS_MAX)?;
+        self.jobs.start(self.job_runner(), STAGING_THREADS_MAX)
+    }
+
+    fn job_runner(&self) -> JobRunner {
+        JobRunner {
+            workspaces: self.workspaces.clone(),
+            results: self.result_sender.clone(),
+            wake: self.wake.clone(),
+        }
     }
 
     /// Abandons a trial that is being prepared, and returns the input for the agent.
@@ -473,15 +496,16 @@ impl Stages {
 
     /// The next trial that has passed a stage. The results of abandoned trials are skipped.
     pub fn poll(&mut self) -> Option<StagedTrial> {
-        if let Some(extra_threads) = &mut self.extra_threads {
-            extra_threads.grow_if_stalled(&self.workspaces, &self.wake);
-        }
         loop {
             let staged = match self.results.try_recv().ok()? {
                 JobResult::Prepared(start, prepared, lock) => {
                     self.finish_preparation(start, prepared, lock)
                 }
                 JobResult::CacheHit(outcome, unused) => self.finish_cache_hit(outcome, unused),
+                JobResult::Postponed(fence) => self.finish_postponed(fence),
+                JobResult::UploadsLittle(fence) => self
+                    .may_upload_in_background(fence)
+                    .then_some(StagedTrial::Uploading(fence)),
                 JobResult::Published(outcome, ended) => {
                     let is_awaited = self.publishing.remove(&outcome.fence).is_some();
                     is_awaited.then_some(StagedTrial::Published(outcome, ended))
@@ -518,12 +542,32 @@ impl Stages {
             return Some(StagedTrial::Prepared(start, workspace));
         }
 
-        // The abandoned attempt was released, but the job may have registered it again since.
-        for scratch in self.workspaces.attempts.release(start.fence) {
-            // The threads run already: one of them has sent this result.
-            let _ = self.jobs.send(Job::Remove(scratch));
-        }
+        self.release_abandoned(start.fence);
         None
+    }
+
+    /// None if the trial was abandoned meanwhile.
+    fn finish_postponed(&mut self, fence: Fence) -> Option<StagedTrial> {
+        if self.preparing.remove(&fence) {
+            return Some(StagedTrial::Postponed(fence));
+        }
+        self.release_abandoned(fence);
+        None
+    }
+
+    /// An abandoned attempt was released already, but its job may have registered it again since.
+    fn release_abandoned(&self, fence: Fence) {
+        for scratch in self.workspaces.attempts.release(fence) {
+            self.jobs.send(Job::Remove(scratch));
+        }
+    }
+
+    /// Whether there is room for the results of one more trial. While the store does not keep up,
+    /// ended trials hold their CPUs, and so the worker starts nothing new.
+    fn may_upload_in_background(&self, fence: Fence) -> bool {
+        self.publishing.contains_key(&fence)
+            && self.publishing.len() <= BACKGROUND_UPLOADS_MAX
+            && !self.is_publishing_slow()
     }
 
     /// None if the trial was abandoned meanwhile.
@@ -579,8 +623,7 @@ impl Drop for Workspace {
             Some(copy) if self.is_reusable => Job::Recycle(copy),
             _ => Job::Remove(std::mem::take(&mut self.path)),
         };
-        // Sending fails only if the worker has ended. The next worker then removes the directory.
-        let _ = self.jobs.send(job);
+        self.jobs.send(job);
     }
 }
 

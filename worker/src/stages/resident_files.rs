@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use crossbeam_channel::Sender;
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
@@ -20,6 +19,7 @@ use dagmar_common::lease::StartTrial;
 use dagmar_storage::tree::{Found, Tree};
 use dagmar_supervisor::sync::lock;
 
+use super::job_queue::JobQueue;
 use super::jobs::Job;
 use super::matches::{Match, Matches};
 use super::shared_inputs::InputGuard;
@@ -41,7 +41,7 @@ pub struct ResidentFiles {
     /// The files and directories that a constructor was given.
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     is_abandoned: AtomicBool,
-    jobs: Sender<Job>,
+    jobs: JobQueue,
 }
 
 struct Contents {
@@ -104,8 +104,7 @@ impl std::fmt::Debug for ResidentFiles {
 impl Drop for ResidentFiles {
     fn drop(&mut self) {
         if let Some(directory) = self.directory.take() {
-            // After the end of the worker, the next one removes it.
-            let _ = self.jobs.send(Job::Remove(directory));
+            self.jobs.send(Job::Remove(directory));
         }
     }
 }

@@ -25,6 +25,7 @@ use dagmar_storage::tree::{
     ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
     for_each_entry,
 };
+use dagmar_storage::unsynced::boot_id;
 use dagmar_storage::{BlobSource, files, hash, regular_file};
 use dagmar_supervisor::sync::lock;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -136,6 +137,11 @@ impl SharedInputs {
                 .join(key_of(reference))
                 .join(text_name(reference.name()?)),
         )
+    }
+
+    /// Whether an input is on disk. It may have been modified there.
+    pub fn is_unpacked(&self, reference: &DataRef) -> bool {
+        self.root.join(key_of(reference)).exists()
     }
 
     /// Replaces the references to files and directories by their paths, and objects by views.
@@ -777,10 +783,6 @@ impl CheckRecord {
         let path = directory.with_extension(VERIFIED_EXTENSION);
         AtomicFile::write(&path, record.to_string().as_bytes(), Durability::None).map(drop)
     }
-}
-
-fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 /// Deletes discarded inputs. Whatever remains is deleted by the next daemon.

@@ -1,5 +1,6 @@
 //! Tests of the stages: workspaces, catalog `get` and catalog `put`.
 
+mod concurrency;
 mod shared_inputs;
 mod spare_copies;
 
@@ -53,7 +54,13 @@ impl RemoteStore for MemoryStore {
         writer.commit()
     }
 
-    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    fn pin(&self, _: Fence, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+        let available = self.0.lock().unwrap();
+        let missing = blobs.iter().filter(|blob| !available.contains_key(blob));
+        Ok(missing.copied().collect())
+    }
+
+    fn send(&self, _: Fence, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         for blob in blobs {
             self.add(&fs::read(store.path(*blob)).unwrap());
         }
@@ -70,15 +77,15 @@ struct Fixture {
 
 impl Fixture {
     fn isolated(remote: &MemoryStore) -> Fixture {
+        Fixture::with_remote(Box::new(remote.clone()))
+    }
+
+    fn with_remote(remote: Box<dyn RemoteStore>) -> Fixture {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
-        let mut stages = Stages::isolated(
-            directory.path(),
-            Box::new(remote.clone()),
-            StorageSettings::single_user(),
-        )
-        .unwrap();
+        let mut stages =
+            Stages::isolated(directory.path(), remote, StorageSettings::single_user()).unwrap();
         stages.set_wake(wake);
         Fixture {
             directory,
@@ -144,9 +151,12 @@ impl Fixture {
         self.stages
             .publish(outcome(start.fence, status), ended)
             .unwrap();
-        match self.next() {
-            Some(StagedTrial::Published(outcome, _)) => outcome,
-            _ => panic!("the trial is not published"),
+        loop {
+            match self.next() {
+                Some(StagedTrial::Published(outcome, _)) => return outcome,
+                Some(StagedTrial::Uploading(_)) | None => {}
+                _ => panic!("the trial is not published"),
+            }
         }
     }
 

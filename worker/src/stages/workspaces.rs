@@ -11,7 +11,6 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::error::{Code, Error};
@@ -39,6 +38,7 @@ use super::checkpoints::Checkpoints;
 use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
+use super::outages::{StoreWaits, is_outage};
 use super::project_copy::ProjectCopy;
 use super::returned_data::Returner;
 use super::shared_inputs::{InputGuard, SharedInputs};
@@ -51,6 +51,7 @@ use crate::error_text::{error_text, single_line};
 use crate::limits::LOAD_TIMEOUT;
 use crate::remove_dir::remove_all;
 use crate::run_as;
+use crate::step_socket::Slots;
 use crate::task::location::task_directory;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::mask_value;
@@ -58,8 +59,6 @@ use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
 
 /// How many projects are remembered as verified. Beyond that, all are verified again.
 const VERIFIED_PROJECTS_MAX: usize = 16;
-/// The delay before retrying an upload to an unavailable store.
-const RESEND_DELAY: Duration = Duration::from_secs(1);
 
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
@@ -144,12 +143,11 @@ pub struct Workspaces {
     /// The verified projects, by code snapshot. Cleared by operations that remove blobs.
     projects: Mutex<HashMap<Digest, ProjectSlot>>,
     pub secret_caches: Arc<SecretCaches>,
-    pub(super) jobs_started: AtomicU64,
+    pub(super) fetching_threads: Slots,
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) spare_copies: SpareCopies,
-    /// Why files of ended trials cannot be stored at the moment.
-    stall_reason: Mutex<Option<String>>,
+    pub(super) store_waits: StoreWaits,
     /// Set when the workspaces are left to the next daemon.
     is_detached: AtomicBool,
 }
@@ -183,10 +181,10 @@ impl Workspaces {
             recordings: Recordings::default(),
             projects: Mutex::default(),
             secret_caches: Arc::new(SecretCaches::new(settings.secrets)),
-            jobs_started: AtomicU64::new(0),
+            fetching_threads: Slots::default(),
             environment: OnceLock::new(),
             spare_copies: SpareCopies::new(),
-            stall_reason: Mutex::default(),
+            store_waits: StoreWaits::default(),
             is_detached: AtomicBool::new(false),
         }
     }
@@ -336,7 +334,12 @@ impl Workspaces {
             Some(code) => {
                 let copy = self.copy_to(code, path)?;
                 let base_dir = &start.task.environment.base_dir;
-                code_snapshot::create_base_dir(self.store()?, path, base_dir)?;
+                let lacks_base_dir = !path.join(base_dir).is_dir();
+                if lacks_base_dir || !start.task.catalog.get.is_empty() {
+                    copy.lock_out_task_user()
+                        .map_err(|error| Error::storage("write to", path, &error))?;
+                    code_snapshot::create_base_dir(self.store()?, path, base_dir)?;
+                }
                 Some(Box::new(copy))
             }
             None => {
@@ -393,6 +396,7 @@ impl Workspaces {
         };
 
         let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
+        self.prefetch_trees(&selected)?;
         for tree in &selected {
             unpacker.unpack(tree, &directory)?;
         }
@@ -400,17 +404,24 @@ impl Workspaces {
     }
 
     /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored
-    /// files. `is_awaited` becomes false when the trial is abandoned.
+    /// files. `is_awaited` becomes false when the trial is abandoned. `on_upload` is given the size
+    /// of the files, if the trial is about to send anything to a remote store.
     pub fn publish(
         &self,
         mut outcome: Outcome,
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
+        on_upload: &dyn Fn(u64),
     ) -> Outcome {
-        self.publish_environment(&mut outcome);
+        self.publish_environment(&mut outcome, is_awaited);
         let mut catalog = ended.task.catalog.clone();
         catalog.put.extend(take_file_requests(&mut outcome));
-        match self.store_outputs(outcome.clone(), ended, &catalog, is_awaited) {
+
+        // Besides the upload, checking and storing the outputs may have to fetch listings.
+        let stored = self.repeat_during_outage(is_awaited, || {
+            self.store_outputs(outcome.clone(), ended, &catalog, is_awaited, on_upload)
+        });
+        match stored {
             Ok(outcome) => outcome,
             // The step's own failure is more informative.
             Err(_) if outcome.status != TrialStatus::Succeeded => outcome,
@@ -435,6 +446,7 @@ impl Workspaces {
         ended: &EndedTrial,
         catalog: &Catalog,
         is_awaited: &AtomicBool,
+        on_upload: &dyn Fn(u64),
     ) -> Result<Outcome, Error> {
         catalog_put::mask_notebook(ended)?;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
@@ -481,7 +493,11 @@ impl Workspaces {
 
         outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
         // Commit only now: a blob that no outcome names would outlive its run.
-        self.upload(&writer.commit()?, is_awaited)?;
+        let blobs = writer.commit()?;
+        if self.remote.is_some() && (!blobs.is_empty() || ended.task.is_traced()) {
+            on_upload(total_size(self.store()?, &blobs));
+        }
+        self.upload(outcome.fence, &blobs, is_awaited)?;
         Ok(outcome)
     }
 
@@ -573,7 +589,12 @@ impl Workspaces {
     }
 
     /// Uploads blobs to the remote store, if there is one.
-    pub(super) fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+    pub(super) fn upload(
+        &self,
+        fence: Fence,
+        blobs: &[Digest],
+        is_awaited: &AtomicBool,
+    ) -> Result<(), Error> {
         let Some(remote) = &self.remote else {
             return Ok(());
         };
@@ -582,26 +603,7 @@ impl Workspaces {
         }
 
         let store = self.store()?;
-        loop {
-            match remote.send(store, blobs) {
-                // Retry without a limit: an outage of the store must not fail a step that has done
-                // its work.
-                Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
-                    let reason = error_text("cannot upload artifacts", &error);
-                    warn!("{reason}; retrying");
-                    *lock(&self.stall_reason) = Some(reason);
-                    std::thread::sleep(RESEND_DELAY);
-                }
-                sent => {
-                    *lock(&self.stall_reason) = None;
-                    return sent;
-                }
-            }
-        }
-    }
-
-    pub fn stall_reason(&self) -> Option<String> {
-        lock(&self.stall_reason).clone()
+        self.wait_for_store(is_awaited, || remote.send(fence, store, blobs))
     }
 
     /// Removes blobs and the files unpacked from them. Returns whether all blobs are gone: unless
@@ -685,6 +687,7 @@ impl Workspaces {
         let is_missing = |blob: &Digest| store.read(*blob).is_err();
         self.fetches
             .fetch_missing(blobs, is_missing, |missing| remote.fetch(store, missing))
+            .map_err(|error| self.store_waits.note_read_error(error))
     }
 }
 
@@ -719,6 +722,11 @@ impl BlobSource for Workspaces {
     fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         self.buckets.download(downloads)
     }
+}
+
+fn total_size(store: &BlobStore, blobs: &[Digest]) -> u64 {
+    let files = blobs.iter().flat_map(|blob| store.path(*blob).metadata());
+    files.map(|file| file.len()).sum()
 }
 
 /// Removes the outputs by which a running step asked to store a file, and returns their paths.
@@ -766,10 +774,10 @@ fn note_unstored_files(outcome: &mut Outcome, ended: &EndedTrial, catalog: &Cata
     }
 }
 
-/// Whether a retry may succeed. That includes `Forbidden`: the coordinator was able to use the
-/// same store, so a denial means that credentials have expired, and they may be renewed.
+/// Whether a retry may succeed. That includes `Forbidden`, because an operator can restore the
+/// rights of this worker.
 pub fn is_transient(error: &Error) -> bool {
-    matches!(error.code, Code::Unreachable | Code::Busy | Code::Forbidden)
+    is_outage(error) || matches!(error.code, Code::Busy | Code::Forbidden)
 }
 
 /// Whether a trial could not be prepared because of this host or its connections. Any other problem

@@ -121,6 +121,26 @@ fn five_staging_failures_cost_no_attempt() {
 }
 
 #[test]
+fn a_step_can_be_returned_unstarted_for_as_long_as_an_outage_lasts() {
+    for step in [task("a"), task("a").non_idempotent(), task("a").exclusive()] {
+        let (mut harness, run) = setup(&[WORKER], &[step]);
+        for _ in 0..300 {
+            let fence = harness.fence("a");
+            harness.running.remove(&fence);
+            let has_started = false;
+            harness.apply(vec![Command::Returned {
+                worker: WORKER,
+                incarnation: nth_incarnation(1),
+                returned: vec![ReturnedLease::new(fence, has_started)],
+            }]);
+            advance(&mut harness, Span::from_secs(5));
+        }
+        finish(&mut harness, "a", TrialStatus::Succeeded);
+        assert_eq!(attempts(&harness, run), [AttemptStatus::Succeeded]);
+    }
+}
+
+#[test]
 fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
     let (mut harness, run) = setup(
         &[WORKER],

@@ -60,3 +60,18 @@ fn a_dedicated_worker_refuses_the_leases_of_other_namespaces() {
     start_in(&mut harness, &["etl", "default", "ml"]);
     assert_eq!(states(&harness), [Gone, Gone, Running]);
 }
+
+#[test]
+fn a_trial_that_uploads_its_results_frees_its_cpus_once() {
+    let mut harness = Harness::ready();
+    start_in(&mut harness, &["ml", "etl", "ml", "etl"]);
+    let fence = Fence(1);
+
+    for _ in 0..2 {
+        harness.feed(AgentInput::CpusFreed { fence });
+        assert_eq!(states(&harness), [Running, Running, Running, Queued]);
+    }
+
+    harness.feed(AgentInput::ProcessStopped { fence });
+    assert_eq!(states(&harness), [Gone, Running, Running, Queued]);
+}

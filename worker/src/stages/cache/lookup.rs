@@ -12,6 +12,7 @@ use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::data::FileContent;
@@ -37,8 +38,9 @@ use tracing::warn;
 use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::{Fresh, Verdict};
 use super::view::StepView;
-use super::{insert_output, log};
+use super::{insert_output, log, side_by_side};
 use crate::error_text::error_text;
+use crate::stages::RemoteStore;
 use crate::stages::workspaces::Workspaces;
 use crate::task::start_failure::spawn_failure_outcome;
 
@@ -84,16 +86,25 @@ type Reasons = Vec<String>;
 impl Workspaces {
     /// On a cache hit, restores the step's files and returns its outcome. `project` is the
     /// directory in which it would run.
-    pub fn cached_outcome(&self, start: &StartTrial, project: &Path) -> Option<Outcome> {
+    ///
+    /// Fails only if the store is unavailable. That is not a miss: the step may have a result, and
+    /// running it again could take hours or repeat its side effects.
+    pub fn cached_outcome(
+        &self,
+        start: &StartTrial,
+        project: &Path,
+    ) -> Result<Option<Outcome>, Error> {
         let may_keep_own = start.reuse == Reuse::OwnResult && start.task.is_traced();
         if start.task.cache.is_none() && !may_keep_own {
-            return None;
+            return Ok(None);
         }
+        let started_at = Instant::now();
         let found = Trial::new(self, start, project).and_then(|trial| trial.hit_or_miss());
         self.file_hashes().save();
         let miss = match found {
-            Ok(CacheDecision::Reuse(outcome)) => return Some(outcome),
+            Ok(CacheDecision::Reuse(outcome)) => return Ok(Some(outcome)),
             Ok(CacheDecision::Run(miss)) => *miss,
+            Err(error) if self.must_await_store(&error) => return Err(error),
             Err(error) => {
                 // A broken cache must not fail the step, which can simply run.
                 let reason = error_text("the cache lookup failed", &error);
@@ -104,8 +115,10 @@ impl Workspaces {
                 }
             }
         };
+        // The comparison takes a part of a result that it cannot download as a reason for a miss.
+        self.store_waits.check_available_since(started_at)?;
         *lock(&self.attempts.register(start).cache_miss) = Some(miss);
-        None
+        Ok(None)
     }
 }
 
@@ -138,6 +151,7 @@ impl Trial<'_> {
                 let since = Some(hit.result.clone());
                 let reason = match self.repeat(*hit) {
                     Ok(outcome) => return Ok(CacheDecision::Reuse(outcome)),
+                    Err(error) if self.workspaces.must_await_store(&error) => return Err(error),
                     Err(error) => error_text(NOT_RESTORED, &error),
                 };
                 Box::new(Miss {
@@ -207,6 +221,13 @@ impl Trial<'_> {
 
     /// Searches for a valid result, without restoring it.
     pub fn look_up(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Lookup, Error> {
+        // A miss is explained by the step's history, and then added to it.
+        if let Some(remote) = &self.workspaces.remote {
+            let path = &self.start.name.path;
+            let any_item = self.history_entry(&wildcard_path(path));
+            remote.prefetch_cache_entries(&[self.history_entry(path), any_item]);
+        }
+
         // Of the results with a matching key, the one with the fewest reasons against it.
         let mut closest: Option<(CachedResult, Reasons)> = None;
         let would_lose_file = Cell::new(false);
@@ -534,7 +555,10 @@ impl Trial<'_> {
     fn repeat(&self, hit: Hit) -> Result<Outcome, Error> {
         let workspaces = self.workspaces;
         // First make sure that all blobs still exist, before any file of the project is changed.
-        self.renew(self.blobs_of(&hit)?)?;
+        match &workspaces.remote {
+            Some(remote) => self.pin(&**remote, &hit)?,
+            None => self.renew(self.blobs_of(&hit)?)?,
+        }
         let Hit {
             result,
             trace,
@@ -585,7 +609,16 @@ impl Trial<'_> {
     }
 
     /// The blobs that the run would name after a hit, except those that it has renewed already.
-    pub fn blobs_of(&self, Hit { result, trace, .. }: &Hit) -> Result<Vec<Digest>, Error> {
+    pub fn blobs_of(&self, hit: &Hit) -> Result<Vec<Digest>, Error> {
+        self.blobs_found_in(self.workspaces, hit)
+    }
+
+    /// Like [`Self::blobs_of`], but without the files of the listings that `source` lacks.
+    fn blobs_found_in(
+        &self,
+        source: &dyn BlobSource,
+        Hit { result, trace, .. }: &Hit,
+    ) -> Result<Vec<Digest>, Error> {
         let is_new = |blob: &Digest| !lock(&self.run.renewed).contains(blob);
         let log = trace.result.as_ref().and_then(|result| result.log);
         let mut blobs: BTreeSet<Digest> = [Some(result.trace), trace.shared_inputs, log]
@@ -595,7 +628,8 @@ impl Trial<'_> {
         let mut add = |used: BlobUse| {
             blobs.insert(used.blob());
         };
-        let mut references = References::new(self.workspaces, &mut add);
+        let mut references = References::new(source, &mut add);
+        references.defer_reads();
         let trees = trace.written_files.into_iter().chain(trace.input_files);
         for root in trees.filter(is_new) {
             references.tree(root)?;
@@ -603,22 +637,47 @@ impl Trial<'_> {
         for output in outputs_of(trace) {
             references.value(&output.key, &output.value)?;
         }
+        references.finish()?;
         Ok(blobs.into_iter().filter(is_new).collect())
     }
 
-    /// Restarts the retention of blobs, and fails if one is gone. Otherwise, removing the run that
-    /// stored them could delete them before the log of this run refers to them.
+    /// Pins the blobs of a result, and fails if one is gone. Otherwise, removing the run that stored
+    /// them could delete them before the log of this run refers to them. No output is downloaded.
+    fn pin(&self, remote: &dyn RemoteStore, hit: &Hit) -> Result<(), Error> {
+        let workspaces = self.workspaces;
+        let fence = self.start.fence;
+        let trace = &hit.trace;
+        let log = trace.result.as_ref().and_then(|result| result.log);
+        let needed = log.into_iter().chain(trace.written_files);
+
+        let pin = |blobs: &[Digest]| {
+            let pinned = remote.pin(fence, blobs);
+            pinned.map_err(|error| workspaces.store_waits.note_read_error(error))
+        };
+
+        // Most blobs are known without any listing, so they are pinned during the downloads. A
+        // damaged local copy of a listing only leaves more for the second call.
+        let known = self.blobs_found_in(workspaces.store()?, hit);
+        let known = known.unwrap_or_default();
+        let (fetched, pinned) = side_by_side(|| workspaces.ensure_local(needed), || pin(&known));
+        let mut missing = pinned.unwrap_or_else(|| pin(&known))?;
+        if missing.is_empty() {
+            fetched?;
+            let mut others = self.blobs_of(hit)?;
+            others.retain(|blob| known.binary_search(blob).is_err());
+            missing = pin(&others)?;
+        }
+        match missing.first() {
+            Some(blob) => Err(removed_error(*blob)),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::pin`], for a project's catalog, which protects recently used blobs.
     fn renew(&self, blobs: Vec<Digest>) -> Result<(), Error> {
         let store = self.workspaces.store()?;
-        if let Some(remote) = &self.workspaces.remote {
-            let expiring = remote.renew(&blobs)?;
-            self.workspaces.ensure_local(expiring.iter().copied())?;
-            remote.send(store, &expiring)?;
-        } else if let Some(blob) = blobs.iter().find(|blob| !store.renew(**blob)) {
-            return Err(Error::new(
-                Code::NotFound,
-                format!("blob {blob} was removed"),
-            ));
+        if let Some(blob) = blobs.iter().find(|blob| !store.renew(**blob)) {
+            return Err(removed_error(*blob));
         }
         lock(&self.run.renewed).extend(blobs);
         Ok(())
@@ -710,6 +769,10 @@ impl CatalogContents<'_> {
                 .collect()
         })
     }
+}
+
+fn removed_error(blob: Digest) -> Error {
+    Error::new(Code::NotFound, format!("blob {blob} was removed"))
 }
 
 /// Renames the outputs in a trace to the names that `task` has at the same positions. See

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::thread;
 
 pub(super) use contents::TracedFile;
 use dagmar_common::error::Error;
@@ -37,6 +38,7 @@ use memo::Memos;
 use super::STEP_DIRS;
 use super::workspaces::Workspaces;
 use crate::logs::segments::LogStore;
+use crate::run_as;
 use crate::task::pass_env::PassEnvRules;
 
 /// The room that the outcome of a traced step keeps for its trace and its cache status.
@@ -75,7 +77,9 @@ impl Workspaces {
 
     fn read_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
         match &self.remote {
-            Some(remote) => remote.cache_entry(key),
+            Some(remote) => remote
+                .cache_entry(key)
+                .map_err(|error| self.store_waits.note_read_error(error)),
             None => ResultCache::next_to(&self.blobs).read(key),
         }
     }
@@ -126,6 +130,19 @@ impl Workspaces {
         // A daemon's directory also holds the home of the task user, which outlives attempts.
         STEP_DIRS.map(|name| own.join(name)).into()
     }
+}
+
+/// Runs `work` while another thread makes a `request`, which saves a round trip to the store.
+/// The result of the request is None if it could not be made.
+fn side_by_side<W, R: Send>(
+    work: impl FnOnce() -> W,
+    request: impl FnOnce() -> R + Send,
+) -> (W, Option<R>) {
+    thread::scope(|scope| {
+        let helper = thread::Builder::new().spawn_scoped(scope, run_as::inherit(request));
+        let worked = work();
+        (worked, helper.ok().and_then(|helper| helper.join().ok()))
+    })
 }
 
 fn canonical(path: &Path) -> PathBuf {

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, TaskCommand};
-use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
@@ -37,7 +37,7 @@ use super::contents::{Installations, SecretFiles};
 use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
 use super::view::StepView;
-use super::{canonical, insert_output, log};
+use super::{canonical, insert_output, log, side_by_side};
 use crate::confinement::ACCOUNT_FILES;
 use crate::error_text::error_text;
 use crate::run_as;
@@ -64,7 +64,12 @@ pub struct Recording {
 impl Workspaces {
     /// Finds out what a traced attempt has read and written. Call it before anything changes its
     /// directory.
-    pub fn observe(&self, outcome: &Outcome, ended: &EndedTrial) -> Option<Recording> {
+    pub fn observe(
+        &self,
+        outcome: &Outcome,
+        ended: &EndedTrial,
+        is_awaited: &AtomicBool,
+    ) -> Option<Recording> {
         if !ended.task.is_traced() {
             return None;
         }
@@ -76,8 +81,15 @@ impl Workspaces {
                 .map_or(&*self.root, Workspace::path),
         );
         let miss = lock(&attempt.cache_miss).take();
-        let observed = match Trial::new(self, &attempt.start, &project) {
-            Ok(trial) => trial.observe(outcome, ended),
+        let trial =
+            self.repeat_during_outage(is_awaited, || Trial::new(self, &attempt.start, &project));
+        let observed = match trial {
+            Ok(trial) => {
+                let observed = trial.observe(outcome, ended);
+                // This only saves time, and recording will meet the same error.
+                let _ = trial.prefetch_results_entry(&attempt, &observed, outcome);
+                observed
+            }
             Err(error) => not_traced(error.to_string()),
         };
         Some(Recording {
@@ -177,6 +189,25 @@ impl Trial<'_> {
         observed
     }
 
+    /// Has the cluster read the entry for this attempt's result while its outputs are uploaded.
+    fn prefetch_results_entry(
+        &self,
+        attempt: &Attempt,
+        observed: &Observed,
+        outcome: &Outcome,
+    ) -> Result<(), Error> {
+        let Some(remote) = &self.workspaces.remote else {
+            return Ok(());
+        };
+        if self.start.task.cache.is_none() || outcome.status != TrialStatus::Succeeded {
+            return Ok(());
+        }
+        let fixed = self.fixed_key()?;
+        let selected = self.select(&self.selector(attempt, observed), &outcome.outputs)?;
+        remote.prefetch_cache_entries(&[fixed.results_entry(&selected)]);
+        Ok(())
+    }
+
     /// The directories by which the paths in the tracer's report are classified.
     fn layout(&self) -> Layout {
         let workspaces = self.workspaces;
@@ -235,16 +266,17 @@ impl Recorder<'_> {
         let started_at = process_started_at.min(outcome.started_at);
 
         // Complete the key with what the step has turned out to use.
-        let fixed = trial.fixed_key()?;
+        let fixed = self.outlast_outage(|| trial.fixed_key())?;
         let selector = trial.selector(self.attempt, &observed);
-        let selected = trial.select(&selector, &outcome.outputs)?;
+        let selected = self.outlast_outage(|| trial.select(&selector, &outcome.outputs))?;
         let results_entry = fixed.results_entry(&selected);
         let key = trial.with_output_types(fixed.with(selected), &outcome.outputs);
 
         let secret_files = SecretFiles::new(trial, self.masks);
         let last_shared = self.last_shared();
         let mut trace = self.trace_of(key, observed, &secret_files, &last_shared);
-        let refusal = self.cache_refusal(miss, &fixed, &trace, &outcome.outputs)?;
+        let refusal =
+            self.outlast_outage(|| self.cache_refusal(miss, &fixed, &trace, &outcome.outputs))?;
         let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
         // Store the trace even if it cannot be cached: `retry` and `reproduce` read it too.
@@ -261,7 +293,21 @@ impl Recorder<'_> {
         }
 
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
-        workspaces.upload(&writer.commit()?, self.is_awaited)?;
+        let blobs = writer.commit()?;
+
+        let mut entries = Vec::new();
+        if has_succeeded {
+            let entry = self.result_entry(blob, started_at, &fixed);
+            entries = self.history_entries(&entry, self.replace_last_shared(shared));
+            if is_cacheable && not_stored.is_none() {
+                entries.push((results_entry, entry));
+                if let Some(entry) = self.selector_entry(&fixed, selector)? {
+                    entries.push((fixed.selectors_entry, entry));
+                }
+            }
+        }
+
+        let not_added = self.publish(&blobs, entries)?;
         insert_output(outcome, Trace::output(blob));
         if trial.is_in_place() {
             lock(&trial.run.written).extend(trace.writes.into_iter().map(|write| write.path));
@@ -269,19 +315,13 @@ impl Recorder<'_> {
         if !has_succeeded {
             return Ok(None);
         }
+        Ok(not_stored.or(not_added))
+    }
 
-        // Entries come last, so that none names a trace that is not stored yet.
-        let entry = self.result_entry(blob, started_at, &fixed);
-        let has_new_shared_inputs = self.replace_last_shared(shared);
-        let mut entries = self.history_entries(&entry, has_new_shared_inputs);
-        if is_cacheable && not_stored.is_none() {
-            entries.push((results_entry, entry));
-            if let Some(entry) = self.selector_entry(&fixed, selector)? {
-                entries.push((fixed.selectors_entry, entry));
-            }
-        }
-        let added = self.add_entries(outcome.fence, entries);
-        Ok(not_stored.or(failure_text("cannot write the cache entry", added)))
+    fn outlast_outage<T>(&self, work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+        self.trial
+            .workspaces
+            .repeat_during_outage(self.is_awaited, work)
     }
 
     fn trace_of(
@@ -415,7 +455,10 @@ impl Recorder<'_> {
         fixed: &FixedKey,
         selector: Selector,
     ) -> Result<Option<CacheEntry>, Error> {
-        if self.trial.selectors(fixed)?.contains(&selector) {
+        if self
+            .outlast_outage(|| self.trial.selectors(fixed))?
+            .contains(&selector)
+        {
             return Ok(None);
         }
         Ok(Some(CacheEntry {
@@ -424,16 +467,38 @@ impl Recorder<'_> {
         }))
     }
 
-    fn add_entries(&self, fence: Fence, entries: Vec<(Digest, CacheEntry)>) -> Result<(), Error> {
+    /// Uploads the blobs of a trace, and adds the entries that name it. If only the entries fail,
+    /// returns the reason.
+    fn publish(
+        &self,
+        blobs: &[Digest],
+        entries: Vec<(Digest, CacheEntry)>,
+    ) -> Result<Option<String>, Error> {
         let workspaces = self.trial.workspaces;
-        let added = match &workspaces.remote {
-            Some(remote) => remote.add_cache_entries(fence, entries),
-            None => ResultCache::next_to(&workspaces.blobs).add(entries),
+        let fence = self.trial.start.fence;
+        let upload = || workspaces.upload(fence, blobs, self.is_awaited);
+        if entries.is_empty() {
+            upload()?;
+            return Ok(None);
+        }
+
+        let added = if let Some(remote) = &workspaces.remote {
+            // An entry may arrive before its blobs. A lookup in between misses, as it would without
+            // the entry, because a hit checks that all blobs exist.
+            let add = || remote.add_cache_entries(fence, entries.clone());
+            let (uploaded, added) = side_by_side(upload, add);
+            uploaded?;
+            match added {
+                Some(Ok(())) => Ok(()),
+                _ => self.outlast_outage(add),
+            }
+        } else {
+            ResultCache::next_to(&workspaces.blobs).add(entries)
         };
 
         // The next item must see a new selector.
         *lock(&self.trial.step.selectors) = None;
-        added
+        Ok(failure_text("cannot write the cache entry", added))
     }
 
     fn code(&self, inputs: &[Input], called: BTreeSet<String>) -> TracedCode {

@@ -31,12 +31,11 @@ pub use self::directory::CheckpointDir;
 use self::snapshot::{SavedFiles, Snapshot};
 use self::stored_form::{Label, Restored};
 use super::cache::insert_output;
-use super::workspaces::{Workspaces, is_staging_failure, is_transient};
+use super::workspaces::{Workspaces, is_staging_failure};
 use super::{Attempt, Stages, spawn_stage_thread};
 use crate::error_text::error_text;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A request to the store is retried while its `is_awaited` flag is true. With this flag, it is
 /// tried only once.
 static NOT_AWAITED: AtomicBool = AtomicBool::new(false);
@@ -250,8 +249,7 @@ impl Workspaces {
         // Noted before the save, so that a daemon that takes over after a crash knows that there
         // may be a checkpoint to discard.
         checkpoint.note_stored()?;
-        let Some(snapshot) = Snapshot::take(self, checkpoint.path(), label, start.fence, saved)?
-        else {
+        let Some(snapshot) = Snapshot::take(self, checkpoint.path(), label, saved)? else {
             return Ok(());
         };
         // The directory may belong to the next attempt by now.
@@ -261,23 +259,47 @@ impl Workspaces {
 
         // Forget the saved files until the commit has succeeded. After an error it is unknown which
         // checkpoint is current, so the next save must not rely on the blobs of either.
-        *saved = SavedFiles::default();
+        let previous = std::mem::take(saved);
         let written = snapshot.writer.commit()?;
         // Surplus blobs are from passes of the snapshot that had to start over.
         let (needed, surplus): (Vec<Digest>, Vec<Digest>) = written
             .iter()
-            .partition(|blob| snapshot.blobs.contains(blob));
+            .partition(|blob| snapshot.files.blobs.contains(blob));
+        let mut new = needed.clone();
+        new.retain(|blob| !previous.blobs.contains(blob));
         let committed = self
-            .upload(&needed, is_awaited)
+            .upload(start.fence, &new, is_awaited)
             .and_then(|()| self.replace_checkpoint(start, Some(snapshot.root), is_awaited));
         // On a cluster, the local blobs served only for the upload, whether or not it succeeded.
         if self.remote.is_some() {
             self.store()?.remove(&needed)?;
         }
         committed?;
+        self.store()?.remove(&surplus)?;
 
+        // A late commit of an earlier attempt may have freed blobs on which this one has relied. From
+        // now on it cannot, because this checkpoint has a higher version.
+        if !previous.is_own && self.has_lost_blobs(start.fence, &snapshot.files, is_awaited)? {
+            saved.is_own = true;
+            return self.save_checkpoint(attempt, saved, is_awaited);
+        }
         *saved = snapshot.files;
-        self.store()?.remove(&surplus)
+        Ok(())
+    }
+
+    fn has_lost_blobs(
+        &self,
+        fence: Fence,
+        files: &SavedFiles,
+        is_awaited: &AtomicBool,
+    ) -> Result<bool, Error> {
+        let blobs = Vec::from_iter(files.blobs.iter().copied());
+        let Some(remote) = &self.remote else {
+            let store = self.store()?;
+            return Ok(blobs.iter().any(|blob| !store.contains(*blob)));
+        };
+        let missing = self.wait_for_store(is_awaited, || remote.pin(fence, &blobs))?;
+        Ok(!missing.is_empty())
     }
 
     fn current_checkpoint(&self, start: &StartTrial) -> Result<Option<Digest>, Error> {
@@ -308,15 +330,9 @@ impl Workspaces {
         let Some(remote) = &self.remote else {
             return slot_of(start).replace(self.store()?, version, root);
         };
-        loop {
-            match remote.replace_checkpoint(&start.name, version, root) {
-                Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
-                    warn!("cannot commit a checkpoint: {error}; retrying");
-                    thread::sleep(RETRY_DELAY);
-                }
-                replaced => return replaced,
-            }
-        }
+        self.wait_for_store(is_awaited, || {
+            remote.replace_checkpoint(&start.name, version, root)
+        })
     }
 }
 
