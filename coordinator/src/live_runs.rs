@@ -14,7 +14,7 @@ pub(crate) mod log_streams;
 pub(crate) mod testing;
 pub(crate) mod wait_messages;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_api::{RunLog, RunLogEntries};
@@ -55,6 +55,7 @@ pub struct LiveRuns {
     pub(crate) logs: Arc<dyn LogReader>,
     /// Disconnects when the client of a stream has gone; see [`dagmar_api::RunAccess::for_stream`].
     pub(crate) closed: Receiver<()>,
+    store_probe: Arc<Mutex<Result<(), Error>>>,
     /// The reason why the driver ended, once it has.
     failure: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -70,6 +71,7 @@ impl LiveRuns {
             namespace: Namespace::DEFAULT,
             logs,
             closed: never(),
+            store_probe: Arc::new(Mutex::new(Ok(()))),
             failure: Arc::new(failure),
         }
     }
@@ -79,6 +81,13 @@ impl LiveRuns {
             namespace: namespace.clone(),
             ..self.clone()
         }
+    }
+
+    /// The result of the monitor's last probe of the shared store, which all namespaces share.
+    pub(crate) fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
+        self.store_probe
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn scoped(&self) -> NamespaceHandle {

@@ -353,6 +353,18 @@ tests:
           - labels: '{alertname="DagmarBackupStale", severity="critical"}'
             value: 1
 
+  - name: DagmarPipelineCodeMissing
+    interval: 1m
+    input_series:
+      - series: 'dagmar_healthy{daemon="coordinator", check="pipelines", instance="c1"}'
+        values: 0x6
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{alertname="DagmarPipelineCodeMissing", severity="warning"}'
+            value: 1
+
   - name: DagmarArchiveBacklog
     interval: 1m
     input_series:

@@ -213,12 +213,20 @@ groups:
           summary: "Backups are late or failing"
           runbook: docs/operations/runbook.md#dagmarbackupstale
 
+      - alert: DagmarPipelineCodeMissing
+        expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="pipelines"}) == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The code of a deployed pipeline is missing"
+          runbook: docs/operations/runbook.md#dagmarpipelinecodemissing
+
       - alert: DagmarArchiveBacklog
         expr: min by (cluster) (dagmar_healthy{daemon="coordinator", check="archive"}) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Finished runs are not being archived fast enough"
+          summary: "Finished runs or step logs are not being archived fast enough"
           runbook: docs/operations/runbook.md#dagmararchivebacklog
 
       - alert: DagmarHistoryIncomplete
@@ -356,7 +364,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Worker {{ $labels.instance }} cannot store the files of finished steps"
+          summary: "Worker {{ $labels.instance }} has steps that wait for the store"
           runbook: docs/operations/runbook.md#dagmarworkeruploadsstalled
 
       - alert: DagmarSupervisorCrashing

@@ -18,6 +18,7 @@ pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
         path,
         message,
         details,
+        operator_details: _,
         awaiting_approval,
         approval,
     } = explanation;
@@ -60,6 +61,7 @@ pub fn from_wire(explanation: v1::Explanation) -> Result<Explanation, Error> {
         path,
         message,
         details,
+        operator_details: Vec::new(),
         awaiting_approval,
         approval,
     })

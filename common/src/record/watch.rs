@@ -110,6 +110,9 @@ pub struct Explanation {
     pub path: Arc<str>,
     pub message: String,
     pub details: Vec<String>,
+    /// Details that may concern other namespaces. A server adds them to `details` for a caller who
+    /// has a role in every namespace, and never sends them to others.
+    pub operator_details: Vec<String>,
     /// The step waits for the approval of a user.
     pub awaiting_approval: bool,
     /// Present with `awaiting_approval`.
@@ -125,6 +128,7 @@ impl Explanation {
             path,
             message,
             details: Vec::new(),
+            operator_details: Vec::new(),
             awaiting_approval: false,
             approval: None,
         }

@@ -463,6 +463,10 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<Self::ReadArtifactStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let chunks = self.blocking(|runs| runs.read_artifact(request)).await?;
+        let chunks = chunks.inspect(|chunk| {
+            let bytes = chunk.as_ref().map_or(0, |chunk| chunk.data.len());
+            crate::monitoring::rpc::count_streamed("download", bytes);
+        });
         Ok(Response::new(stream_blocking(extensions, chunks)))
     }
 
@@ -641,13 +645,20 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::ExplainRunRequest>,
     ) -> Result<Response<v1::ExplainRunResponse>, Status> {
+        let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let run = parse_run_id(&request.run_id)?;
         let path = parse_optional_path(&request.path)?;
         let explained = run.clone();
-        let reasons = self
+        let mut reasons = self
             .blocking(move |runs| runs.explain(&explained, path.as_deref()))
             .await?;
+        if caller.sees_every_namespace() {
+            for reason in &mut reasons {
+                reason.details.append(&mut reason.operator_details);
+            }
+        }
+
         let to_wire = |reason| dagmar_api::explanations::to_wire(&run, reason);
         Ok(Response::new(v1::ExplainRunResponse {
             explanations: reasons.into_iter().map(to_wire).collect(),

@@ -75,6 +75,14 @@ impl LiveRuns {
         }
     }
 
+    fn store_outage(&self) -> Option<Explanation> {
+        let error = self.store_probe().clone().err()?;
+        Some(Explanation {
+            operator_details: [vec![error.message], error.details].concat(),
+            ..Explanation::new("", "the store is unavailable; steps that need it wait")
+        })
+    }
+
     /// Reasons for workers that are connected but currently unable to work.
     fn host_faults(&self) -> Result<Vec<Explanation>, Error> {
         let faults = self.logs.host_faults();
@@ -87,18 +95,23 @@ impl LiveRuns {
                 let worker = state.worker(state.worker_no(state.scoped_worker_id(id))?)?;
                 let is_relevant =
                     worker.ready_session.is_some() && worker.namespaces.contains(&namespace);
-                let reason = state.redact_fault(worker.namespaces, reason);
-                is_relevant.then(|| format!("worker {} {reason}", worker.name))
+                let visible = state.redact_fault(worker.namespaces, reason);
+                let mut fault = Explanation::new("", format!("worker {} {visible}", worker.name));
+                if visible != reason {
+                    fault.operator_details.push(reason.to_owned());
+                }
+                is_relevant.then_some(fault)
             };
 
-            let messages = faults
+            faults
                 .into_iter()
                 .filter_map(|(worker, reason)| match worker {
-                    None => Some(format!("no step can start on this host: {reason}")),
+                    None => Some(Explanation::new(
+                        "",
+                        format!("no step can start on this host: {reason}"),
+                    )),
                     Some(id) => describe(id, &reason),
-                });
-            messages
-                .map(|message| Explanation::new("", message))
+                })
                 .collect()
         })
     }
@@ -218,6 +231,27 @@ impl LiveRuns {
             steps: &import.steps,
         });
         self.stage_and_propose(&launch.submission, import, history)
+    }
+
+    /// Discards the results of a local run that came after the entry `synced`. The same entry of
+    /// the log pauses the run, so that the caller can follow or cancel it before any step starts.
+    pub fn discard_results_and_pause(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        synced: LogIndex,
+    ) -> Result<(), Error> {
+        let discard = Command::DiscardResults {
+            run: run.clone(),
+            synced,
+        };
+        let pause = Command::Pause {
+            namespace: self.namespace.clone(),
+            request,
+            run: run.clone(),
+            by: Some("dagmar".to_owned()),
+        };
+        self.propose_batch(&[discard, pause])
     }
 
     /// Names the steps of a run that no current worker can run, and its undefined pools.
@@ -508,7 +542,10 @@ impl RunAccess for LiveRuns {
         };
         let mut reasons =
             wait_messages::render_reasons(path.as_deref(), reasons, now, Liveness::Live, holders);
-        reasons.splice(..0, self.host_faults()?);
+        if path.is_none() || !reasons.is_empty() {
+            let outage = self.store_outage().into_iter();
+            reasons.splice(..0, outage.chain(self.host_faults()?));
+        }
         Ok(with_quarantine(reasons))
     }
 }

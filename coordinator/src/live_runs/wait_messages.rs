@@ -254,6 +254,7 @@ fn render_reason(
         path,
         message,
         details,
+        operator_details: Vec::new(),
         awaiting_approval: approval.is_some(),
         approval,
     }

@@ -17,15 +17,18 @@ use crate::raft::peers::{MemberStatus, Roster, StateComparison};
 pub const LEADER: Check =
     Check::required("leader", "this coordinator has no contact with a leader");
 const DISK: Check = Check::required("disk", "the disk is nearly full");
-const STORE: Check = Check::required("store", "this coordinator cannot use the store");
 const MEMBERSHIP: Check = Check::required("membership", "this coordinator is not a voter");
 const RESTORE: Check = Check::required("restore", "the cluster must be restored from its backup");
+/// An outage of the store hits all coordinators at once. If it made them unready, a load balancer
+/// would cut off the workers, and nobody could inspect or cancel a run.
+const STORE: Check = Check::advisory("store", "this coordinator cannot use the store");
 const PEERS: Check = Check::advisory("peers", "another coordinator is unreachable");
 const CONSISTENCY: Check = Check::advisory("consistency", "the coordinators' states differ");
 const CLOCK: Check = Check::advisory("clock", "the clock differs from the majority's");
 const BACKUP: Check = Check::advisory("backup", "the latest backup is too old");
-const ARCHIVE: Check = Check::advisory("archive", "finished runs wait to be archived");
+const ARCHIVE: Check = Check::advisory("archive", "finished runs or logs wait to be archived");
 const HISTORY: Check = Check::advisory("history", "the index of finished runs is incomplete");
+const PIPELINES: Check = Check::advisory("pipelines", "the code of a deployed pipeline is missing");
 const WORKERS: Check = Check::advisory("workers", "a worker is lost or unhealthy");
 
 /// Backups are up to 30 seconds apart, and this leaves time for the upload.
@@ -46,6 +49,9 @@ pub struct Observation {
     /// The result of the last probe of the shared store. `None` if there is no such store.
     pub store_probe: Option<Result<(), Error>>,
     pub history_error: Option<Error>,
+    /// Why the last attempt to store step logs has failed.
+    pub output_error: Option<Error>,
+    pub deployed_code_error: Option<Error>,
     /// None unless this coordinator writes backups.
     pub backup_age: Option<Span>,
     /// None for a coordinator without peers.
@@ -91,7 +97,10 @@ impl Observation {
         if self.is_leader
             && let Some(cluster) = &self.cluster
         {
-            results.push(ARCHIVE.with_error(backlog_error(cluster.backlog, self.now)));
+            let output_error = self.output_error.as_ref().map(unstored_logs_error);
+            let archive_error = backlog_error(cluster.backlog, self.now).or(output_error);
+            results.push(ARCHIVE.with_error(archive_error));
+            results.push(PIPELINES.with_error(self.deployed_code_error.clone()));
             results.push(WORKERS.with_error(workers_error(&cluster.workers)));
         }
         results
@@ -111,6 +120,15 @@ impl Observation {
             ))
             .with_help("dagmar cluster members")
     }
+}
+
+fn unstored_logs_error(cause: &Error) -> Error {
+    Error::new(
+        cause.code,
+        "step logs cannot be stored, and wait on the workers",
+    )
+    .with_detail(&cause.message)
+    .with_help("repair the store, or free space on the leader's disk")
 }
 
 /// The number of voters that are reachable, and of all voters.

@@ -4,6 +4,7 @@
 //! probe never waits for the driver or the store. Gauges are computed at each scrape.
 
 mod checks;
+mod deployed_code;
 mod gauges;
 pub mod rpc;
 mod workers;
@@ -23,6 +24,7 @@ use dagmar_storage::SharedStore;
 use tokio::runtime::Handle;
 
 use self::checks::Observation;
+use self::deployed_code::DeployedCode;
 use self::workers::{WorkerLog, WorkerStatus};
 use crate::free_space;
 use crate::history::ClusterHistory;
@@ -53,8 +55,8 @@ pub struct Subjects {
 pub struct Monitor {
     subjects: Subjects,
     health: Arc<Health>,
+    deployed_code_error: Mutex<Option<Error>>,
     recorder: Recorder,
-    store_probe: Mutex<Result<(), Error>>,
 }
 
 /// What the checks need from the replicated state.
@@ -88,7 +90,7 @@ impl Monitor {
             subjects,
             health,
             recorder,
-            store_probe: Mutex::new(Ok(())),
+            deployed_code_error: Mutex::default(),
         });
         if let Some(backups) = &monitor.subjects.backups {
             runtime.spawn(monitor.clone().check_store(backups.store.clone()));
@@ -96,6 +98,8 @@ impl Monitor {
 
         let checker = monitor.clone();
         spawn_thread("health", move || checker.run_checks())?;
+        let checker = monitor.clone();
+        spawn_thread("deployed-code", move || checker.check_deployed_code())?;
         Ok(monitor)
     }
 
@@ -179,7 +183,9 @@ impl Monitor {
             cluster,
             disk_error: free_space::check(data_dir).err(),
             store_probe: backups.as_ref().map(|_| self.store_probe().clone()),
+            output_error: self.subjects.namespaces.output_tail().store_error(),
             history_error: self.history_error(ClusterHistory::health_error),
+            deployed_code_error: self.deployed_code_error().clone(),
             backup_age: backups.as_ref().and_then(|backups| backups.age()),
             peers: roster.as_deref().map(checks::PeerFacts::of),
         }
@@ -199,6 +205,26 @@ impl Monitor {
                     error.at(format!("namespace {namespace}"))
                 })
             })
+    }
+
+    /// Runs on a thread of its own, because it waits for the store. Ends with the driver.
+    fn check_deployed_code(&self) {
+        let mut code = DeployedCode::default();
+        loop {
+            if self.leader() == LeaderLocation::Local {
+                if code.update(&self.subjects.namespaces).is_err() {
+                    return;
+                }
+                *self.deployed_code_error() = code.error();
+            }
+            std::thread::sleep(CHECK_INTERVAL);
+        }
+    }
+
+    fn deployed_code_error(&self) -> MutexGuard<'_, Option<Error>> {
+        self.deployed_code_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn leader(&self) -> LeaderLocation {
@@ -231,8 +257,6 @@ impl Monitor {
     }
 
     fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
-        self.store_probe
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.subjects.namespaces.live().store_probe()
     }
 }

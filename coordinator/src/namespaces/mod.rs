@@ -4,6 +4,7 @@
 //! directory and its prefix of the store. So no handler needs to check who owns what it reads.
 
 mod dispatcher;
+mod output_writer;
 mod services;
 mod sweeper;
 
@@ -13,17 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crossbeam_channel::Receiver;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceRefusal};
 use dagmar_daemon::spawn_thread;
-use dagmar_runs::Retention as _;
 pub use services::{ClusterResources, NamespaceServices};
 pub use sweeper::Sweeper;
 
+use crate::live_runs::LiveRuns;
 use crate::raft::handle::DriverHandle;
 use crate::raft::leader_queues::LeaderTask;
 use crate::refusals::{check_reply, namespace_error};
+use crate::worker_logs::tail::OutputTail;
 
 type OpenNamespaces = BTreeMap<Namespace, Arc<NamespaceServices>>;
 
@@ -53,6 +54,8 @@ impl NamespaceRegistry {
         registry.open(&Namespace::DEFAULT)?;
         let weak = Arc::downgrade(&registry);
         spawn_thread("namespaces", move || dispatcher::serve(&weak, &tasks))?;
+        let weak = Arc::downgrade(&registry);
+        spawn_thread("output", move || output_writer::serve(&weak))?;
         Ok(registry)
     }
 
@@ -68,20 +71,17 @@ impl NamespaceRegistry {
         }
         let services = self.open_if_exists(namespace)?;
         let driver = self.driver().within(namespace);
-        services.backend.block_submissions(&mut |_| {
-            // Live runs first, so that one that ends in between is found twice rather than missed.
-            if driver.read(|state| state.runs().next().is_some())?
-                || !services.history.is_empty()?
-            {
-                return Err(namespace_error(namespace, NamespaceRefusal::NotEmpty));
-            }
-            let namespace = namespace.clone();
-            let change = NamespaceChange::Remove;
-            check_reply(
-                self.driver()
-                    .propose(Command::Namespace { namespace, change })?,
-            )
-        })
+        let _blocked = services.backend.block_submissions();
+        // Live runs first, so that one that ends in between is found twice rather than missed.
+        if driver.read(|state| state.runs().next().is_some())? || !services.history.is_empty()? {
+            return Err(namespace_error(namespace, NamespaceRefusal::NotEmpty));
+        }
+        let namespace = namespace.clone();
+        let change = NamespaceChange::Remove;
+        check_reply(
+            self.driver()
+                .propose(Command::Namespace { namespace, change })?,
+        )
     }
 
     /// Stops the services of removed namespaces, and deletes their files. The local directory goes
@@ -113,19 +113,9 @@ impl NamespaceRegistry {
         Ok(())
     }
 
-    /// Deletes the copies of output from before `horizon` on this coordinator and the workers, as
-    /// far as the histories have it. A worker's log segments mix all namespaces, so the namespace
-    /// whose history is furthest behind sets the limit for all.
-    pub fn expire_output(&self, horizon: WallTime) -> Result<(), Error> {
-        let mut until = horizon;
-        for namespace in self.existing()? {
-            until = until.min(
-                self.open(&namespace)?
-                    .backend
-                    .output_archived_until(horizon)?,
-            );
-        }
-        self.resources.output.remove_before(until)
+    /// The step output of all namespaces that is not in the store yet.
+    pub fn output_tail(&self) -> &OutputTail {
+        &self.resources.output.tail
     }
 
     fn existing(&self) -> Result<Vec<Namespace>, Error> {
@@ -154,6 +144,11 @@ impl NamespaceRegistry {
         let services = Arc::new(self.resources.open(namespace)?);
         self.lock().insert(namespace.clone(), services.clone());
         Ok(services)
+    }
+
+    /// The live runs of the default namespace.
+    pub fn live(&self) -> &LiveRuns {
+        &self.resources.live
     }
 
     pub fn find(&self, namespace: &Namespace) -> Option<Arc<NamespaceServices>> {

@@ -132,7 +132,7 @@ fn metrics_reflect_cluster_activity() {
 }
 
 #[test]
-fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
+fn a_store_outage_shows_in_metrics_and_doctor_but_the_coordinator_stays_ready() {
     let cluster = cluster_with_store(ONE_STEP);
     let coordinator = Endpoint::of(&cluster);
     coordinator.wait_for("dagmar_ready", 1.0);
@@ -142,10 +142,9 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     let name = cluster.project.read("store/dagmar-store");
     cluster.project.remove("store/dagmar-store");
     coordinator.wait_for(&healthy("coordinator", "store"), 0.0);
-    assert_eq!(coordinator.value("dagmar_ready"), Some(0.0));
+    assert_eq!(coordinator.value("dagmar_ready"), Some(1.0));
 
-    let reason = "store: this coordinator cannot use the store\n";
-    assert_eq!(coordinator.get("/readyz"), (503, reason.to_owned()));
+    assert_eq!(coordinator.get("/readyz").0, 200);
     assert!(coordinator.value(errors) > Some(0.0));
 
     let doctor = cluster.dagmar(&["doctor"]).out;
@@ -162,7 +161,7 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     );
 
     cluster.project.write("store/dagmar-store", &name);
-    coordinator.wait_for("dagmar_ready", 1.0);
+    coordinator.wait_for(&healthy("coordinator", "store"), 1.0);
 }
 
 #[test]

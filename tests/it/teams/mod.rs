@@ -6,6 +6,7 @@ mod canaries;
 mod dev_cluster;
 mod namespaces;
 mod quotas;
+mod store_outages;
 
 use crate::support::assertions::assert_success;
 use crate::support::cluster::Cluster;
