@@ -63,6 +63,8 @@ pub struct CoordinatorConfig {
     pub lost_after: Option<Span>,
     /// The memory that the runs of one namespace may take, in bytes.
     pub state_limit: u64,
+    /// How many bytes of log entries the disk has room for between snapshots; `None` means no limit.
+    pub log_bytes_max: Option<u64>,
     pub tasks: Box<dyn TaskQueue>,
     /// Delivers alerts.
     pub run_sinks: RunSinks,
@@ -196,6 +198,10 @@ fn drive<L: WorkerTransport>(
     // A local run's log starts with its submission; a daemon does not wait for one.
     let is_local_run = config.local_worker.is_some();
     let waits_for_first_command = starts_with_command && is_local_run;
+    let mut snapshot_policy = SnapshotPolicy::default();
+    if let Some(bytes_max) = config.log_bytes_max {
+        snapshot_policy = snapshot_policy.limited_to(bytes_max);
+    }
     let member_config = MemberConfig {
         replica: ReplicaConfig {
             id: owner.replica,
@@ -205,7 +211,7 @@ fn drive<L: WorkerTransport>(
         election_timeout: config.election_timeout.unwrap_or(ELECTION_TIMEOUT),
         lost_after: config.lost_after,
         local_worker: config.local_worker,
-        snapshots: SnapshotPolicy::default(),
+        snapshots: snapshot_policy,
     };
     let mut member = Member::new(member_config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;

@@ -6,18 +6,18 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{mem, panic, thread};
 
 use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DestinationId, OwedDelivery};
 use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
-use dagmar_integrations::sinks::BlobLocator;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::deliveries::{self, LedgerStore};
-use dagmar_storage::BlobStore;
+use dagmar_storage::{BlobSource, BlobStore};
 
 use crate::archiving::undelivered_warning;
 use crate::interrupted::StoredLogs;
@@ -28,11 +28,27 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// The most destinations that are served at once.
 const THREADS_MAX: usize = 16;
 
+/// Downloads a blob if necessary, and returns the path of its content.
+pub type BlobLocator = dyn Fn(Digest) -> Result<PathBuf, Error> + Send + Sync;
+
+struct LocatedBlobs(Box<BlobLocator>);
+
+impl BlobSource for LocatedBlobs {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let path = (self.0)(blob)?;
+        File::open(&path).map_err(|error| Error::storage("read", &path, &error))
+    }
+
+    fn locate_blob(&self, blob: Digest) -> Result<Option<PathBuf>, Error> {
+        (self.0)(blob).map(Some)
+    }
+}
+
 /// Makes attempts at the deliveries of a project.
 pub struct LocalSinks<'a> {
     project: &'a Project,
     destinations: Destinations,
-    locate_blob: Box<BlobLocator>,
+    blobs: LocatedBlobs,
     /// What the sinks have to tell the user about deliveries that succeeded.
     remarks: Mutex<Vec<String>>,
 }
@@ -57,7 +73,7 @@ impl<'a> LocalSinks<'a> {
         LocalSinks {
             project,
             destinations: Destinations::local(project.root()),
-            locate_blob,
+            blobs: LocatedBlobs(locate_blob),
             remarks: Mutex::default(),
         }
     }
@@ -202,7 +218,7 @@ impl<'a> LocalSinks<'a> {
             return Ok(());
         };
         let logs = StoredLogs(archive.logs());
-        let run = archive.for_sinks(&*self.locate_blob, &logs)?;
+        let run = archive.for_sinks(&self.blobs, &logs)?;
         destination.sink.deliver(&run)?;
 
         let mut remarks = self.remarks.lock().unwrap_or_else(PoisonError::into_inner);

@@ -21,6 +21,7 @@ use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
 use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_coordinator::auth::signed_url::{UrlSigner, is_signed_url};
 use dagmar_coordinator::blobs::ClusterBlobs;
+use dagmar_coordinator::disk_budget::DiskBudget;
 use dagmar_coordinator::grpc::blobs::BlobGrpc;
 use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::pools::PoolGrpc;
@@ -170,7 +171,8 @@ fn add_blobs(routes: Routes, catalog: &Path, runtime: &Handle) -> Result<Routes,
     if !catalog.is_dir() {
         return Ok(routes);
     }
-    let blobs = ClusterBlobs::open(catalog, None, runtime)?;
+    let disk = DiskBudget::new(catalog, None);
+    let blobs = ClusterBlobs::open(catalog, None, &disk, runtime)?;
     Ok(routes.add_service(BlobGrpc::server(blobs, None)))
 }
 

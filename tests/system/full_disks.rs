@@ -80,7 +80,8 @@ fn fill(directory: &Path) {
 #[test]
 fn a_coordinator_reports_a_full_disk_and_continues_later() {
     let project = TestProject::with(LONG_OUTPUTS);
-    let disk = SmallDisk::mount(project.path("c"), 64);
+    // On this disk, the results outgrow the space that is allocated to the log in advance.
+    let disk = SmallDisk::mount(project.path("c"), 16);
     let mut cluster = Cluster::in_project(project);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
@@ -101,6 +102,27 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
     drop(disk);
+}
+
+#[test]
+fn a_file_that_would_take_the_space_of_the_raft_log_waits_on_its_worker() {
+    let project = TestProject::with(
+        "steps: {a: {command: head -c 20000000 /dev/zero > big, catalog: {put: [big]}}}",
+    );
+    let _disk = SmallDisk::mount(project.path("c"), 64);
+    fs::write(project.path("c/filler"), vec![1; 34 << 20]).expect("the directory is writable");
+    let cluster = Cluster::in_project(project);
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
+
+    wait_until("`why` names the full disk", || {
+        let why = cluster.dagmar(&["why", "r"]);
+        why.out.contains("disk is nearly full").then_some(())
+    });
+    cluster.project.remove("c/filler");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
 }
 
 #[test]
@@ -143,7 +165,7 @@ fn a_coordinator_with_a_full_disk_rejects_new_runs_but_accepts_results() {
     wait_until("the second step runs", || {
         (project.read("ran") == "two\n").then_some(())
     });
-    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("the directory is writable");
+    std::fs::write(project.path("c/filler"), vec![1; 52 << 20]).expect("the directory is writable");
     let refused = submit("s");
     assert!(
         refused.code != Some(0) && refused.err.contains("disk is nearly full"),

@@ -11,6 +11,7 @@ mod sql_tables;
 pub(crate) mod store_plugins;
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -25,9 +26,10 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_metrics::{self, MetricSource, MetricValue, ReadAttemptLog};
+use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::{ContentReader, StoreLister, Tree};
-use dagmar_storage::{BlobSource, files};
+use dagmar_storage::{BlobPieces, BlobSource, files};
 use serde_json::Value as Json;
 
 use crate::mlflow::Tracker;
@@ -55,8 +57,8 @@ pub trait RunSink: Debug + Send + Sync {
     }
 }
 
-/// Downloads a blob if necessary, and returns the path of its content.
-pub type BlobLocator = dyn Fn(Digest) -> Result<PathBuf, Error> + Send + Sync;
+/// A batch ends when its temporary files have reached this size.
+const TEMPORARY_BYTES_PER_BATCH: u64 = 32 << 20;
 
 type ListFiles<'a> = dyn Fn(&dyn BlobSource) -> Result<Tree, Error> + 'a;
 type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
@@ -69,7 +71,7 @@ pub struct EndedRun<'a> {
     pub graph: Bytes,
     /// Streams the run log, which may be larger than memory.
     pub entries: Box<dyn Fn() -> Entries + 'a>,
-    pub locate_blob: &'a BlobLocator,
+    pub blobs: &'a dyn BlobSource,
     pub read_log: Box<ReadAttemptLog<'a>>,
     pub list_files: Box<ListFiles<'a>>,
     /// Lists the files in the values that a step has returned.
@@ -96,8 +98,11 @@ pub struct ArtifactBatch<'a> {
 
 impl BlobSource for EndedRun<'_> {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
-        let path = (self.locate_blob)(blob)?;
-        File::open(&path).map_err(|error| Error::storage("read", &path, &error))
+        self.blobs.open_blob(blob)
+    }
+
+    fn stream_blob(&self, blob: Digest, size: u64) -> Result<Option<BlobPieces>, Error> {
+        self.blobs.stream_blob(blob, size)
     }
 }
 
@@ -148,8 +153,8 @@ impl EndedRun<'_> {
         (self.list_files)(self)
     }
 
-    /// Calls `send` with the files of a tree: at least once, and once for each batch. Packed files
-    /// exist only during their call.
+    /// Calls `send` with the files of a tree: at least once, and once for each batch. Files that
+    /// are packed or in a shared store exist only during their call.
     pub fn for_each_batch(
         &self,
         tree: &Tree,
@@ -161,14 +166,23 @@ impl EndedRun<'_> {
         loop {
             let temp = files::private_temp_dir()?;
             let mut batch = Vec::new();
+            let mut temporary_bytes = 0;
             for (path, content) in remaining.by_ref().take(FILES_PER_BATCH) {
-                let location = if content.location == FileLocation::Blob {
-                    (self.locate_blob)(content.hash)?
+                let location = if content.location == FileLocation::Blob
+                    && let Some(location) = self.blobs.locate_blob(content.hash)?
+                {
+                    location
                 } else {
+                    let mut footprint = Footprint::default();
+                    footprint.add_entry(content.size);
+                    self.blobs
+                        .make_room(temp.path(), footprint, &HashMap::new())?;
+                    temporary_bytes += content.size;
+
                     let location = temp.path().join(batch.len().to_string());
                     let file = File::create(&location)
                         .map_err(|error| Error::storage("write", &location, &error))?;
-                    reader.copy(content, &file, &location)?;
+                    reader.stream(content)?.copy_to(&file, &location)?;
                     location
                 };
                 batch.push(LocalArtifact {
@@ -176,6 +190,9 @@ impl EndedRun<'_> {
                     content,
                     location,
                 });
+                if temporary_bytes >= TEMPORARY_BYTES_PER_BATCH {
+                    break;
+                }
             }
 
             let is_last = remaining.peek().is_none();

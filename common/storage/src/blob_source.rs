@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use dagmar_common::data::BucketObject;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::host_environment::HostEnvironment;
@@ -21,9 +22,24 @@ use dagmar_common::limits::VALUES_BYTES_MAX;
 use crate::disk_space::{Disk, Footprint};
 use crate::{LoadBudget, regular_file};
 
+/// The content of a blob, in order. The last piece comes only after the whole has been verified.
+pub type BlobPieces = Box<dyn Iterator<Item = Result<Bytes, Error>> + Send>;
+
 pub trait BlobSource {
     /// Opens a blob whose content has been verified.
     fn open_blob(&self, blob: Digest) -> Result<File, Error>;
+
+    /// Reads a blob without making a local copy of it. Returns None if this source would rather
+    /// open it as a file. The expected size tells the source how much memory to set aside.
+    fn stream_blob(&self, _blob: Digest, _size: u64) -> Result<Option<BlobPieces>, Error> {
+        Ok(None)
+    }
+
+    /// The path of a verified blob, for another program to read. Returns None if this source has
+    /// no file that is certain to stay.
+    fn locate_blob(&self, _blob: Digest) -> Result<Option<PathBuf>, Error> {
+        Ok(None)
+    }
 
     /// Opens a blob that will be read into memory as a whole. A source that serves many callers may
     /// wait for that memory, or refuse.

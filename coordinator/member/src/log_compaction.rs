@@ -15,6 +15,20 @@ pub struct SnapshotPolicy {
     pub entries_retained: u64,
 }
 
+impl SnapshotPolicy {
+    /// The policy for a disk that has room for only this many bytes of entries. The number of
+    /// entries that stay behind a snapshot shrinks in the same proportion.
+    pub fn limited_to(self, log_bytes_max: u64) -> SnapshotPolicy {
+        if log_bytes_max >= self.log_bytes_min {
+            return self;
+        }
+        SnapshotPolicy {
+            log_bytes_min: log_bytes_max,
+            entries_retained: self.entries_retained * log_bytes_max / self.log_bytes_min,
+        }
+    }
+}
+
 impl Default for SnapshotPolicy {
     fn default() -> Self {
         SnapshotPolicy {

@@ -24,8 +24,8 @@ use dagmar_common::record::archive_format::{
 };
 use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary};
 use dagmar_common::step_metrics::ReadAttemptLog;
-use dagmar_integrations::sinks::{BlobLocator, EndedRun};
-use dagmar_storage::{files, prerelease};
+use dagmar_integrations::sinks::EndedRun;
+use dagmar_storage::{BlobSource, files, prerelease};
 
 use crate::catalog::delivered;
 use crate::history::RunHistory;
@@ -498,7 +498,7 @@ impl Archive {
     /// The run as sinks read it.
     pub fn for_sinks<'a>(
         &'a self,
-        locate_blob: &'a BlobLocator,
+        blobs: &'a dyn BlobSource,
         logs: &'a dyn LogReader,
     ) -> Result<EndedRun<'a>, Error> {
         let ArchiveManifest {
@@ -515,7 +515,7 @@ impl Archive {
             code,
             graph,
             entries,
-            locate_blob,
+            blobs,
             read_log,
             list_files: Box::new(|blobs| delivered::of_run(blobs, self.run_log()?)),
             list_returned_files: delivered::returned_by,

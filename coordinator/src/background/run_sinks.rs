@@ -11,13 +11,14 @@ mod queues;
 use std::sync::Arc;
 
 pub use alerts::{AlertDispatcher, AlertMode, LocalAlerts};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
-use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
+use dagmar_integrations::sinks::{RunSink, notifier};
 use dagmar_runs::archive::Archive;
+use dagmar_storage::{BlobSource, NoBlobs};
 pub use deliveries::DeliveryDispatcher;
 use queues::{Delivery, DeliveryQueues, QueueKey};
 
@@ -29,26 +30,21 @@ use crate::quarantine::Quarantine;
 pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
-    locate_blob: Arc<BlobLocator>,
+    blobs: Arc<dyn BlobSource + Send + Sync>,
     queues: DeliveryQueues,
     alerts: AlertMode,
 }
 
 impl RunSinks {
     pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
-        let locate_blob = Arc::new(|_| {
-            Err(Error::new(
-                Code::NotFound,
-                "no artifact store is configured",
-            ))
-        });
+        let blobs = Arc::new(NoBlobs);
         let destinations = Arc::new(destinations);
         let queues = DeliveryQueues::default();
         let alerts = AlertMode::Cluster { ui_url: None };
         RunSinks {
             destinations,
             quarantine,
-            locate_blob,
+            blobs,
             queues,
             alerts,
         }
@@ -68,11 +64,8 @@ impl RunSinks {
     }
 
     /// Lets sinks read the artifacts of runs.
-    pub fn with_blobs(self, locate_blob: Arc<BlobLocator>) -> RunSinks {
-        RunSinks {
-            locate_blob,
-            ..self
-        }
+    pub fn with_blobs(self, blobs: Arc<dyn BlobSource + Send + Sync>) -> RunSinks {
+        RunSinks { blobs, ..self }
     }
 
     pub fn destinations(&self) -> &Arc<Destinations> {
@@ -101,11 +94,11 @@ impl RunSinks {
 
         let history = history.clone();
         let run = record.run_id.clone();
-        let locate_blob = self.locate_blob.clone();
+        let blobs = self.blobs.clone();
         self.enqueue(Some(&record.run_id), collector, move |sink| {
             let logs = history.output_of(&run);
             match Archive::newest(&history, &run)? {
-                Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob, &*logs)?),
+                Some(archive) => sink.deliver(&archive.for_sinks(&*blobs, &*logs)?),
                 None => Ok(()),
             }
         });

@@ -1,78 +1,34 @@
-//! A bounded cache of history segments on a coordinator's disk, in blocks. It starts empty.
+//! A cache of history segments on a coordinator's disk, in blocks. It starts empty.
+//!
+//! Each block is a file, which the coordinator's disk budget deletes when it needs the space. The
+//! files are never synced, so each ends with a checksum, and a damaged one counts as a miss.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::error::Error;
 use dagmar_runs::history::segment_index::StoredSegment;
 use dagmar_storage::files;
 
+use crate::disk_budget::DiskBudget;
+
 /// Small enough for reading one run, and large enough for a scan of all.
 const BLOCK_BYTES: u64 = 128 << 10;
 
-/// The name of a segment, and the number of a block in it.
-type BlockKey = (String, u64);
-
 pub struct BlockCache {
     directory: PathBuf,
-    bytes_max: u64,
-    blocks: Mutex<Blocks>,
-}
-
-#[derive(Default)]
-struct Blocks {
-    by_key: HashMap<BlockKey, Block>,
-    by_last_use: BTreeMap<u64, BlockKey>,
-    /// Counts insertions and reads, and serves as the clock for [`Block::last_use`].
-    uses: u64,
-    bytes: u64,
-}
-
-struct Block {
-    last_use: u64,
-    bytes: u64,
-    /// The files are never synced, and a damaged one must count as a miss.
-    checksum: u32,
-}
-
-impl Blocks {
-    /// Adds a block as the most recently used one. The key must not be present.
-    fn insert(&mut self, key: BlockKey, bytes: u64, checksum: u32) {
-        self.uses += 1;
-        let block = Block {
-            last_use: self.uses,
-            bytes,
-            checksum,
-        };
-        self.by_last_use.insert(block.last_use, key.clone());
-        self.by_key.insert(key, block);
-        self.bytes += bytes;
-    }
-
-    /// Finds a block, and makes it the most recently used one.
-    fn touch(&mut self, key: &BlockKey) -> Option<&Block> {
-        let block = self.by_key.get_mut(key)?;
-        self.by_last_use.remove(&block.last_use);
-        self.uses += 1;
-        block.last_use = self.uses;
-        self.by_last_use.insert(block.last_use, key.clone());
-        Some(block)
-    }
+    /// Without a budget, nothing is cached.
+    disk: Option<DiskBudget>,
 }
 
 impl BlockCache {
-    pub fn new(directory: PathBuf, bytes_max: u64) -> Result<BlockCache, Error> {
-        // The checksums are kept only in memory, so the blocks of an earlier process are useless.
+    pub fn new(directory: PathBuf, disk: Option<DiskBudget>) -> Result<BlockCache, Error> {
+        // The blocks of an earlier process may be those of another store.
         let _ = fs::remove_dir_all(&directory);
         files::create_dir_all(&directory)?;
-        Ok(BlockCache {
-            directory,
-            bytes_max,
-            blocks: Mutex::default(),
-        })
+        Ok(BlockCache { directory, disk })
     }
 
     /// Reads a range of a segment. `fetch` is called at most once, for the first missing block and
@@ -83,13 +39,13 @@ impl BlockCache {
         range: Range<u64>,
         fetch: impl FnOnce(Range<u64>) -> Result<Vec<u8>, Error>,
     ) -> Result<Vec<u8>, Error> {
-        if self.bytes_max == 0 {
+        if self.disk.is_none() {
             return fetch(range);
         }
         let numbers = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let mut bytes = Vec::new();
         for number in numbers.clone() {
-            if let Some(block) = self.get(&(segment.name.clone(), number)) {
+            if let Some(block) = self.get(segment, number) {
                 bytes.extend(block);
                 continue;
             }
@@ -108,61 +64,55 @@ impl BlockCache {
 
     /// Adds consecutive blocks. Without space on the disk, they are simply not cached.
     pub fn insert_from(&self, segment: &StoredSegment, first_block: u64, bytes: &[u8]) {
+        let Some(disk) = &self.disk else {
+            return;
+        };
         for (number, block) in (first_block..).zip(bytes.chunks(BLOCK_BYTES as usize)) {
-            let key = (segment.name.clone(), number);
-            let mut blocks = self.blocks();
-            self.evict(&mut blocks, &key);
-            let block_bytes = block.len() as u64;
-            if block_bytes > self.bytes_max || fs::write(self.path(&key), block).is_err() {
-                let _ = fs::remove_file(self.path(&key));
+            let Some(reservation) = disk.reserve_for_cache(block.len() as u64) else {
+                return;
+            };
+            let path = self.path(segment, number);
+            if fs::write(&path, [block, &checksum(block)].concat()).is_err() {
+                disk.delete_cached(&path);
                 return;
             }
-
-            blocks.insert(key, block_bytes, crc32c::crc32c(block));
-            while blocks.bytes > self.bytes_max
-                && let Some((_, oldest)) = blocks.by_last_use.pop_first()
-            {
-                self.evict(&mut blocks, &oldest);
-            }
+            reservation.into_cached(&path);
         }
     }
 
     /// Deletes the blocks of all other segments.
     pub fn retain<'a>(&self, segments: impl IntoIterator<Item = &'a StoredSegment>) {
-        let names: HashSet<&String> = segments.into_iter().map(|segment| &segment.name).collect();
-        let mut blocks = self.blocks();
-        let stale = blocks
-            .by_key
-            .keys()
-            .filter(|(name, _)| !names.contains(name));
-        for key in Vec::from_iter(stale.cloned()) {
-            self.evict(&mut blocks, &key);
+        let Some(disk) = &self.disk else {
+            return;
+        };
+        let Ok(entries) = fs::read_dir(&self.directory) else {
+            return;
+        };
+        let names: HashSet<&str> = segments.into_iter().map(|segment| &*segment.name).collect();
+        for entry in entries.flatten() {
+            let path = entry.path();
+            let segment = path.file_stem().unwrap_or_default().to_string_lossy();
+            if !names.contains(&*segment) {
+                disk.delete_cached(&path);
+            }
         }
     }
 
-    fn get(&self, key: &BlockKey) -> Option<Vec<u8>> {
-        let checksum = self.blocks().touch(key)?.checksum;
-        fs::read(self.path(key))
-            .ok()
-            .filter(|bytes| crc32c::crc32c(bytes) == checksum)
+    fn get(&self, segment: &StoredSegment, number: u64) -> Option<Vec<u8>> {
+        let path = self.path(segment, number);
+        self.disk.as_ref()?.touch(&path);
+        let bytes = fs::read(path).ok()?;
+        let (block, stored) = bytes.split_last_chunk()?;
+        (checksum(block) == *stored).then(|| block.to_vec())
     }
 
-    fn evict(&self, blocks: &mut Blocks, key: &BlockKey) {
-        if let Some(block) = blocks.by_key.remove(key) {
-            blocks.by_last_use.remove(&block.last_use);
-            blocks.bytes -= block.bytes;
-            // If this fails, the next start removes the file.
-            let _ = fs::remove_file(self.path(key));
-        }
+    fn path(&self, segment: &StoredSegment, number: u64) -> PathBuf {
+        self.directory.join(format!("{}.{number}", segment.name))
     }
+}
 
-    fn path(&self, (segment, number): &BlockKey) -> PathBuf {
-        self.directory.join(format!("{segment}.{number}"))
-    }
-
-    fn blocks(&self) -> MutexGuard<'_, Blocks> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn checksum(block: &[u8]) -> [u8; 4] {
+    crc32c::crc32c(block).to_le_bytes()
 }
 
 #[cfg(test)]
@@ -172,7 +122,8 @@ mod tests {
     #[test]
     fn the_cache_is_bounded_and_refetches_damaged_blocks() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = BlockCache::new(dir.path().join("cache"), 2 * BLOCK_BYTES).unwrap();
+        let disk = DiskBudget::new(dir.path(), Some(2 * BLOCK_BYTES));
+        let cache = BlockCache::new(dir.path().join("cache"), Some(disk)).unwrap();
         let content = Vec::from_iter((0..3 * BLOCK_BYTES + 7).map(|at| (at % 251) as u8));
         let segment = StoredSegment {
             name: "s".into(),
@@ -197,7 +148,7 @@ mod tests {
             "the block that was used last stays"
         );
 
-        fs::write(cache.path(&("s".into(), 0)), "damaged").unwrap();
+        fs::write(cache.path(&segment, 0), "damaged").unwrap();
         assert!(is_fetched(1..2) && is_fetched(0..segment.bytes) && files() == 2);
         cache.retain([]);
         assert_eq!(files(), 0);

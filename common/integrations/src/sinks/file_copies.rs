@@ -22,7 +22,7 @@ use dagmar_storage::mirror::{
 };
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::{EntryKind, Tree};
-use dagmar_storage::{BlobSource, bucket, files, hash};
+use dagmar_storage::{BlobPieces, BlobSource, bucket, files, hash};
 
 use super::{EndedRun, RunSink, linked_files};
 
@@ -218,6 +218,10 @@ impl BlobSource for CatalogSource<'_, '_> {
             return Err(Error::new(Code::Busy, message).with_help("try again in a moment"));
         }
         Ok(staged.file)
+    }
+
+    fn stream_blob(&self, blob: Digest, size: u64) -> Result<Option<BlobPieces>, Error> {
+        self.run.stream_blob(blob, size)
     }
 }
 

@@ -156,7 +156,7 @@ impl MirrorStore for MirrorDirectory {
         let mut staged_files = Vec::new();
         for (index, write) in writes.iter().enumerate() {
             let staged = self.staged_path(index);
-            stage(write, &staged).map_err(|error| Error::storage("write", &staged, &error))?;
+            stage(write, &staged)?;
             if write.file.is_some() {
                 staged_files.push(staged);
             }
@@ -223,21 +223,22 @@ fn lock(path: &Path) -> Result<File, Error> {
     }
 }
 
-fn stage(write: &MirrorWrite<'_>, staged: &Path) -> io::Result<()> {
+fn stage(write: &MirrorWrite<'_>, staged: &Path) -> Result<(), Error> {
+    let to_error = |error| Error::storage("write", staged, &error);
     if let MirrorEntry::Link(target) = write.entry {
-        return symlink(target, staged);
+        return symlink(target, staged).map_err(to_error);
     }
-    let Some(mut source) = write.file.as_ref() else {
-        return fs::create_dir(staged);
+    let Some(source) = &write.file else {
+        return fs::create_dir(staged).map_err(to_error);
     };
     let is_executable = write.entry.is_executable();
-    let mut copy = File::options()
+    let copy = File::options()
         .write(true)
         .create_new(true)
         .mode(if is_executable { 0o777 } else { 0o666 })
-        .open(staged)?;
-    io::copy(&mut source, &mut copy)?;
-    Ok(())
+        .open(staged)
+        .map_err(to_error)?;
+    source.borrow_mut().copy_to(&copy, staged)
 }
 
 fn move_into_place(staged: &Path, location: &Path) -> io::Result<()> {

@@ -13,6 +13,7 @@ mod manifest;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -27,7 +28,7 @@ use manifest::Manifest;
 use object_store::UpdateVersion;
 
 use crate::BlobSource;
-use crate::tree::ContentReader;
+use crate::tree::{ContentReader, ContentStream};
 
 /// The end of the name of a step's output in the folder of a run.
 pub const STEP_LOG_SUFFIX: &str = ".execution.log";
@@ -79,15 +80,20 @@ impl MirrorEntry<'_> {
         &self,
         reader: &mut ContentReader<'_>,
         blobs: &dyn BlobSource,
-    ) -> Result<Option<File>, Error> {
-        match self {
-            MirrorEntry::Stored(content) => reader.open(content).map(Some),
-            MirrorEntry::Local { path, .. } => File::open(path)
-                .map(Some)
-                .map_err(|error| Error::storage("read", path, &error)),
-            MirrorEntry::Staged { hash, .. } => blobs.open_blob(*hash).map(Some),
-            MirrorEntry::Link(_) | MirrorEntry::EmptyDir => Ok(None),
-        }
+    ) -> Result<Option<ContentStream>, Error> {
+        let stream = match self {
+            MirrorEntry::Stored(content) => reader.stream(content)?,
+            MirrorEntry::Local { path, .. } => {
+                let file =
+                    File::open(path).map_err(|error| Error::storage("read", path, &error))?;
+                ContentStream::from_file(file, path)?
+            }
+            MirrorEntry::Staged { hash, .. } => {
+                ContentStream::from_file(blobs.open_blob(*hash)?, Path::new(&hash.to_string()))?
+            }
+            MirrorEntry::Link(_) | MirrorEntry::EmptyDir => return Ok(None),
+        };
+        Ok(Some(stream))
     }
 }
 
@@ -106,7 +112,7 @@ pub struct FoundEntry {
 pub struct MirrorWrite<'a> {
     path: PathBuf,
     entry: &'a MirrorEntry<'a>,
-    file: Option<File>,
+    file: Option<RefCell<ContentStream>>,
     replaces: Option<FoundEntry>,
 }
 
@@ -405,7 +411,8 @@ impl<'a> Update<'a> {
             let mut batch = Vec::new();
             let mut staged_bytes = 0;
             for mut write in remaining.by_ref().take(FILES_PER_WRITE) {
-                write.file = write.entry.open(&mut reader, self.mirror.blobs)?;
+                let stream = write.entry.open(&mut reader, self.mirror.blobs)?;
+                write.file = stream.map(RefCell::new);
                 if let MirrorEntry::Staged { size, .. } = write.entry {
                     staged_bytes += *size;
                 }

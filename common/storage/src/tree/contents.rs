@@ -15,7 +15,7 @@ use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 
-use super::{PACKED_FILE_BYTES_MAX, format, invalid};
+use super::{ContentStream, PACKED_FILE_BYTES_MAX, format, invalid};
 use crate::{BlobSource, BlobStore};
 
 const OPEN_PACKS_MAX: usize = 32;
@@ -68,6 +68,16 @@ impl<'a> ContentReader<'a> {
             Opened::Blob(file) => Ok(file),
             Opened::Bytes(bytes) => temp_file_with(&bytes).map_err(read_error(content.hash)),
         }
+    }
+
+    /// Like [`open`](Self::open), but a remote source needs no disk space for the file.
+    pub fn stream(&mut self, content: &FileContent) -> Result<ContentStream, Error> {
+        if content.location == FileLocation::Blob
+            && let Some(pieces) = self.source.stream_blob(content.hash, content.size)?
+        {
+            return Ok(ContentStream::from_pieces(pieces, content));
+        }
+        ContentStream::from_file(self.open(content)?, Path::new(&content.hash.to_string()))
     }
 
     /// Writes the content to a file, as a reflink where the file system supports it. `path` is

@@ -7,6 +7,7 @@
 //! Trees come from submissions and from steps. Every way to build or load one therefore checks that
 //! no path and no link leaves it.
 
+mod content_stream;
 mod contents;
 mod format;
 mod layers;
@@ -24,6 +25,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+pub use content_stream::ContentStream;
 pub use contents::{ContentReader, StoredContents};
 use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path};
 use dagmar_common::error::{Code, Error};

@@ -10,7 +10,6 @@ mod listing;
 pub(crate) mod namespace;
 pub(crate) mod shown_files;
 
-use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 
@@ -150,19 +149,23 @@ pub(crate) fn read<B: RunBackend>(
         ));
     }
 
-    let to_error = move |error| Error::storage("read", &path, &error);
-    let mut file = ContentReader::new(&runs.0).open(&content)?;
-    file.seek(SeekFrom::Start(start)).map_err(&to_error)?;
+    let mut stream = ContentReader::new(&runs.0).stream(&content)?;
+    let mut rest = length;
+    // A range of a small file is verified, for which the bytes before it are read too.
+    if is_partial {
+        stream.read_part(start, &path)?;
+    }
     // The first message describes the artifact, so it is sent even if there are no bytes.
-    let mut rest = file.take(length);
     let mut artifact = Some(artifact);
     Ok(Box::new(std::iter::from_fn(move || {
-        let mut data = Vec::new();
         let artifact = artifact.take();
-        match rest.by_ref().take(CHUNK_BYTES).read_to_end(&mut data) {
-            Ok(0) if artifact.is_none() => None,
-            Ok(_) => Some(Ok(v1::ReadArtifactResponse { artifact, data })),
-            Err(error) => Some(Err(to_error(error))),
+        match stream.read_part(rest.min(CHUNK_BYTES), &path) {
+            Ok(data) if data.is_empty() && artifact.is_none() => None,
+            Ok(data) => {
+                rest -= data.len() as u64;
+                Some(Ok(v1::ReadArtifactResponse { artifact, data }))
+            }
+            Err(error) => Some(Err(error)),
         }
     })))
 }

@@ -184,9 +184,9 @@ impl Attempt {
         }
 
         let logs = self.history.output_of(&self.owed.key.run);
-        let locate_blob = &*self.sinks.locate_blob;
+        let blobs = &*self.sinks.blobs;
         let result = isolated(|| {
-            let run = archive.for_sinks(locate_blob, &*logs)?;
+            let run = archive.for_sinks(blobs, &*logs)?;
             sink.deliver(&run)?;
             for remark in run.remarks.take() {
                 tracing::warn!(run = %self.owed.key.run, "{remark}");

@@ -20,7 +20,7 @@ use super::file::LogFileBackend;
 use super::format::{self, LogBase, LogOwner, LogState, StoredRecord};
 use crate::raft::panic_context;
 
-pub(super) const FILE_NAME: &str = "log.redb";
+pub(crate) const FILE_NAME: &str = "log.redb";
 /// The file's name until its first transaction is durable. A leftover was never acknowledged.
 const STAGING_FILE_NAME: &str = "log.redb.new";
 

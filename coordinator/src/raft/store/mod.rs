@@ -24,6 +24,7 @@ use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, Write
 pub use error::StoreError;
 pub use format::LogOwner;
 pub use local_store::{LocalLogStore, OpenedStore, StoreContents};
+pub(crate) use log::FILE_NAME as LOG_FILE_NAME;
 pub use snapshots::{CHUNK_BYTES_MAX, EarlierChunks, LocalSnapshots, read_file};
 
 /// The log of one replica. After its first error a store refuses everything: whether that write is
