@@ -10,12 +10,12 @@ mod audit;
 mod blobs;
 mod cluster;
 mod namespaces;
+mod pins;
 mod pipelines;
 mod pools;
 mod reconnect;
 mod run_log;
 mod runs;
-mod spool;
 mod submission_blobs;
 mod upload;
 mod workers;
@@ -37,6 +37,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 use super::socket::SocketPath;
+use crate::StoreLink;
 use crate::connection::{self, AddressList, Connection, Credentials, MemberCertificate};
 
 /// The largest accepted response.
@@ -69,6 +70,9 @@ pub struct Client {
     target: CallTarget,
     namespace: Namespace,
     notices: Notices,
+    store_link: Arc<StoreLink>,
+    /// Set from the first upload until the next submission.
+    pins: Arc<Mutex<Option<pins::HeldPins>>>,
 }
 
 /// A runtime that can be dropped anywhere. A server may drop a stream of responses, and with it
@@ -135,6 +139,8 @@ impl Client {
             target,
             namespace: Namespace::DEFAULT,
             notices: Notices::default(),
+            store_link: Arc::default(),
+            pins: Arc::default(),
         }
     }
 
@@ -420,7 +426,7 @@ async fn connect_socket(socket: PathBuf) -> Result<Channel, tonic::transport::Er
     endpoint.connect_with_connector(connector).await
 }
 
-fn malformed_error(error: MalformedMessage) -> Error {
+pub(crate) fn malformed_error(error: MalformedMessage) -> Error {
     Error::new(
         Code::Newer,
         format!("invalid response from the server: {error}"),

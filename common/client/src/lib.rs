@@ -6,6 +6,8 @@ mod client;
 pub mod connection;
 pub mod contexts;
 pub mod login;
+mod remote_blobs;
 pub mod socket;
 
 pub use client::{Client, is_process_stopped, runtime};
+pub use remote_blobs::{RemoteBlobs, StoreLink};

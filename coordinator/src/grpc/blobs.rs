@@ -5,31 +5,32 @@
 //! that a worker that has lost its step is refused.
 
 mod checkpoints;
+mod downloads;
 mod leases;
+mod pins;
+mod uploads;
 
-use std::fs::File;
-use std::io::Read as _;
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_proto::convert::{
-    MalformedMessage, blob_chunk_from_wire, digest_bytes, digests, from_status, to_status,
-};
+use dagmar_proto::convert::{MalformedMessage, digest_bytes, digests, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
-use dagmar_storage::{BlobStore, CacheEntry};
-use tokio::task::block_in_place;
+use dagmar_storage::transfer::{BlobTransport as _, SizedBlob, WHOLE_BYTES_MAX};
+use dagmar_storage::{CacheEntry, SignedRequest};
 use tonic::{Request, Response, Status, Streaming};
 
+use self::downloads::{BlobMessages, read_object, wait_for_memory};
+use self::uploads::Incoming;
 use super::handlers::{blocking, malformed_status};
-use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
+use super::streams::{ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
-use crate::blobs::partial_blobs::{self, PartialBlob};
 use crate::blobs::{ClusterBlobs, NamedStore};
-use crate::free_space;
 use crate::raft::handle::NamespaceHandle;
-use crate::refusals::malformed_error;
+
+/// Each digest in a call of `FindMissingChunks` costs one request to the store.
+const CHECKED_CHUNKS_MAX: usize = 1_024;
 
 pub struct BlobGrpc {
     blobs: ClusterBlobs,
@@ -45,35 +46,11 @@ impl BlobGrpc {
         BlobServiceServer::new(BlobGrpc { blobs, driver })
     }
 
-    /// Passes received blobs on to the shared store.
-    async fn finish_upload(
-        &self,
-        stored: Result<Vec<Digest>, Error>,
-    ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        let stored = stored
-            .map_err(|error| to_status(&transient_if_disk_full(error, self.blobs.local_store())))?;
-        if let Some(NamedStore { store, .. }) = self.blobs.named_store() {
-            let sent = store
-                .with_health_checks(store.upload(self.blobs.local_store(), &stored))
-                .await;
-            sent.map_err(status_with_host)?;
-        }
-        let has_recent_deletions = self.blobs.has_recent_removals();
-        Ok(Response::new(v1::PutBlobsResponse {
-            has_recent_deletions,
-        }))
-    }
-
-    /// The caller will rely on the blobs that exist, so they are marked as just used.
-    async fn renew_and_find_missing_locally(
-        &self,
-        digests: Vec<Digest>,
-    ) -> Result<Vec<Digest>, Status> {
-        let blobs = Arc::new(self.blobs.clone());
-        blocking(&blobs, move |blobs| {
-            Ok(blobs.renew_and_find_missing_locally(&digests))
+    fn require_store(&self) -> Result<&NamedStore, Status> {
+        self.blobs.named_store().ok_or_else(|| {
+            let error = Error::new(Code::Usage, "this cluster has no shared store");
+            to_status(&error.with_help("use PutBlobs and GetBlobs"))
         })
-        .await
     }
 }
 
@@ -88,7 +65,9 @@ fn status_with_host(error: Error) -> Status {
 
 #[tonic::async_trait]
 impl BlobService for BlobGrpc {
+    type HoldPinsStream = ResponseStream<v1::HoldPinsResponse>;
     type GetBlobsStream = ResponseStream<v1::BlobChunk>;
+    type ReadBlobStream = ResponseStream<v1::ReadBlobResponse>;
 
     async fn get_store(
         &self,
@@ -105,19 +84,38 @@ impl BlobService for BlobGrpc {
         Ok(Response::new(response.unwrap_or_default()))
     }
 
+    async fn pin_blobs(
+        &self,
+        request: Request<v1::PinBlobsRequest>,
+    ) -> Result<Response<v1::PinBlobsResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        if request.owner.is_none() {
+            return Err(malformed_status(MalformedMessage("owner")));
+        }
+        let blobs = digests(&request.digests).map_err(malformed_status)?;
+        self.pin(caller, request.owner, &blobs).await?;
+        Ok(Response::new(v1::PinBlobsResponse {}))
+    }
+
+    async fn hold_pins(
+        &self,
+        request: Request<v1::HoldPinsRequest>,
+    ) -> Result<Response<Self::HoldPinsStream>, Status> {
+        self.hold_upload(request.into_inner().upload_id)
+            .map(Response::new)
+    }
+
     async fn find_missing_blobs(
         &self,
         request: Request<v1::FindMissingBlobsRequest>,
     ) -> Result<Response<v1::FindMissingBlobsResponse>, Status> {
-        let blobs = digests(&request.into_inner().digests).map_err(malformed_status)?;
-        let missing = match self.blobs.named_store() {
-            Some(NamedStore { store, .. }) => {
-                let missing = store.with_health_checks(store.missing(&blobs)).await;
-                missing.map_err(status_with_host)?
-            }
-            None => self.renew_and_find_missing_locally(blobs).await?,
-        };
-        let digests = digest_bytes(missing);
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        let blobs = digests(&request.digests).map_err(malformed_status)?;
+        self.pin(caller, request.owner, &blobs).await?;
+        let missing = self.blobs.find_missing(&blobs).await;
+        let digests = digest_bytes(missing.map_err(status_with_host)?);
         Ok(Response::new(v1::FindMissingBlobsResponse { digests }))
     }
 
@@ -125,30 +123,27 @@ impl BlobService for BlobGrpc {
         &self,
         request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        self.finish_upload(receive_blobs(self.blobs.local_store(), request.into_inner()).await)
-            .await
+        let incoming = Incoming(request.into_inner());
+        let stored = match self.blobs.named_store() {
+            Some(shared) => incoming.forward_to(&shared.store).await,
+            None => incoming.save_to(self.blobs.local_store()).await,
+        };
+        stored.map_err(status_with_host)?;
+        Ok(Response::new(v1::PutBlobsResponse::default()))
     }
 
     async fn get_upload_offset(
         &self,
-        request: Request<v1::GetUploadOffsetRequest>,
+        _: Request<v1::GetUploadOffsetRequest>,
     ) -> Result<Response<v1::GetUploadOffsetResponse>, Status> {
-        let uploader = Caller::of(request.extensions()).submitter().name;
-        let blob = parse_digest(&request.into_inner().digest)?;
-        let offset = blocking(self.blobs.local_store(), move |store| {
-            Ok(partial_blobs::offset(store, &uploader, blob))
-        })
-        .await?;
-        Ok(Response::new(v1::GetUploadOffsetResponse { offset }))
+        Err(removed_method("GetUploadOffset", "FindMissingChunks"))
     }
 
     async fn put_blob_parts(
         &self,
-        request: Request<Streaming<v1::BlobPart>>,
+        _: Request<Streaming<v1::BlobPart>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        let uploader = Caller::of(request.extensions()).submitter().name;
-        let stored = receive_parts(self.blobs.local_store(), &uploader, request.into_inner()).await;
-        self.finish_upload(stored.map(|blob| vec![blob])).await
+        Err(removed_method("PutBlobParts", "PutBlobs"))
     }
 
     async fn get_blobs(
@@ -157,19 +152,115 @@ impl BlobService for BlobGrpc {
     ) -> Result<Response<Self::GetBlobsStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let blobs = digests(&request.digests).map_err(malformed_status)?;
-        if let Some(shared) = self.blobs.named_store() {
-            let missing = self.renew_and_find_missing_locally(blobs.clone()).await?;
-            shared
-                .store
-                .fetch(self.blobs.local_store(), &missing)
-                .await
-                .map_err(status_with_host)?;
+        let messages = BlobMessages::new(self.blobs.clone(), blobs).await;
+        let messages = messages.map_err(status_with_host)?;
+        Ok(Response::new(stream_blocking(extensions, messages)))
+    }
+
+    async fn get_transfer_options(
+        &self,
+        _: Request<v1::GetTransferOptionsRequest>,
+    ) -> Result<Response<v1::GetTransferOptionsResponse>, Status> {
+        let shared = self.blobs.named_store();
+        Ok(Response::new(v1::GetTransferOptionsResponse {
+            has_shared_store: shared.is_some(),
+            has_urls: shared.is_some_and(|shared| shared.presigner.has_urls()),
+        }))
+    }
+
+    async fn probe_store(
+        &self,
+        _: Request<v1::ProbeStoreRequest>,
+    ) -> Result<Response<v1::ProbeStoreResponse>, Status> {
+        let shared = self.require_store()?;
+        shared.store.check().await.map_err(status_with_host)?;
+        Ok(Response::new(v1::ProbeStoreResponse {
+            request: shared.presigner.store_id(&shared.store).await.map(to_wire),
+            store_id: shared.id.clone(),
+        }))
+    }
+
+    async fn sign_upload(
+        &self,
+        request: Request<v1::SignUploadRequest>,
+    ) -> Result<Response<v1::SignUploadResponse>, Status> {
+        let shared = self.require_store()?;
+        let content = SizedBlob {
+            blob: parse_digest(&request.get_ref().digest)?,
+            size: request.get_ref().size,
+        };
+        let signed = shared.presigner.upload(&shared.store, content).await;
+        let request = signed.map_err(status_with_host)?.map(to_wire);
+        Ok(Response::new(v1::SignUploadResponse { request }))
+    }
+
+    async fn sign_download(
+        &self,
+        request: Request<v1::SignDownloadRequest>,
+    ) -> Result<Response<v1::SignDownloadResponse>, Status> {
+        let shared = self.require_store()?;
+        let blob = parse_digest(&request.get_ref().digest)?;
+        let signed = shared.presigner.download(&shared.store, blob).await;
+        let request = signed.map(to_wire);
+        Ok(Response::new(v1::SignDownloadResponse { request }))
+    }
+
+    async fn find_missing_chunks(
+        &self,
+        request: Request<v1::FindMissingChunksRequest>,
+    ) -> Result<Response<v1::FindMissingChunksResponse>, Status> {
+        let store = &self.require_store()?.store;
+        let request = request.into_inner();
+        let blobs = digests(&request.digests).map_err(malformed_status)?;
+        let has_sizes = !request.sizes.is_empty();
+        if blobs.len() > CHECKED_CHUNKS_MAX || (has_sizes && request.sizes.len() != blobs.len()) {
+            return Err(malformed_status(MalformedMessage("number of digests")));
         }
 
-        Ok(Response::new(stream_blocking(
-            extensions,
-            read_chunks(self.blobs.clone(), blobs),
-        )))
+        let missing = if has_sizes {
+            let pairs = blobs.into_iter().zip(request.sizes);
+            let sized = Vec::from_iter(pairs.map(|(blob, size)| SizedBlob { blob, size }));
+            store.absent(&sized).await
+        } else {
+            store.with_health_checks(store.missing_whole(&blobs)).await
+        };
+        let digests = digest_bytes(missing.map_err(status_with_host)?);
+        Ok(Response::new(v1::FindMissingChunksResponse { digests }))
+    }
+
+    async fn put_chunk_list(
+        &self,
+        request: Request<Streaming<v1::BlobChunk>>,
+    ) -> Result<Response<v1::PutChunkListResponse>, Status> {
+        let store = &self.require_store()?.store;
+        let stored = Incoming(request.into_inner()).forward_list_to(store).await;
+        stored.map_err(status_with_host)?;
+        Ok(Response::new(v1::PutChunkListResponse {}))
+    }
+
+    async fn read_blob(
+        &self,
+        request: Request<v1::ReadBlobRequest>,
+    ) -> Result<Response<Self::ReadBlobStream>, Status> {
+        let store = &self.require_store()?.store;
+        let request = request.into_inner();
+        let read = read_object(store, parse_digest(&request.digest)?, request.range).await;
+        read.map(Response::new).map_err(status_with_host)
+    }
+
+    async fn discard_corrupt_blob(
+        &self,
+        request: Request<v1::DiscardCorruptBlobRequest>,
+    ) -> Result<Response<v1::DiscardCorruptBlobResponse>, Status> {
+        let store = &self.require_store()?.store;
+        let blob = parse_digest(&request.get_ref().digest)?;
+        wait_for_memory(WHOLE_BYTES_MAX)
+            .await
+            .map_err(status_with_host)?;
+        let is_discarded = store.discard_corrupt(blob).await;
+        Ok(Response::new(v1::DiscardCorruptBlobResponse {
+            is_discarded,
+        }))
     }
 
     async fn put_checkpoint(
@@ -239,6 +330,15 @@ impl BlobService for BlobGrpc {
         }))
     }
 
+    async fn prefetch_cache_entries(
+        &self,
+        request: Request<v1::PrefetchCacheEntriesRequest>,
+    ) -> Result<Response<v1::PrefetchCacheEntriesResponse>, Status> {
+        let keys = digests(&request.into_inner().keys).map_err(malformed_status)?;
+        self.blobs.prefetch_cache_entries(keys);
+        Ok(Response::new(v1::PrefetchCacheEntriesResponse {}))
+    }
+
     async fn get_cache_salt(
         &self,
         _: Request<v1::GetCacheSaltRequest>,
@@ -266,119 +366,14 @@ fn parse_digest(bytes: &[u8]) -> Result<Digest, Status> {
         .ok_or_else(|| malformed_status(MalformedMessage("digest")))
 }
 
-/// Returns the blobs when all of them are durable. Blocks a thread only while it writes, never
-/// while it waits for the client.
-async fn receive_blobs(
-    store: &BlobStore,
-    mut chunks: Streaming<v1::BlobChunk>,
-) -> Result<Vec<Digest>, Error> {
-    let mut writer = block_in_place(|| store.writer())?;
-    while let Some(chunk) = chunks
-        .message()
-        .await
-        .map_err(|status| from_status(&status))?
-    {
-        let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;
-        block_in_place(|| writer.append(blob, &bytes, is_last))?;
-    }
-    let stored = writer.blobs().collect();
-    block_in_place(|| writer.commit_durably())?;
-    Ok(stored)
-}
-
-/// Returns the blob when it is durable. If the stream ends early, its parts stay.
-async fn receive_parts(
-    store: &BlobStore,
-    uploader: &str,
-    mut parts: Streaming<v1::BlobPart>,
-) -> Result<Digest, Error> {
-    let mut open = None;
-    while let Some(part) = parts
-        .message()
-        .await
-        .map_err(|status| from_status(&status))?
-    {
-        let blob = parse_digest(&part.digest).map_err(|status| from_status(&status))?;
-        let mut partial = match open.take() {
-            Some(partial) => partial,
-            None => block_in_place(|| PartialBlob::open(store, uploader, blob, part.offset))?,
-        };
-        block_in_place(|| partial.append(blob, part.offset, &part.data))?;
-        if part.is_last {
-            block_in_place(|| partial.commit())?;
-            return Ok(blob);
-        }
-        open = Some(partial);
-    }
-
-    Err(Error::new(
-        Code::Usage,
-        "the stream ended before the last part of the blob",
-    )
-    .with_help("continue at the offset that GetUploadOffset returns"))
-}
-
-/// Marks a full disk as transient, so that workers keep their files and retry.
-fn transient_if_disk_full(error: Error, store: &BlobStore) -> Error {
-    if error.code == Code::Storage && free_space::is_low(store.root()) {
-        Error {
-            code: Code::Busy,
-            ..error
-        }
-    } else {
-        error
+fn to_wire(signed: SignedRequest) -> v1::PresignedRequest {
+    v1::PresignedRequest {
+        url: signed.url,
+        headers: signed.headers.into_iter().collect(),
     }
 }
 
-/// Reads one blob after the other in chunks. Each file is opened when its first chunk is requested.
-fn read_chunks(
-    source: ClusterBlobs,
-    blobs: Vec<Digest>,
-) -> impl Iterator<Item = Result<v1::BlobChunk, Error>> {
-    let mut blobs = blobs.into_iter();
-    let mut partly_read: Option<(Digest, File)> = None;
-    let mut next = move || -> Result<_, Error> {
-        let (blob, file) = match partly_read.take() {
-            Some(current) => current,
-            None => {
-                let Some(blob) = blobs.next() else {
-                    return Ok(None);
-                };
-                (blob, source.open_file(blob)?)
-            }
-        };
-
-        let mut data = Vec::new();
-        let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
-        read.map_err(|error| Error::storage("read", &source.local_store().path(blob), &error))?;
-        // A blob whose size is a multiple of the chunk size ends with an empty chunk.
-        let is_last = (data.len() as u64) < FILE_CHUNK_BYTES;
-        if !is_last {
-            partly_read = Some((blob, file));
-        }
-        Ok(Some(v1::BlobChunk {
-            digest: blob.0.to_vec(),
-            data,
-            is_last,
-        }))
-    };
-    std::iter::from_fn(move || next().transpose())
-}
-
-#[cfg(test)]
-mod tests {
-    use tempfile::TempDir;
-
-    use super::*;
-    use crate::blobs::tests::with_shared_blob;
-
-    #[test]
-    fn a_corrupt_copy_of_a_shared_blob_is_fetched_again() {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let dir = TempDir::new().unwrap();
-        let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
-        std::fs::write(blobs.local_store().path(blob), "changed").unwrap();
-        let chunk = read_chunks(blobs, vec![blob]).next().unwrap().unwrap();
-        assert_eq!(chunk.data, b"content");
-    }
+fn removed_method(name: &str, replacement: &str) -> Status {
+    let error = Error::new(Code::Usage, format!("{name} was removed in 0.2.0"));
+    to_status(&error.with_help(format!("upgrade the CLI or the SDK, or call {replacement}")))
 }

@@ -11,9 +11,16 @@ use metrics::{counter, describe_counter, describe_histogram, histogram};
 use tonic::{Code, Status};
 
 const CALLS: &str = "dagmar_rpc_requests_total";
+const STREAMED_BYTES: &str = "dagmar_blob_streamed_bytes_total";
 const DURATION: &str = "dagmar_rpc_duration_seconds";
 
 pub(super) fn register_metrics() {
+    metrics::describe_counter!(
+        STREAMED_BYTES,
+        "Bytes of files that passed through this coordinator"
+    );
+    count_streamed("upload", 0);
+    count_streamed("download", 0);
     describe_counter!(CALLS, "Number of API calls, by method and gRPC status");
     describe_histogram!(DURATION, "Duration of API calls that are not streams");
 }
@@ -66,4 +73,9 @@ impl Drop for Call {
             histogram!(DURATION, "method" => self.method).record(started_at.elapsed());
         }
     }
+}
+
+/// Counts content that a caller has not transferred to or from the shared store by itself.
+pub(crate) fn count_streamed(direction: &'static str, bytes: usize) {
+    metrics::counter!(STREAMED_BYTES, "direction" => direction).increment(bytes as u64);
 }

@@ -1,21 +1,15 @@
 //! Parameters of type `file` and `dir`, from the path that a user gives to the stored reference.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::data::{DataRef, TreeRef};
 use dagmar_common::error::Code;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::value::Value;
-use dagmar_proto::v1;
-use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 
 use super::{Target, on_each_backend};
 use crate::support::assertions::assert_exit;
-use crate::support::cluster::Cluster;
 
 const PIPELINE: &str = r#"
 parameters:
@@ -172,48 +166,4 @@ fn a_service_reads_no_path_and_starts_no_run_without_its_data() {
         };
         assert_eq!(submit_with(reference.to_value()), Some(Code::FilesMissing));
     });
-}
-
-#[test]
-fn the_upload_of_a_large_file_continues_even_after_a_corrupt_part() {
-    let cluster = Cluster::with(PIPELINE);
-    dagmar_client::connection::install_crypto_provider();
-    let (addresses, credentials) = dagmar_client::contexts::find(&cluster.address, None).unwrap();
-    let client = dagmar_client::Client::connect(&addresses, &credentials).unwrap();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    const SIZE: u64 = 17 << 20;
-    const SENT: u64 = 1_000;
-    for (byte, sent_byte, expected_bytes) in [(1, 1, SIZE), (2, 3, 2 * SIZE)] {
-        let content = vec![byte; SIZE as usize];
-        let path = cluster.project.path("large");
-        std::fs::write(&path, &content).unwrap();
-        let blob = Digest::of(&content);
-        let digest = blob.0.to_vec();
-        let data = vec![sent_byte; SENT as usize];
-        let parts = tokio_stream::iter([v1::BlobPart {
-            digest,
-            offset: 0,
-            data,
-            is_last: false,
-        }]);
-        let mut service = BlobServiceClient::new(client.connection());
-        assert!(runtime.block_on(service.put_blob_parts(parts)).is_err());
-
-        let total = AtomicU64::new(0);
-        let skipped = AtomicU64::new(0);
-        let on_progress = |bytes| {
-            total.fetch_add(bytes, Ordering::Relaxed);
-            skipped.fetch_add(u64::from(bytes == SENT), Ordering::Relaxed);
-        };
-        dagmar_api::RunService::upload(&client, &on_progress, &mut |sink| {
-            sink.put_hashed(blob, SIZE, File::open(&path).unwrap(), Path::new("large"))
-        })
-        .unwrap();
-        assert_eq!(
-            (total.into_inner(), skipped.into_inner()),
-            (expected_bytes, 1)
-        );
-        assert!(cluster.project.read_bytes("c/blobs", &blob.to_string()) == content);
-        assert_eq!(cluster.project.list("c/uploads"), Vec::<String>::new());
-    }
 }

@@ -4,21 +4,18 @@
 //! blocking `RemoteStore`. Only the content of blobs can go directly to a shared bucket or
 //! directory; cache entries and checkpoint commits always go to the coordinator.
 
-use std::fs::File;
-use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
+use dagmar_client::{RemoteBlobs, StoreLink};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::TrialName;
 use dagmar_common::namespace::Namespace;
-use dagmar_proto::convert::{
-    blob_chunk_from_wire, blob_chunks, digest_bytes, digests, from_status,
-};
+use dagmar_proto::convert::{digest_bytes, digests, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
@@ -36,8 +33,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Requests to the coordinator name at most this many blobs, far below the limit of a message.
 const BATCH_BLOBS_MAX: usize = 1_024;
-/// A batch ends after this many bytes. A failed upload repeats only its last batch.
-const BATCH_BYTES: u64 = 256 << 20;
 
 type Service = BlobServiceClient<Connection>;
 
@@ -50,6 +45,9 @@ pub struct ClusterStore {
     /// The open connection, and the address of the coordinator that was preferred at that time.
     connection: Mutex<Option<(Address, Service)>>,
     known: Mutex<Option<KnownStore>>,
+    /// Held while a thread tests this host's own access to the store.
+    choosing: tokio::sync::Mutex<()>,
+    link: Arc<StoreLink>,
 }
 
 /// The store that the coordinator named last.
@@ -63,7 +61,8 @@ struct KnownStore {
 #[derive(Clone)]
 enum Route {
     Direct(SharedStore),
-    /// The cluster has no shared store, or this host cannot use it.
+    /// The cluster has no shared store, or this host cannot use it by itself. The coordinator then
+    /// signs URLs for the transfers, or carries the bytes.
     ThroughCoordinator {
         since: Instant,
     },
@@ -106,6 +105,8 @@ impl ClusterStore {
             runtime,
             connection: Mutex::default(),
             known: Mutex::default(),
+            choosing: tokio::sync::Mutex::default(),
+            link: Arc::default(),
         })
     }
 
@@ -178,6 +179,10 @@ impl ClusterStore {
         }
 
         check_is_private(&description.url)?;
+        // Looking for credentials can take seconds. Other transfers need not wait for that.
+        let Ok(_choosing) = self.choosing.try_lock() else {
+            return Ok(None);
+        };
         let route = self.choose_route(&description).await;
         *lock(&self.known) = Some(KnownStore {
             description,
@@ -193,24 +198,35 @@ impl ClusterStore {
         match open(description).await {
             Ok(store) => Route::Direct(store.for_namespace(&self.namespace)),
             Err(error) => {
-                warn_fallback(&error);
+                // Having no credentials is the recommended setup, so it is mentioned only once.
+                if lock(&self.known).is_none() {
+                    warn_fallback(&error);
+                }
                 Route::through_coordinator()
             }
         }
     }
 
-    /// Whether the store denied access, for example because credentials expired. If so, it is
-    /// bypassed for a while.
-    fn bypass_if_denied(&self, result: &Result<(), Error>) -> bool {
-        let error = match result {
-            Err(error) if error.code == Code::Forbidden => error,
-            _ => return false,
+    /// Finishes a transfer without this host's credentials, unless `direct`, the result of a try
+    /// with them, is final.
+    async fn fall_back(
+        &self,
+        direct: Option<Result<(), Error>>,
+        indirect: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        let error = match direct {
+            None => return indirect.await,
+            Some(Err(error)) if error.code == Code::StoreUnavailable => error,
+            Some(result) => return result,
         };
-        warn_fallback(error);
+        indirect.await?;
+
+        // The store works, so the fault is on this host. Its credentials may have expired.
+        warn_fallback(&error);
         if let Some(known) = lock(&self.known).as_mut() {
             known.route = Route::through_coordinator();
         }
-        true
+        Ok(())
     }
 }
 
@@ -229,7 +245,9 @@ fn check_is_private(url: &str) -> Result<(), Error> {
 
 fn warn_fallback(error: &Error) {
     let details = error.details.join("; ");
-    tracing::warn!("{error} ({details}); transferring files through the coordinator instead");
+    tracing::warn!(
+        "{error} ({details}); using presigned URLs or sending files through the coordinator instead"
+    );
 }
 
 /// Opens the cluster's store, and verifies that its URL leads to the same store on this host.
@@ -276,37 +294,40 @@ impl RemoteStore for ClusterStore {
             if fetched.is_ok() {
                 return fetched;
             }
-            self.bypass_if_denied(&fetched);
             failure = Some((shared.url(), fetched));
         }
 
         self.with_service(async |mut service| {
+            let mut direct = None;
             if let Some(shared) = self.current_store(&mut service).await? {
-                let fetched = match &failure {
+                direct = Some(match &failure {
                     // Still the store that has just failed, so do not download again.
                     Some((url, fetched)) if *url == shared.url() => fetched.clone(),
                     _ => shared.fetch(local, &missing()).await,
-                };
-                if !self.bypass_if_denied(&fetched) {
-                    return fetched;
-                }
+                });
             }
-            fetch_through_coordinator(service, local, &missing()).await
+            let remote = RemoteBlobs::open(service, self.link.clone()).await?;
+            self.fall_back(direct, remote.fetch(local, &missing()))
+                .await
         })
     }
 
-    fn send(&self, local: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    fn send(&self, fence: Fence, local: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
+        let owner = v1::PinOwner {
+            fence: fence.0,
+            upload_id: 0,
+        };
         self.with_service(async |mut service| {
+            let remote = RemoteBlobs::open(service.clone(), self.link.clone()).await?;
+            let remote = remote.with_owner(owner);
+            let mut direct = None;
             if let Some(shared) = self.current_store(&mut service).await? {
-                let sent = shared.upload(local, blobs).await;
-                if !self.bypass_if_denied(&sent) {
-                    return sent;
-                }
+                direct = Some(remote.upload_directly(&shared, local, blobs).await);
             }
-            send_through_coordinator(service, local, blobs).await
+            self.fall_back(direct, remote.upload(local, blobs)).await
         })
     }
 
@@ -348,12 +369,20 @@ impl RemoteStore for ClusterStore {
         Ok(<[u8; 32]>::try_from(response.digest).ok().map(Digest))
     }
 
-    fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+    fn pin(&self, fence: Fence, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let mut missing = Vec::new();
         for batch in blobs.chunks(BATCH_BLOBS_MAX) {
-            missing.extend(
-                self.with_service(async |mut service| find_missing(&mut service, batch).await)?,
-            );
+            let request = v1::FindMissingBlobsRequest {
+                digests: digest_bytes(batch.iter().copied()),
+                owner: Some(v1::PinOwner {
+                    fence: fence.0,
+                    upload_id: 0,
+                }),
+            };
+            let response =
+                self.call(async |mut service| service.find_missing_blobs(request.clone()).await)?;
+            let reported = digests(&response.digests);
+            missing.extend(reported.map_err(|error| protocol_error(&error.to_string()))?);
         }
         Ok(missing)
     }
@@ -384,6 +413,15 @@ impl RemoteStore for ClusterStore {
         Ok(CacheEntry::from_bytes(&response.entry).unwrap_or_default())
     }
 
+    fn prefetch_cache_entries(&self, keys: &[Digest]) {
+        let request = v1::PrefetchCacheEntriesRequest {
+            keys: digest_bytes(keys.iter().copied()),
+        };
+        // The calls that need the entries will meet the same error.
+        let _ =
+            self.call(async |mut service| service.prefetch_cache_entries(request.clone()).await);
+    }
+
     fn cache_salt(&self) -> Result<Option<Salt>, Error> {
         let response = self
             .call(async |mut service| service.get_cache_salt(v1::GetCacheSaltRequest {}).await)?;
@@ -393,113 +431,6 @@ impl RemoteStore for ClusterStore {
             .map_err(|_| protocol_error("invalid cache salt"))?;
         Ok(Some(Salt(salt)))
     }
-}
-
-async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-    let request = v1::FindMissingBlobsRequest {
-        digests: digest_bytes(blobs.iter().copied()),
-    };
-    let missing = service
-        .find_missing_blobs(request)
-        .await
-        .map_err(|status| from_status(&status))?
-        .into_inner();
-    digests(&missing.digests).map_err(|error| protocol_error(&error.to_string()))
-}
-
-async fn fetch_through_coordinator(
-    mut service: Service,
-    local: &BlobStore,
-    blobs: &[Digest],
-) -> Result<(), Error> {
-    for batch in blobs.chunks(BATCH_BLOBS_MAX) {
-        let request = v1::GetBlobsRequest {
-            digests: digest_bytes(batch.iter().copied()),
-        };
-        let mut chunks = service
-            .get_blobs(request)
-            .await
-            .map_err(|status| from_status(&status))?
-            .into_inner();
-        let mut writer = local.writer()?;
-        while let Some(chunk) = chunks
-            .message()
-            .await
-            .map_err(|status| from_status(&status))?
-        {
-            let (blob, bytes, is_last) =
-                blob_chunk_from_wire(chunk).map_err(|error| protocol_error(&error.to_string()))?;
-            writer.append(blob, &bytes, is_last)?;
-        }
-        writer.commit()?;
-    }
-    Ok(())
-}
-
-async fn send_through_coordinator(
-    mut service: Service,
-    local: &BlobStore,
-    blobs: &[Digest],
-) -> Result<(), Error> {
-    for blobs in blobs.chunks(BATCH_BLOBS_MAX) {
-        let missing = find_missing(&mut service, blobs).await?;
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        for (index, blob) in missing.iter().enumerate() {
-            let path = local.path(*blob);
-            bytes += path
-                .metadata()
-                .map_err(|error| Error::storage("read", &path, &error))?
-                .len();
-            batch.push((*blob, path));
-            if bytes >= BATCH_BYTES || index + 1 == missing.len() {
-                put_blobs(&mut service, local, std::mem::take(&mut batch)).await?;
-                bytes = 0;
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn put_blobs(
-    service: &mut Service,
-    local: &BlobStore,
-    files: Vec<(Digest, PathBuf)>,
-) -> Result<(), Error> {
-    let read_error = Arc::new(Mutex::new(None));
-    let sent = service
-        .put_blobs(tokio_stream::iter(chunks(files, read_error.clone())))
-        .await;
-    // A local read error cuts the stream short, so it takes precedence over the server's answer.
-    match lock(&read_error).take() {
-        Some(error) => Err(Error::storage("read", local.root(), &error)),
-        None => sent.map(|_| ()).map_err(|status| from_status(&status)),
-    }
-}
-
-/// The chunks of all files, with one file open at a time. Stops at the first error and stores it in
-/// `read_error`.
-fn chunks(
-    files: Vec<(Digest, PathBuf)>,
-    read_error: Arc<Mutex<Option<io::Error>>>,
-) -> impl Iterator<Item = v1::BlobChunk> {
-    let chunks = files.into_iter().flat_map(|(blob, path)| {
-        // A file yields either its chunks, or the error from opening it.
-        let (file, error) = match File::open(path) {
-            Ok(file) => (Some(file), None),
-            Err(error) => (None, Some(Err(error))),
-        };
-        file.into_iter()
-            .flat_map(move |file| blob_chunks(blob, file))
-            .chain(error)
-    });
-    chunks.map_while(move |chunk| match chunk {
-        Ok(chunk) => Some(chunk),
-        Err(error) => {
-            *lock(&read_error) = Some(error);
-            None
-        }
-    })
 }
 
 fn protocol_error(malformed: &str) -> Error {

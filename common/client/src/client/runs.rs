@@ -115,6 +115,12 @@ impl Client {
             }),
         };
 
+        // The retry that follows a plan needs the same files.
+        let _pins = if request.dry_run {
+            None
+        } else {
+            self.take_pins()
+        };
         // The long time limit is for planning, which reads the whole run log.
         self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
     }
@@ -130,6 +136,7 @@ impl RunService for Client {
         }
 
         let message = self.upload_if_large(message)?;
+        let _pins = self.take_pins();
         // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitRunResponse {
             run_id,
@@ -297,6 +304,9 @@ impl RunService for Client {
     }
 
     fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
+        if let Some(chunks) = self.read_from_store(&request)? {
+            return Ok(chunks);
+        }
         let stream = self.call_slow_query(request, async |mut rpc, request| {
             rpc.read_artifact(request).await
         })?;
@@ -359,7 +369,7 @@ impl RunService for Client {
     }
 
     fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
-        self.upload_in_rounds(on_progress, write)
+        self.upload_blobs(on_progress, write)
     }
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {

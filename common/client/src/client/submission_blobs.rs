@@ -35,7 +35,7 @@ impl Client {
 
         let digest = Digest::of(&bytes);
         let ignore_progress = |_: u64| {};
-        self.upload_in_rounds(&ignore_progress, &mut |sink| {
+        self.upload_blobs(&ignore_progress, &mut |sink| {
             sink.put_bytes(digest, bytes.clone())
         })?;
         Ok(v1::SubmitRunRequest {
