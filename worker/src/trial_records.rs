@@ -10,7 +10,7 @@ mod outcome;
 mod watermark;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,12 +18,13 @@ use std::path::{Path, PathBuf};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::unsynced::boot_id;
 use format::Record;
 pub use format::RecordedTrial;
 pub use leftovers::Leftovers;
 use leftovers::kill_groups;
 use watermark::Watermark;
-pub use watermark::{DamagedWatermark, watermark_path};
+pub use watermark::{DamagedWatermark, synced_length, watermark_path};
 
 use crate::supervisor::SupervisorMark;
 
@@ -103,7 +104,7 @@ impl TrialRecords {
     ) -> io::Result<Self> {
         let mut header = Vec::new();
         Record::Opened {
-            boot: boot_id()?,
+            boot: boot_id().to_owned(),
             mark: mark.0.clone(),
         }
         .seal_into(&mut header);
@@ -121,6 +122,9 @@ impl TrialRecords {
         };
 
         let file = AtomicFile::write(path, &bytes, durability)?;
+        if has_leftovers {
+            watermark.record(bytes.len() as u64)?;
+        }
         Ok(TrialRecords {
             path: path.to_owned(),
             file,
@@ -244,7 +248,7 @@ impl TrialRecords {
         self.is_directory_synced = true;
         self.length = bytes.len() as u64;
         self.compacted_length = self.length;
-        Ok(())
+        self.watermark.record(self.length)
     }
 }
 
@@ -272,13 +276,6 @@ fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
 /// Adds a path to the message of an I/O error.
 pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-}
-
-/// Names this boot of the host.
-pub fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
-        .trim()
-        .to_owned())
 }
 
 #[cfg(test)]

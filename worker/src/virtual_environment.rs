@@ -6,6 +6,7 @@
 //! steps that need the same environment wait for a lock beside it.
 
 mod builder;
+mod installer_cache;
 mod integrity;
 mod local;
 mod lockfile;
@@ -24,6 +25,7 @@ use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
 use dagmar_storage::package_files::{self, LIST_BYTES_MAX};
+use dagmar_storage::unsynced;
 use dagmar_supervisor::sync::lock;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +34,7 @@ use self::local::{LocalPackage, PackageLink};
 use self::lockfile::LockFormat;
 use self::requirements::Requirements;
 use self::script::Script;
-use crate::{python_packages, run_as, untrusted_files};
+use crate::{python_bytecode, python_packages, run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
@@ -40,7 +42,7 @@ pub const ARGUMENT: &str = "__virtual-environment";
 /// The variable that names an active virtual environment.
 pub const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
 
-/// The file with the version of Python. Only a complete environment has it.
+/// The file with the version of Python. An environment gets it once it is complete and synced.
 const VERSION_FILE: &str = "dagmar-python.txt";
 const VERSION_BYTES_MAX: u64 = 64;
 
@@ -262,15 +264,31 @@ impl VirtualEnvironment {
             return false;
         };
 
-        let recorded: PackageHashes = serde_json::from_slice(&recorded).unwrap_or_default();
+        let Ok(recorded) = serde_json::from_slice::<PackageHashes>(&recorded) else {
+            return false;
+        };
         let actual = integrity::hashes(&self.dir);
         let has_all = recorded
             .iter()
             .all(|(name, hash)| actual.get(name) == Some(hash));
-        if has_all {
-            lock(&VERIFIED).insert(self.dir.clone());
+        if !has_all {
+            return false;
         }
-        has_all
+
+        // Damaged bytecode that cannot be removed only fails the steps that import it.
+        if let Err(error) = self.discard_unsynced_bytecode() {
+            tracing::warn!("cannot remove bytecode in {}: {error}", self.dir.display());
+        }
+        lock(&VERIFIED).insert(self.dir.clone());
+        true
+    }
+
+    /// After a reboot, removes the bytecode that steps have added since the build.
+    fn discard_unsynced_bytecode(&self) -> io::Result<()> {
+        unsynced::once_per_boot(&python_bytecode::boot_marker(&self.dir), || {
+            let built_at = self.dir.join(VERSION_FILE).metadata()?.modified()?;
+            python_bytecode::discard_since(&self.dir, built_at)
+        })
     }
 
     /// The first words of the builder's command line; those of the task follow.

@@ -19,7 +19,7 @@ const MAX_PARALLEL_SYNCS: usize = 8;
 /// What an atomic write guarantees after a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// No fsync. The file may have its old content, its new content, or be empty.
+    /// No fsync. The file may be short or have zeros, so [`crate::unsynced`] applies to it.
     None,
     /// The file is synced before the rename. It has its old content or its new content.
     Content,
@@ -109,8 +109,16 @@ impl AtomicFile {
     }
 }
 
-/// Replaces a file atomically, without an fsync.
+/// Replaces a file atomically. After a power failure, it has its old or its new content.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    AtomicFile::write(path, bytes, Durability::Content)
+        .map(drop)
+        .map_err(write_error(path))
+}
+
+/// Replaces a file atomically, without an fsync. This is only for files whose readers verify the
+/// content and can do without it, and for files that nobody reads after a reboot.
+pub fn replace_unsynced(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     AtomicFile::write(path, bytes, Durability::None)
         .map(drop)
         .map_err(write_error(path))

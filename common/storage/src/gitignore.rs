@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::regular_file;
+use crate::{files, regular_file};
 
 const FILE_NAME: &str = ".gitignore";
 /// A larger file certainly has other rules than `*`.
@@ -30,10 +30,12 @@ pub fn is_ignored_dir(directory: &Path) -> bool {
 pub fn ignore_if_empty(directory: &Path) -> io::Result<()> {
     let is_new = fs::read_dir(directory)?.next().is_none();
     if is_new {
-        fs::write(directory.join(FILE_NAME), "*\n")
-    } else {
-        Ok(())
+        let path = directory.join(FILE_NAME);
+        fs::write(&path, "*\n")?;
+        fs::File::open(&path)?.sync_all()?;
+        files::sync_parent(&path)?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ impl ResultCache {
         if entry.is_empty() {
             files::remove_if_exists(&self.path(key))
         } else {
-            files::replace(&self.path(key), &entry.to_bytes())
+            files::replace_unsynced(&self.path(key), &entry.to_bytes())
         }
     }
 

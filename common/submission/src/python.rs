@@ -107,7 +107,7 @@ impl PythonLoader {
         let temp_dir = tempfile::tempdir_in(parent)
             .map_err(|error| Error::storage("write to", parent, &error))?;
         let dir = temp_dir.path();
-        files::replace(&dir.join("request.json"), request.to_string().as_bytes())?;
+        files::replace_unsynced(&dir.join("request.json"), request.to_string().as_bytes())?;
         let program = program.display();
         let python = interpreter.display();
         let mut command = Command::new(&interpreter);

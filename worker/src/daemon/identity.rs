@@ -12,7 +12,7 @@ use std::path::Path;
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
-use dagmar_storage::files;
+use dagmar_storage::{files, unsynced};
 
 use crate::trial_records;
 
@@ -58,7 +58,7 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
     let lock = lock.metadata()?;
     let scope = format!(
         "{worker:032x} {} {}:{} ",
-        trial_records::boot_id()?,
+        unsynced::boot_id(),
         lock.dev(),
         lock.ino()
     );

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use dagmar_common::ids::Fence;
 use dagmar_supervisor::protocol::{Event, ExitCause, Exited, OutputHeader, Started, unread_file};
@@ -13,7 +14,7 @@ use super::process::{ExecutorConfig, restore_running};
 use super::trials::{RunningTrial, Shared, TrialReport};
 use crate::supervisor::{SupervisorMessage, UNREAD_FILE};
 use crate::task::exported_variables;
-use crate::trial_records::OpenTrial;
+use crate::trial_records::{OpenTrial, with_path};
 
 /// Gives the `open` trials that exited according to the file their outcomes, so that they do not
 /// run again. The trials are registered as running and their events are replayed, so that the
@@ -55,6 +56,15 @@ pub fn recover(
         {
             trial.outcome = Some(outcome);
         }
+    }
+}
+
+/// Discards the exits from before a reboot, because the files of those trials may be lost.
+pub fn discard(config: &ExecutorConfig) -> io::Result<()> {
+    let path = config.root.join(UNREAD_FILE);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(with_path(&path)),
     }
 }
 

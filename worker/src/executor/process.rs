@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 pub(super) use adopt::restore_running;
-pub use config::ExecutorConfig;
+pub use config::{ExecutorConfig, SyncRequest};
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial};
@@ -150,8 +150,11 @@ impl TrialRunner {
         let records_path = config.root.join(trial_records::FILE);
         // Read what the previous supervisor and daemon left, and kill their processes.
         wait_for_unread_file(&config.root);
-        let starts = journal::read(&journal_path).map_err(with_path(&journal_path))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
+        if !leftovers.is_from_this_boot() {
+            exit_recovery::discard(config)?;
+        }
+        let starts = journal::read(&journal_path).map_err(with_path(&journal_path))?;
         let killed = leftovers.sweep();
         if killed > 0 {
             warn!("killed {killed} processes left by a previous worker");
@@ -755,11 +758,15 @@ impl TrialRunner {
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
     /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
+        self.terminate(fences, self.grace_us);
+    }
+
+    /// Like [`cancel`](Self::cancel), with another grace period.
+    pub fn terminate(&self, fences: &[Fence], grace_us: u64) {
         debug!(
             trials = fences.len(),
             "sending stop requests to the supervisor"
         );
-        let grace_us = self.grace_us;
         self.send_all(fences.iter().map(|fence| Request::Stop {
             fence: fence.0,
             grace_us,

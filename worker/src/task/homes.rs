@@ -11,8 +11,11 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::graph::Task;
 use dagmar_common::ids::RunNo;
+use dagmar_storage::unsynced;
 use dagmar_supervisor::sync::lock;
+use tracing::warn;
 
+use crate::remove_dir::remove_all;
 use crate::run_as;
 
 /// The parent of the homes, in a tenant's directory.
@@ -35,8 +38,21 @@ struct TrackedHome {
 pub struct RunHome(PathBuf);
 
 impl RunHomes {
-    /// Takes over the homes that an earlier daemon left in `root`.
+    /// Takes over the homes that an earlier daemon left in `root`, unless the host has rebooted:
+    /// their files were not synced.
     pub fn open(root: PathBuf) -> RunHomes {
+        let discarded = unsynced::once_per_boot(&root.with_extension("boot"), || {
+            for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
+                // What a step leaves must not keep the worker from starting, or the other homes
+                // from being discarded. The removal is tried again when the home expires.
+                if let Err(error) = remove_all(&entry.path()) {
+                    warn!("cannot remove {}: {error}", entry.path().display());
+                }
+            }
+            Ok(())
+        });
+        debug_assert!(discarded.is_ok());
+
         let homes = RunHomes {
             root,
             homes: Mutex::default(),

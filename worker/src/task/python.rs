@@ -8,14 +8,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::time::SystemTime;
 use std::{fs, io};
 
 use dagmar_common::graph::{Notebook, ParameterKind, PythonFunction, ReturnKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::project_path;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::{regular_file, unsynced};
 use dagmar_supervisor::packed::PackedStrings;
 
+use crate::python_bytecode;
 use crate::run_as;
 use crate::virtual_environment::{self, ResolvedEnvironment, VIRTUAL_ENV, VirtualEnvironment};
 
@@ -222,15 +225,17 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
     for (name, text) in TRACKING_METADATA {
         write_missing(&library.join(TRACKING_DIR).join(name), text)?;
     }
+    unsynced::once_per_boot(&python_bytecode::boot_marker(&library), || {
+        python_bytecode::discard_since(&library, SystemTime::UNIX_EPOCH)
+    })?;
     fs::canonicalize(library)
 }
 
-/// Writes a file unless it exists with the right length. A power failure may have truncated it.
+/// Writes a file unless it exists with the right content. A power failure may have damaged it.
 fn write_missing(path: &Path, text: &str) -> io::Result<()> {
-    if path
-        .metadata()
-        .is_ok_and(|metadata| metadata.len() == text.len() as u64)
-    {
+    let found =
+        regular_file::open(path).and_then(|file| regular_file::read(file, text.len() as u64));
+    if found.is_ok_and(|found| found == text.as_bytes()) {
         return Ok(());
     }
     if let Some(parent) = path.parent() {

@@ -11,10 +11,11 @@ use std::{fs, io};
 
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Fence;
+use dagmar_storage::unsynced::boot_id;
 use dagmar_supervisor::procfs::{self, ProcessStat};
 
 use super::format::{Record, VERSION};
-use super::{OpenTrial, RecordedProcess, boot_id, watermark};
+use super::{OpenTrial, RecordedProcess, watermark};
 use crate::run_as;
 use crate::supervisor::{SupervisorMark, kill_marked};
 
@@ -38,36 +39,61 @@ pub struct Leftovers {
 
 struct Replayed {
     leftovers: Leftovers,
-    /// The mark in the file's header, even if it is from an earlier boot. None without a header.
-    file_mark: Option<SupervisorMark>,
-    /// The length of the file without a torn record at its end.
+    /// The length of the valid records at the start of the file.
     intact_length: u64,
+    /// What is wrong with the bytes after them, unless they are just an incomplete record.
+    damage: Option<EnvelopeError>,
 }
 
 impl Leftovers {
     /// Reads the records at `path`. A missing file means no leftovers.
     pub fn read(path: &Path) -> io::Result<Self> {
-        match fs::read(path) {
-            Ok(bytes) => {
-                let replayed = Leftovers::replay_all(&bytes, &boot_id()?)?;
-                if let Some(file_mark) = &replayed.file_mark {
-                    watermark::check(path, file_mark, replayed.intact_length)?;
-                }
-                Ok(replayed.leftovers)
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Leftovers::default()),
-            Err(error) => Err(error),
-        }
+        Leftovers::read_in_boot(path, boot_id())
     }
 
-    /// Reads records from bytes. `boot_id_now` is the boot id of this host.
+    pub(super) fn read_in_boot(path: &Path, boot_id_now: &str) -> io::Result<Self> {
+        let bytes = match fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(Leftovers::default());
+            }
+            Err(error) => return Err(error),
+        };
+        let Replayed {
+            leftovers,
+            intact_length,
+            damage,
+        } = Leftovers::replay_all(&bytes, boot_id_now)?;
+        let synced_length = watermark::synced_length(path)?;
+        let lacks_synced_bytes = intact_length < synced_length;
+
+        // Only a reboot explains damage, and only in the part that was not synced.
+        if let Some(error) = damage
+            && (lacks_synced_bytes || leftovers.is_from_this_boot())
+        {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+        }
+        if lacks_synced_bytes {
+            let message = format!(
+                "the file is truncated: expected {synced_length} bytes, found {intact_length}"
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        Ok(leftovers)
+    }
+
+    /// Reads records from bytes, and fails on any damage. `boot_id_now` is the boot id of this host.
     pub fn replay(bytes: &[u8], boot_id_now: &str) -> io::Result<Self> {
-        Leftovers::replay_all(bytes, boot_id_now).map(|replayed| replayed.leftovers)
+        let replayed = Leftovers::replay_all(bytes, boot_id_now)?;
+        match replayed.damage {
+            Some(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+            None => Ok(replayed.leftovers),
+        }
     }
 
     fn replay_all(bytes: &[u8], boot_id_now: &str) -> io::Result<Replayed> {
         let mut leftovers = Leftovers::default();
-        let mut file_mark = None;
+        let mut damage = None;
         let mut rest = bytes;
         while !rest.is_empty() {
             let (body, remainder) =
@@ -75,6 +101,10 @@ impl Leftovers {
                     Ok((_, body, remainder)) => (body, remainder),
                     // The worker was killed during this write, before it asked for these processes.
                     Err(EnvelopeError::Torn { .. }) => break,
+                    Err(error @ (EnvelopeError::BadMagic | EnvelopeError::Corrupt { .. })) => {
+                        damage = Some(error);
+                        break;
+                    }
                     Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
                 };
 
@@ -96,8 +126,7 @@ impl Leftovers {
             match record {
                 Record::Opened { boot, mark } => {
                     leftovers.has_records = true;
-                    leftovers.mark = (boot == boot_id_now).then(|| SupervisorMark(mark.clone()));
-                    file_mark = Some(SupervisorMark(mark));
+                    leftovers.mark = (boot == boot_id_now).then_some(SupervisorMark(mark));
                 }
                 Record::Requested { fence, trial } => {
                     leftovers.open.insert(
@@ -132,8 +161,8 @@ impl Leftovers {
         let intact_length = (bytes.len() - rest.len()) as u64;
         Ok(Replayed {
             leftovers,
-            file_mark,
             intact_length,
+            damage,
         })
     }
 

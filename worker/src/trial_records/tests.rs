@@ -1,5 +1,7 @@
 //! Tests of records: recovery from intact, truncated, corrupted and compacted files.
 
+use std::fs;
+
 use dagmar_common::ids::RunNo;
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::time::{Span, WallTime};
@@ -270,4 +272,39 @@ fn a_long_file_of_open_trials_is_appended_to() {
     fixture.records.started(process(2));
     fixture.records.write().unwrap();
     assert!(fixture.records.length > compacted);
+}
+
+#[test]
+fn after_a_reboot_only_damage_to_synced_records_is_an_error() {
+    let mut fixture = Fixture::new();
+    let path = fixture.path();
+    fixture.request([1]);
+    fixture.records.write().unwrap();
+    fixture.records.sync(true).unwrap();
+    let synced = fixture.records.length as usize;
+    fixture.request([2]);
+    fixture.records.write().unwrap();
+
+    let intact = fs::read(&path).unwrap();
+    for start in 0..intact.len() {
+        let mut bytes = intact.clone();
+        bytes[start..].fill(0);
+        bytes.extend([0; 64]);
+        fs::write(&path, &bytes).unwrap();
+        assert!(Leftovers::read(&path).is_err(), "zeros from {start}");
+
+        let after_reboot = Leftovers::read_in_boot(&path, "another boot");
+        if bytes[..synced] == intact[..synced] {
+            assert!(after_reboot.unwrap().open.contains_key(&Fence(1)));
+        } else {
+            assert!(after_reboot.is_err(), "zeros from {start}");
+        }
+    }
+}
+
+#[test]
+fn records_that_were_never_synced_may_be_all_zeros() {
+    let fixture = Fixture::new();
+    fs::write(fixture.path(), [0; 200]).unwrap();
+    assert!(!Leftovers::read(&fixture.path()).unwrap().has_records);
 }

@@ -1,5 +1,5 @@
-//! The watermark: how many bytes of the records are durable. A shorter records file was truncated,
-//! and may lack the start of a trial that must not run twice.
+//! The watermark: how many bytes of the records are durable. Damage to them is corruption, and may
+//! hide the start of a trial that must not run twice. Later bytes can be lost in a power failure.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::unsynced;
 
 use super::format::{UUID_BYTES, VERSION};
 use crate::supervisor::SupervisorMark;
@@ -29,8 +31,8 @@ const TAG: u8 = 5;
 
 /// The writer of the watermark.
 ///
-/// It is not fsynced: if a power failure loses it, the length is just not checked. Its mark ties it
-/// to one records file, so that a stale watermark does not apply to newer records.
+/// It is synced after the records, and reset before they are replaced. So it never claims more than
+/// is durable, and it covers the start of each trial that must not run twice before that trial runs.
 pub(super) struct Watermark {
     path: PathBuf,
     file_mark: SupervisorMark,
@@ -48,17 +50,18 @@ impl Watermark {
 
     /// Records that `length` bytes of the records are durable.
     pub fn record(&mut self, length: u64) -> io::Result<()> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            none => none.insert(File::create(&self.path)?),
-        };
         let mut body = vec![TAG];
         body.extend_from_slice(self.file_mark.0.as_bytes());
         body.extend(length.to_le_bytes());
-        file.write_all_at(
-            &envelope::seal(EnvelopeKind::WorkerRecord, VERSION, &body),
-            0,
-        )
+        let sealed = envelope::seal(EnvelopeKind::WorkerRecord, VERSION, &body);
+
+        let Some(file) = &self.file else {
+            self.file = Some(AtomicFile::write(&self.path, &sealed, Durability::Full)?);
+            return Ok(());
+        };
+        // The content fits in one sector, which a disk replaces atomically.
+        file.write_all_at(&sealed, 0)?;
+        file.sync_data()
     }
 
     /// Resets the watermark before the records shrink.
@@ -66,34 +69,27 @@ impl Watermark {
         if self.file.is_none() && !self.path.exists() {
             return Ok(());
         }
-        self.record(0)?;
-        self.file.as_ref().map_or(Ok(()), File::sync_data)
+        self.record(0)
     }
 }
 
-/// Compares the watermark with the length of the intact records.
-pub(super) fn check(
-    records: &Path,
-    file_mark: &SupervisorMark,
-    intact_length: u64,
-) -> io::Result<()> {
+/// How many bytes at the start of the file `records` are known to be durable.
+pub fn synced_length(records: &Path) -> io::Result<u64> {
     let bytes = match fs::read(watermark_path(records)) {
-        Ok(bytes) if !bytes.is_empty() => bytes,
-        Ok(_) => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error),
     };
+    // Dagmar 0.1.0 did not sync this file.
+    if unsynced::is_blank(&bytes) {
+        return Ok(0);
+    }
 
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, DamagedWatermark);
     let (_, body) =
         envelope::open(EnvelopeKind::WorkerRecord, VERSION, &bytes).map_err(|_| damaged())?;
-    let (mark, length) = decode(body).ok_or_else(damaged)?;
-    if mark == file_mark.0.as_bytes() && intact_length < length {
-        let message =
-            format!("the file is truncated: expected {length} bytes, found {intact_length}");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-    }
-    Ok(())
+    let (_mark, length) = decode(body).ok_or_else(damaged)?;
+    Ok(length)
 }
 
 fn decode(body: &[u8]) -> Option<(&[u8], u64)> {

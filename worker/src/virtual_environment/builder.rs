@@ -12,16 +12,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::unsynced;
 use dagmar_supervisor::variables::apply_deferred;
 use rustix::fs::{FlockOperation, flock};
 
+use super::installer_cache::UnsyncedBuild;
 use super::lockfile::LockFormat;
 use super::script::{SDK_PACKAGE, Script};
 use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
 use crate::python_packages::site_dirs;
 use crate::remove_dir::remove_all;
-use crate::run_as;
+use crate::{python_bytecode, run_as};
 
 /// The exit code of a step whose environment could not be built.
 const BUILD_FAILED_EXIT_CODE: u8 = 125;
@@ -64,6 +66,8 @@ enum BuildError {
 struct Builder<'a> {
     environment: &'a VirtualEnvironment,
     has_uv: bool,
+    /// Replaces the usual cache of uv.
+    uv_cache: Option<PathBuf>,
 }
 
 impl VirtualEnvironment {
@@ -83,15 +87,35 @@ impl VirtualEnvironment {
         }
 
         eprintln!("building the Python environment {}", self.dir.display());
+        let unsynced = self.begin_build().map_err(|error| self.io_error(error))?;
         let builder = Builder {
             environment: self,
             has_uv,
+            uv_cache: unsynced.replacement_cache.clone(),
         };
-        builder.create()?;
-        builder.install()?;
-        builder.copy_local_packages()?;
-        builder.link_project()?;
-        builder.finish().map_err(|error| self.io_error(error))
+        let built = builder.build();
+        let synced = unsynced.sync();
+        let version = built?;
+        synced.map_err(|error| self.io_error(error))?;
+
+        self.mark_complete(&version)
+            .map_err(|error| self.io_error(error))
+    }
+
+    fn begin_build(&self) -> io::Result<UnsyncedBuild> {
+        // A power failure must not leave the mark of an earlier build on the files of this one.
+        let mark = self.dir.join(VERSION_FILE);
+        if fs::remove_file(&mark).is_ok() {
+            files::sync_parent(&mark)?;
+        }
+        UnsyncedBuild::begin(&self.dir)
+    }
+
+    fn mark_complete(&self, version: &[u8]) -> io::Result<()> {
+        unsynced::write(&python_bytecode::boot_marker(&self.dir), &[])?;
+        // Written last and atomically, because other steps check for it without the lock.
+        AtomicFile::write(&self.dir.join(VERSION_FILE), version, Durability::Full)?;
+        Ok(())
     }
 
     fn file_that_needs_uv(&self) -> Option<&PathBuf> {
@@ -133,6 +157,33 @@ impl VirtualEnvironment {
 }
 
 impl Builder<'_> {
+    /// Writes the files of the environment, and returns the version of its Python.
+    fn build(&self) -> Result<Vec<u8>, BuildError> {
+        if self.has_uv
+            && let Some(cache) = &self.uv_cache
+        {
+            eprintln!(
+                "dagmar: a reboot has interrupted an earlier build, so uv's cache may be damaged; \
+                 using {} instead",
+                cache.display()
+            );
+        }
+        self.create()?;
+        self.install()?;
+        self.copy_local_packages()?;
+        self.link_project()?;
+        self.finish()
+            .map_err(|error| self.environment.io_error(error))
+    }
+
+    fn uv(&self, arguments: &[&str]) -> Command {
+        let mut uv = command("uv", arguments);
+        if let Some(cache) = &self.uv_cache {
+            uv.env("UV_CACHE_DIR", cache);
+        }
+        uv
+    }
+
     /// Creates an empty environment, with the Python that is closest to the pinned one.
     fn create(&self) -> Result<(), BuildError> {
         let VirtualEnvironment { pin, version, .. } = self.environment;
@@ -170,8 +221,8 @@ impl Builder<'_> {
             remove_all(dir).map_err(|error| self.environment.io_error(error))?;
         }
         let mut create = match (self.has_uv, version) {
-            (true, ANY_VERSION) => command("uv", &["venv", "--quiet"]),
-            (true, version) => command("uv", &["venv", "--quiet", "--python", version]),
+            (true, ANY_VERSION) => self.uv(&["venv", "--quiet"]),
+            (true, version) => self.uv(&["venv", "--quiet", "--python", version]),
             (false, ANY_VERSION) => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
@@ -266,7 +317,7 @@ impl Builder<'_> {
     }
 
     fn uv_command(&self, project: &Path, arguments: &[&str]) -> Command {
-        let mut uv = command("uv", arguments);
+        let mut uv = self.uv(arguments);
         uv.arg("--python")
             .arg(self.environment.interpreter())
             .current_dir(project);
@@ -317,7 +368,7 @@ impl Builder<'_> {
     fn installer(&self) -> Command {
         let python = self.environment.interpreter();
         let mut pip = if self.has_uv {
-            let mut uv = command("uv", &["pip", "install", "--python"]);
+            let mut uv = self.uv(&["pip", "install", "--python"]);
             uv.arg(&python);
             uv
         } else {
@@ -329,8 +380,8 @@ impl Builder<'_> {
         pip
     }
 
-    /// Marks the environment as complete.
-    fn finish(&self) -> io::Result<()> {
+    /// Adds Dagmar's own files, and returns the version of Python.
+    fn finish(&self) -> io::Result<Vec<u8>> {
         let dir = &self.environment.dir;
         // uv installs no pip, and steps would find the one of another Python.
         for pip in ["bin/pip", "bin/pip3"].map(|name| dir.join(name)) {
@@ -354,8 +405,7 @@ impl Builder<'_> {
             dir.join(HASHES_FILE),
             serde_json::to_vec(&integrity::hashes(dir))?,
         )?;
-        // Written last and atomically, because other steps check for it without the lock.
-        AtomicFile::write(&dir.join(VERSION_FILE), &version.stdout, Durability::None).map(drop)
+        Ok(version.stdout)
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub mod chunk;
 mod read;
+mod recovery;
 
 pub use chunk::complete_chunks;
 pub use dagmar_common::record::watch::{LogStream, LogText};
@@ -12,3 +13,4 @@ pub use read::{
     LogSegmentError, chunks_in, contains, locate, read, redact, search, segment_path, segments_in,
     visit_chunks,
 };
+pub use recovery::recover;

@@ -43,7 +43,8 @@ impl TrialRunner {
         stages: &Stages,
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
-        let leftovers = Leftovers::read(&config.root.join(trial_records::FILE))?;
+        let records = config.root.join(trial_records::FILE);
+        let leftovers = Leftovers::read(&records).map_err(trial_records::with_path(&records))?;
         let mark = leftovers.mark().cloned();
         let adoptable =
             mark.map(|mark| SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect));

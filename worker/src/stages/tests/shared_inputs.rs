@@ -204,7 +204,7 @@ fn an_input_of_an_earlier_daemon_does_not_bypass_the_allow_list() {
     let input = path.parent().unwrap();
     fs::create_dir_all(input).unwrap();
     fs::write(&path, TEXT).unwrap();
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let boot = dagmar_storage::unsynced::boot_id();
     fs::write(
         input.with_extension("verified"),
         format!("{} 0 {boot}", i64::MAX),
