@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::compare::has_restored_checkpoint;
 use dagmar_storage::checkpoint::{CheckpointMarker, MARKERS_DIR, run_hash};
@@ -32,6 +32,17 @@ pub fn forget<'a>(
     let directory = MarkerDir::next_to(&project.catalog());
     for marker in list(project)? {
         if runs.contains(&marker.slot.run) {
+            directory.remove(&marker.name())?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the markers that the attempt with this fence, or a later one of the run, has written.
+pub fn forget_since(project: &Project, run: &RunId, fence: Fence) -> Result<(), Error> {
+    let directory = MarkerDir::next_to(&project.catalog());
+    for marker in list(project)? {
+        if marker.slot.run == run_hash(run) && marker.version.fence >= fence {
             directory.remove(&marker.name())?;
         }
     }

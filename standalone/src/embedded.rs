@@ -39,7 +39,7 @@ use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::gpus::GpuRegistry;
-use dagmar_worker::executor::process::ExecutorConfig;
+use dagmar_worker::executor::process::{ExecutorConfig, SyncRequest};
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::stages::{Stages, StorageSettings};
@@ -148,6 +148,7 @@ pub struct EmbeddedCluster {
     notices: Receiver<String>,
     notice_sender: Sender<String>,
     alerts: LocalAlerts,
+    sync_requests: Receiver<SyncRequest>,
 }
 
 /// Why an engine is opened.
@@ -157,8 +158,9 @@ pub enum OpenMode {
     New,
     /// To continue an interrupted run.
     Resume,
-    /// To cancel an interrupted run. Nothing is scheduled before the cancel command.
-    Cancel,
+    /// To cancel an interrupted run, or to discard some of its results. Nothing is scheduled before
+    /// that command.
+    Amend,
 }
 
 impl EmbeddedCluster {
@@ -196,9 +198,11 @@ impl EmbeddedCluster {
             .map(Arc::new)
             .map_err(|error| cannot_start("get a random number", &error))?;
         let mut executor = executor_config(settings, &mutexes);
-        // The container of an exported step has its GPUs to itself.
+        let (sync_sender, sync_requests) = unbounded();
+        // The container of an exported step has its GPUs to itself, and is never resumed.
         if settings.share.is_none() {
             executor.gpus.registry = Some(gpus.clone());
+            executor.sync_requests = Some(sync_sender);
         }
         let stages = stages(settings, blockers.clone())?;
         let blobs = stages.blob_source();
@@ -229,6 +233,7 @@ impl EmbeddedCluster {
             election_timeout: None,
             lost_after: None,
             state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
+            log_bytes_max: None,
             tasks: Box::new(TaskThreads::new(
                 handle.within(&Namespace::DEFAULT),
                 blobs,
@@ -249,6 +254,7 @@ impl EmbeddedCluster {
             notices,
             notice_sender,
             alerts,
+            sync_requests,
         })
     }
 
@@ -268,6 +274,11 @@ impl EmbeddedCluster {
     /// Messages about the engine itself, such as that steps cannot start.
     pub fn notices(&self) -> Receiver<String> {
         self.notices.clone()
+    }
+
+    /// Steps with `idempotent: false` wait until these requests are answered.
+    pub(crate) fn sync_requests(&self) -> Receiver<SyncRequest> {
+        self.sync_requests.clone()
     }
 
     pub(crate) fn notice_sender(&self) -> Sender<String> {
@@ -324,15 +335,15 @@ fn open_log(live_dir: &Path, mode: OpenMode) -> Result<OpenLog, Error> {
     let directory = live_dir.join(LOG);
     let log = match mode {
         OpenMode::New => OpenLog::create(&directory),
-        OpenMode::Resume | OpenMode::Cancel => {
+        OpenMode::Resume | OpenMode::Amend => {
             interrupted::ensure_records(live_dir)?;
             OpenLog::open(&directory)
         }
     };
 
     let mut log = log.map_err(|error| corruption::open_log_error(live_dir, &error))?;
-    // Otherwise the replayed run could start steps before the cancel command arrives.
-    log.starts_with_command |= mode == OpenMode::Cancel;
+    // Otherwise the replayed run could start steps before the command arrives.
+    log.starts_with_command |= mode == OpenMode::Amend;
     Ok(log)
 }
 

@@ -21,12 +21,14 @@ use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
+use dagmar_storage::{files, log_segments};
 use dagmar_submission::{Origin, pipeline_files, run_names};
 
 use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
+use crate::power_loss::{self, BackgroundSync, Recovery};
 use crate::recorded_code::{CodeWatch, RecordedCode};
 use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
@@ -69,13 +71,19 @@ pub(crate) fn launch(
         Stamp::Own.put_on(live.dir())?;
     }
 
-    live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
     if let Some(contents) = &submission.context.fresh_directory
         && let Err(error) =
             crate::fresh_directory::create(backend, &live, contents, &submission.context.base_dir)
     {
         return Err(abandon_launch(live, error));
+    }
+
+    // The run starts with files that none of its steps would write again after a power failure.
+    let context = &submission.context;
+    let inherits_files = launch.import.is_some() || context.fresh_directory.is_some();
+    if inherits_files && context.code_snapshot.is_none() {
+        power_loss::sync_everything();
     }
 
     enter_base_dir(project, &submission.context);
@@ -135,7 +143,12 @@ fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<L
     let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
     let live =
         LiveRun::claim_next(project, run, generation)?.ok_or_else(|| taken_over_error(run))?;
-    archive.link_logs_into(&live.logs())?;
+    // The inherited output is synced, so damage to it must be reported and not cut off. Recovering
+    // the empty directory now means that the worker will not do it.
+    let logs = live.logs();
+    files::create_dir_all(&logs)?;
+    log_segments::recover(&logs).map_err(|error| Error::storage("read", &logs, &error))?;
+    archive.link_logs_into(&logs)?;
     Ok(live)
 }
 
@@ -146,17 +159,25 @@ pub fn start(
     command: FirstCommand,
     detail: WatchDetail,
 ) -> Result<StartedRun, Error> {
+    let recovery = match &command {
+        FirstCommand::Launch(_) => None,
+        FirstCommand::Resume => Recovery::prepare(backend, &live, true)?,
+        FirstCommand::Cancel { .. } => Recovery::prepare(backend, &live, false)?,
+    };
     let interrupts = signals::listen();
-    let code = RecordedCode::at_start(backend, &live, &command)?;
+    let code = RecordedCode::at_start(backend, &live, &command, recovery.is_some())?;
+    live.record_jobs(code.as_ref().and_then(|code| code.context.jobs))?;
+    let is_in_place = code
+        .as_ref()
+        .is_none_or(|code| code.context.code_snapshot.is_none());
     let run = live.run().clone();
     let mode = command.open_mode();
-    let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
-        // Subscribe first, so that no change is missed.
-        let changes = engine.runs().follow(detail)?;
-        let is_accepted = command.apply(&engine.runs(), &run)?;
-        Ok(is_accepted.then_some((engine, changes)))
-    });
-    let (engine, changes) = match opened {
+    let opened = OpenRun::new(&live, command, recovery.as_ref(), detail, is_in_place);
+    let OpenRun {
+        engine,
+        sync,
+        changes,
+    } = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Err(discard_unaccepted(live)),
         Err(error) if mode == OpenMode::New => return Err(abandon_launch(live, error)),
@@ -167,6 +188,9 @@ pub fn start(
     if let Err(error) = complete_start(backend, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
     }
+    if let Some(recovery) = &recovery {
+        backend.notices.warn(recovery.explanation());
+    }
     for warning in engine.notifier_warnings().iter() {
         backend.notices.warn(warning);
     }
@@ -176,6 +200,7 @@ pub fn start(
     let foreground = LocalRun {
         registration,
         engine,
+        sync,
         code_watch,
         live,
         changes,
@@ -187,12 +212,57 @@ pub fn start(
     })
 }
 
+/// The engine of a run that has got its first command.
+struct OpenRun {
+    engine: EmbeddedCluster,
+    sync: BackgroundSync,
+    changes: Receiver<RunChange>,
+}
+
+impl OpenRun {
+    /// None if the log does not have the run.
+    fn new(
+        live: &LiveRun,
+        command: FirstCommand,
+        recovery: Option<&Recovery>,
+        detail: WatchDetail,
+        is_in_place: bool,
+    ) -> Result<Option<OpenRun>, Error> {
+        let mode = match recovery {
+            Some(_) => OpenMode::Amend,
+            None => command.open_mode(),
+        };
+        let engine = EmbeddedCluster::for_live_run(live, mode, None)?;
+        let runs = engine.runs();
+        if let Some(recovery) = recovery {
+            recovery.discard_and_pause(&runs, live.run())?;
+        }
+        // Both of these vouch for the results in the log, so the invalid ones must be gone by now.
+        power_loss::note_boot(live.dir())?;
+        let sync = BackgroundSync::start(live, &engine, is_in_place)?;
+
+        // Subscribe first, so that no change is missed.
+        let changes = runs.follow(detail)?;
+        if !command.apply(&runs, live.run())? {
+            return Ok(None);
+        }
+        if recovery.is_some() {
+            Recovery::unpause(&runs, live.run())?;
+        }
+        Ok(Some(OpenRun {
+            engine,
+            sync,
+            changes,
+        }))
+    }
+}
+
 impl FirstCommand {
     fn open_mode(&self) -> OpenMode {
         match self {
             FirstCommand::Launch(_) => OpenMode::New,
             FirstCommand::Resume => OpenMode::Resume,
-            FirstCommand::Cancel { .. } => OpenMode::Cancel,
+            FirstCommand::Cancel { .. } => OpenMode::Amend,
         }
     }
 
@@ -305,6 +375,7 @@ impl Drop for Registration {
 struct LocalRun {
     registration: Registration,
     engine: EmbeddedCluster,
+    sync: BackgroundSync,
     code_watch: Option<CodeWatch>,
     live: LiveRun,
     changes: Receiver<RunChange>,
@@ -333,10 +404,12 @@ impl ForegroundRun for LocalRun {
         let LocalRun {
             registration,
             engine,
+            sync,
             live,
             code_watch,
             ..
         } = *self;
+        drop(sync);
         let checked = code_watch.map_or(Ok(()), CodeWatch::finish);
         let archived = checked
             .and_then(|()| engine.runs().run_log(live.run()))
@@ -346,6 +419,8 @@ impl ForegroundRun for LocalRun {
                     archiving::archive(project, &live, run_log, engine.lost_output())?;
                 let warnings = LocalSinks::new(project).after_archiving(live.run());
                 completion.warnings.extend(warnings);
+                let overwritten = power_loss::edits::review_copies(project, live.run());
+                completion.warnings.extend(overwritten);
                 Ok(completion)
             });
         let undelivered = engine.flush_alerts();

@@ -16,10 +16,14 @@ use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::trial_records::{self, Leftovers, OpenTrial};
 
 use super::live_directory::{LOG, LOGS};
-use super::{corruption, logs};
+use super::{corruption, logs, power_loss};
 
 /// Opens a read-only view. Output of steps is read from the live directory on demand.
 pub fn open(live_dir: &Path) -> Result<InterruptedRuns, Error> {
+    if power_loss::has_rebooted(live_dir) {
+        // If this fails, as on a read-only disk, the readers of the output report any damage.
+        let _ = logs::recover_after_reboot(&live_dir.join(LOGS));
+    }
     replay(live_dir, read_leftovers(live_dir)?)
 }
 
@@ -71,8 +75,19 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
 }
 
 fn read_leftovers(live_dir: &Path) -> Result<Leftovers, Error> {
-    Leftovers::read(&live_dir.join(trial_records::FILE))
-        .map_err(|error| corruption::records_error(live_dir, &error))
+    let path = live_dir.join(trial_records::FILE);
+    let mut leftovers =
+        Leftovers::read(&path).map_err(|error| corruption::records_error(live_dir, &error))?;
+
+    // The records are synced before a guarded attempt starts. If they never were, a power failure
+    // can lose them, but then they had nothing that matters.
+    if !leftovers.has_records
+        && power_loss::has_rebooted(live_dir)
+        && !corruption::are_records_abandoned(live_dir)
+    {
+        leftovers.has_records = trial_records::synced_length(&path).is_ok_and(|bytes| bytes == 0);
+    }
+    Ok(leftovers)
 }
 
 /// Log segments of a worker that is gone.

@@ -30,6 +30,7 @@ mod logs;
 pub mod nested_runs;
 mod overwrite_checks;
 mod pools;
+mod power_loss;
 mod private_files;
 mod project;
 mod python_path;

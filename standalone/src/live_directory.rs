@@ -185,13 +185,13 @@ impl LiveRun {
 
     /// Records the pipeline's name for `ls`, which does not read logs.
     pub fn record_pipeline(&self, name: &str) -> Result<(), Error> {
-        files::replace(&self.dir.join(PIPELINE), name.as_bytes())
+        files::replace_unsynced(&self.dir.join(PIPELINE), name.as_bytes())
     }
 
-    /// Records the run's CPU limit, for this process and for any that resume the run.
+    /// Records the run's CPU limit for its engine. Each process that executes the run does so again.
     pub fn record_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
         let Some(jobs) = jobs else { return Ok(()) };
-        files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
+        files::replace_unsynced(&self.dir.join(JOBS), jobs.to_string().as_bytes())
     }
 
     /// Records the terminal that the run's only step is attached to, or the directory through which
@@ -308,7 +308,9 @@ pub fn terminal(dir: &Path) -> Option<PathBuf> {
 /// Reads the name of a live run's pipeline; empty if it was not recorded.
 pub fn pipeline(project: &Project, run: &RunId) -> String {
     let path = project.live_dir(run).join(PIPELINE);
-    fs::read_to_string(path).unwrap_or_default()
+    let name = fs::read_to_string(path).ok();
+    // The file is not synced, so a power failure can leave zeros in it.
+    name.filter(|name| !name.contains('\0')).unwrap_or_default()
 }
 
 /// Reads the generation of a live run; 0 unless it is being retried.
@@ -406,7 +408,7 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         "started": jiff::Timestamp::now().to_string(),
         "version": env!("CARGO_PKG_VERSION"),
     });
-    files::replace(&live.dir.join(OWNER), format!("{owner:#}\n").as_bytes())?;
+    files::replace_unsynced(&live.dir.join(OWNER), format!("{owner:#}\n").as_bytes())?;
     Ok(Some(live))
 }
 

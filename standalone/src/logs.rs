@@ -5,20 +5,20 @@
 //! can be missing or too long, and the segments are searched for the fence instead.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::RunLogEntry;
-use dagmar_common::record::watch::LogText;
+use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_storage::log_segments::{self, LogSegmentError};
 
-use super::corruption;
+use super::{corruption, private_files};
 
 /// Bytes read from a running attempt at a time.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
@@ -40,7 +40,32 @@ pub fn read(
     } else {
         log_segments::read(directory, location.fence, location, visit)
     };
-    read.map_err(|error| read_error(directory, &error))
+    match read {
+        Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. }))
+            if reboot_marker(directory).exists() =>
+        {
+            visit(LogText {
+                stream: LogStream::Stderr,
+                at: None,
+                omitted_bytes: 0,
+                bytes: b"dagmar: the rest of this output was lost when the machine rebooted\n",
+            });
+            Ok(())
+        }
+        read => read.map_err(|error| read_error(directory, &error)),
+    }
+}
+
+/// Repairs the segments of a live run after a reboot. From now on, a segment that ends too early is
+/// not reported as corrupt. An archive needs no such exception: see [`with_locations`].
+pub fn recover_after_reboot(directory: &Path) -> io::Result<()> {
+    log_segments::recover(directory)?;
+    private_files::open(&reboot_marker(directory))?;
+    Ok(())
+}
+
+fn reboot_marker(directory: &Path) -> PathBuf {
+    directory.with_extension("rebooted")
 }
 
 /// Repairs the log locations of attempts after a crash, as the entries are iterated.
@@ -75,7 +100,12 @@ pub fn with_locations(
             let missing = missing_bytes(&directory, location, &mut segment_sizes);
             if missing > 0 {
                 incomplete_logs.fetch_add(1, Ordering::Relaxed);
-                let found = log_segments::locate(&directory, location.fence).unwrap_or(None);
+                // A search reads all segments, and a power failure can lose thousands of logs.
+                let found = if missing < location.length {
+                    log_segments::locate(&directory, location.fence).unwrap_or(None)
+                } else {
+                    None
+                };
                 location.length = found.map_or(0, |found| found.length);
                 location.dropped_bytes += missing;
             }

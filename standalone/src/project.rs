@@ -7,7 +7,7 @@ use dagmar_common::ids::RunId;
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_runs::ArchiveDirectory;
 use dagmar_runs::archive::MANIFEST_FILE;
-use dagmar_storage::{files, prerelease};
+use dagmar_storage::{files, prerelease, unsynced};
 use dagmar_submission::ProjectDir;
 use dagmar_worker::path_locks::LockDirectories;
 
@@ -174,13 +174,15 @@ impl Project {
         private_files::make_directory(&self.live())?;
         private_files::make_directory(&self.history().runs_dir())?;
         let ignore = self.state_dir().join(".gitignore");
-        let needs_ignore = !ignore.exists();
+        // The file is blank if the power failed before the sync below.
+        let needs_ignore =
+            files::read_if_exists(&ignore)?.is_none_or(|content| unsynced::is_blank(&content));
         if needs_ignore {
             std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
         }
         if is_new || needs_ignore {
             // Otherwise a power failure could lose the first acknowledged run.
-            files::sync_all(&[self.state_dir().to_owned(), self.root().to_owned()])?;
+            files::sync_all(&[ignore, self.state_dir().to_owned(), self.root().to_owned()])?;
         }
         Ok(())
     }

@@ -52,6 +52,7 @@ impl RecordedCode {
         backend: &StandaloneBackend,
         live: &LiveRun,
         command: &FirstCommand,
+        repeats_steps: bool,
     ) -> Result<Option<RecordedCode>, Error> {
         if let FirstCommand::Launch(launch) = command {
             let submission = &launch.submission;
@@ -68,8 +69,8 @@ impl RecordedCode {
             context: record.context,
             graph,
         };
-        let continues =
-            matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running;
+        let has_work = repeats_steps || record.status == RunStatus::Running;
+        let continues = matches!(command, FirstCommand::Resume) && has_work;
         if continues {
             crate::python_path::check_inherited(backend, &code.graph, &code.context)?;
         }
@@ -378,7 +379,7 @@ impl Checker {
     fn check_and_save(&mut self) -> Result<(), Error> {
         self.check();
         self.save_changes()?;
-        files::replace(
+        files::replace_unsynced(
             &self.live_dir.join(VERIFIED_FILE),
             self.verified_at.0.to_string().as_bytes(),
         )

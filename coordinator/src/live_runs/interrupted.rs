@@ -10,7 +10,7 @@ use dagmar_api::{
     ApprovalRequest, Cancellation, MetricPages, RunAccess, RunLog, interrupted_error,
 };
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RequestId, RunId, check_run_id};
+use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunHold;
 use dagmar_common::record::retry::RetrySelection;
@@ -20,6 +20,7 @@ use dagmar_common::record::watch::{
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::effect::ApplyOutput;
 use dagmar_coordinator_core::query::{self, RunView, RunningTrials};
+use dagmar_coordinator_core::retry::UnsyncedResults;
 use dagmar_proto::v1;
 use dagmar_replica::LogEntry;
 use dagmar_runs::logs;
@@ -83,6 +84,17 @@ impl InterruptedRuns {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .guarded_leases()
+    }
+
+    /// The results that are in doubt if files were last synced at the entry `synced`.
+    pub fn unsynced_results(
+        &self,
+        run: &RunId,
+        synced: LogIndex,
+    ) -> Result<Option<UnsyncedResults>, Error> {
+        let number = self.read_run(run, |view| view.number())?;
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(UnsyncedResults::find(&state, number, synced))
     }
 
     pub fn contains(&self, run: &RunId) -> bool {

@@ -367,13 +367,14 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn copy(from: &Path, to: &Path) {
-    for file in files(from) {
-        let target = to.join(
-            file.strip_prefix(from)
-                .expect("the file is below the source"),
-        );
-        fs::create_dir_all(target.parent().expect("a parent directory")).expect("can be made");
-        fs::copy(&file, &target).expect("it can be copied");
+    for entry in WalkDir::new(from).into_iter().flatten() {
+        let relative = entry.path().strip_prefix(from);
+        let target = to.join(relative.expect("the entry is below the source"));
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(&target).expect("it can be made");
+        } else if entry.file_type().is_file() {
+            fs::copy(entry.path(), &target).expect("it can be copied");
+        }
     }
 }
 

@@ -6,3 +6,4 @@ pub mod host_faults;
 pub mod interrupted_runs;
 pub mod kills;
 pub mod owner_crashes;
+pub mod reboots;

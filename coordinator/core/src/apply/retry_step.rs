@@ -99,6 +99,10 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) {
+        // An approval that failed is requested again only if its end is not listed here.
+        let wait_ends = &mut self.runs.get_mut(slot).wait_ends;
+        wait_ends.retain(|path, _| !plan.discards(path));
+
         let records = plan.into_records();
         *units += records.len() as u32;
         let added = ImportedSteps {

@@ -121,6 +121,25 @@ impl<'a> NodeRecords<'a> {
         }
     }
 
+    /// Only the tasks and waits that have records of their own, each with its kind. A path would
+    /// not tell the kind, because generated sections can have different steps of one name.
+    pub(crate) fn tasks_and_waits(mut self) -> impl Iterator<Item = (NodeKind, NodeRecord)> + 'a {
+        iter::from_fn(move || {
+            loop {
+                if let RunLogEntry::Node(record) = self.next()?
+                    && let Some(Level::Frame(cursor)) = self.stack.last()
+                {
+                    // The cursor has just moved past the node.
+                    let section = self.run.graph.graph.section(cursor.section);
+                    let kind = section.kind(NodeNo(cursor.next - 1));
+                    if matches!(kind, NodeKind::Task(_) | NodeKind::Wait(_)) {
+                        return Some((kind, record));
+                    }
+                }
+            }
+        })
+    }
+
     /// Leaves out the contents of the composites and frames that have not failed.
     pub(crate) fn within_failures(mut self) -> impl Iterator<Item = RunLogEntry> + 'a {
         iter::from_fn(move || {

@@ -11,6 +11,7 @@ mod outcomes;
 mod plan;
 mod reason;
 mod summary;
+mod unsynced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +32,8 @@ use outcomes::{NonIdempotentSteps, StepOutcome, StepOutcomes};
 pub use reason::{FileChange, PlanReason};
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};
+pub(crate) use unsynced::KeptResults;
+pub use unsynced::UnsyncedResults;
 
 use crate::state::imported::range_key;
 use crate::stored::encode_steps;
@@ -160,6 +163,18 @@ pub fn decode_step_records(bytes: &[u8]) -> Vec<NodeRecord> {
         }
     }
     nodes
+}
+
+/// The record of a step that runs again, and keeps only its attempts.
+fn without_result(node: NodeRecord) -> NodeRecord {
+    NodeRecord {
+        status: NodeStatus::Waiting,
+        reason: Arc::default(),
+        approval: None,
+        outputs: Vec::new(),
+        exported: Vec::new(),
+        ..node
+    }
 }
 
 fn encode(node: NodeRecord) -> Vec<u8> {
@@ -617,17 +632,13 @@ impl RetryPlan {
     }
 
     /// Imports only the attempts of a step, so that their numbering continues in the same run.
-    fn import_attempts(&mut self, mut node: NodeRecord) {
+    fn import_attempts(&mut self, node: NodeRecord) {
         let is_new_run = self.source.is_some();
         if is_new_run || node.attempts.is_empty() {
             return;
         }
 
-        node.status = NodeStatus::Waiting;
-        node.reason = Arc::default();
-        node.approval = None;
-        node.outputs.clear();
-        node.exported.clear();
+        let node = without_result(node);
         self.steps.insert(node.path.clone(), encode(node));
     }
 

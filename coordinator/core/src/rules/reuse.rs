@@ -30,7 +30,11 @@ impl RunTurn<'_> {
             NodeKind::Wait(wait) if !self.run.graph.graph.wait(wait).is_approval() => {
                 NodeStatus::has_ended
             }
-            // An approval that was not granted is requested again.
+            // This approval has ended in the same generation, and the run has come back to it.
+            NodeKind::Wait(_) if self.run.wait_ends.contains_key(&*self.run.path(row)) => {
+                NodeStatus::has_ended
+            }
+            // Any other approval that was not granted is requested again.
             NodeKind::Wait(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };

@@ -222,7 +222,7 @@ fn random_composite(rng: &mut Rng, name: &str, depth: u32) -> Step {
 }
 
 /// The number of failing attempts of a path, and its outputs once one succeeds.
-fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
+pub fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
     let mut rng = Rng(path.bytes().fold(seed << 20, |hash, byte| {
         Fence(hash ^ u64::from(byte)).hash()
     }));

@@ -5,6 +5,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use crossbeam_channel::Sender;
+use dagmar_common::error::Error;
 use dagmar_common::large_value;
 use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
@@ -23,6 +25,9 @@ use crate::task::pass_env::PassEnvRules;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::thread_counts;
+
+/// Asks for a sync of all that steps have written so far, and is called with the result.
+pub type SyncRequest = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
 #[derive(Clone)]
 pub struct ExecutorConfig {
@@ -64,6 +69,8 @@ pub struct ExecutorConfig {
     /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the
     /// task writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
+    /// Set for a local run, which syncs before and after each step with `idempotent: false`.
+    pub sync_requests: Option<Sender<SyncRequest>>,
 }
 
 impl ExecutorConfig {
@@ -100,6 +107,7 @@ impl ExecutorConfig {
             secret_caches: Arc::default(),
             residents: Arc::default(),
             terminal: None,
+            sync_requests: None,
         }
     }
 

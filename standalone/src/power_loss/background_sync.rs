@@ -1,0 +1,205 @@
+//! The thread that makes the files of finished steps durable, and records how far it has come.
+//!
+//! It reads the index of the last entry in the run's log, syncs, and then writes that index to the
+//! live directory. Each step whose outcome is in that entry or an earlier one had exited before the
+//! sync began, so its files are on disk.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::ids::{Digest, LogIndex};
+use dagmar_coordinator::raft::handle::DriverHandle;
+use dagmar_daemon::spawn_thread;
+use dagmar_storage::files;
+use dagmar_worker::executor::process::SyncRequest;
+
+use crate::embedded::EmbeddedCluster;
+use crate::live_directory::LiveRun;
+
+/// The file in a live directory with a checksum, followed by the index that the last sync covered.
+const SYNCED_FILE: &str = "synced";
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The pause grows with the age of the run up to this, which is how long the kernel delays writes.
+const LONG_RUN_PAUSE: Duration = Duration::from_secs(30);
+/// A sync slows down other writers, so the pause after it is at least this many times as long.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Syncs until it is dropped.
+pub(crate) struct BackgroundSync {
+    /// The path of [`SYNCED_FILE`]. None once this process may no longer write to it.
+    target: Arc<Mutex<Option<PathBuf>>>,
+}
+
+struct Syncer {
+    target: Arc<Mutex<Option<PathBuf>>>,
+    engine: DriverHandle,
+    notices: Sender<String>,
+    project: PathBuf,
+    /// The kernel reports the write errors of a file system that happen while this is open.
+    open_project: File,
+    /// Such an error is reported only once, but the data stays lost, so no later sync counts.
+    write_error: Option<Error>,
+}
+
+/// How far the run has come.
+struct Progress {
+    index: LogIndex,
+    finished_steps: u64,
+}
+
+impl BackgroundSync {
+    /// Unless the run `is_in_place`, this syncs only when the worker asks for it.
+    pub fn start(
+        live: &LiveRun,
+        engine: &EmbeddedCluster,
+        is_in_place: bool,
+    ) -> Result<BackgroundSync, Error> {
+        let project = live.project().to_owned();
+        let open_project =
+            File::open(&project).map_err(|error| Error::storage("open", &project, &error))?;
+        let target = Arc::new(Mutex::new(Some(live.dir().join(SYNCED_FILE))));
+        let syncer = Syncer {
+            target: target.clone(),
+            engine: engine.handle().clone(),
+            notices: engine.notice_sender(),
+            project,
+            open_project,
+            write_error: None,
+        };
+        let requests = engine.sync_requests();
+        spawn_thread("sync", move || syncer.serve(&requests, is_in_place))?;
+        Ok(BackgroundSync { target })
+    }
+}
+
+/// Does not wait for a sync in progress, but keeps it from writing to the live directory.
+impl Drop for BackgroundSync {
+    fn drop(&mut self) {
+        *self.target.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+}
+
+impl Syncer {
+    /// Returns when the engine has stopped.
+    fn serve(mut self, requests: &Receiver<SyncRequest>, is_in_place: bool) {
+        let run_started_at = Instant::now();
+        let mut pause = PAUSE_MIN;
+        let mut synced_steps = 0;
+        loop {
+            // Requests that arrive after this need another sync.
+            let waiting: Vec<SyncRequest> = match requests.recv_timeout(pause) {
+                Ok(first) => [first].into_iter().chain(requests.try_iter()).collect(),
+                Err(RecvTimeoutError::Timeout) => Vec::new(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            let Some(progress) = self.progress() else {
+                return;
+            };
+            let has_new_files = is_in_place && progress.finished_steps != synced_steps;
+            if waiting.is_empty() && !has_new_files {
+                pause = PAUSE_MIN;
+                continue;
+            }
+
+            let started_at = Instant::now();
+            let result = self.sync(progress.index);
+            let usual = (run_started_at.elapsed() / 4).clamp(PAUSE_MIN, LONG_RUN_PAUSE);
+            pause = usual.max(started_at.elapsed() * PAUSE_FACTOR);
+            if result.is_ok() {
+                synced_steps = progress.finished_steps;
+            }
+            for answer in waiting {
+                answer(result.clone());
+            }
+        }
+    }
+
+    fn progress(&self) -> Option<Progress> {
+        let progress = self.engine.read(|state| {
+            let counts = state.runs().map(|run| run.counts());
+            Progress {
+                index: state.last_applied(),
+                finished_steps: counts.map(|steps| steps.succeeded + steps.failed).sum(),
+            }
+        });
+        progress.ok()
+    }
+
+    fn sync(&mut self, index: LogIndex) -> Result<(), Error> {
+        if let Some(error) = &self.write_error {
+            return Err(error.clone());
+        }
+        sync_everything();
+        // Little is left to write now, but only the sync of one file system reports errors. If the
+        // program fails, the system call tells whether the disk is the reason.
+        if !sync_in_child(&[OsStr::new("-f"), self.project.as_os_str()])
+            && let Err(cause) = rustix::fs::syncfs(&self.open_project)
+        {
+            let error = Error::storage("sync the disk of", &self.project, &cause.into());
+            // Sending fails if nobody follows the run.
+            let _ = self.notices.send(format!("{error}; check `dmesg`"));
+            self.write_error = Some(error.clone());
+            return Err(error);
+        }
+
+        let target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(path) = target.as_ref() else {
+            return Err(Error::new(Code::RunEnded, "the run has stopped"));
+        };
+        let index = index.0.to_le_bytes();
+        files::replace_durably(path, &[&Digest::of(&index).0[..], &index[..]].concat())
+    }
+}
+
+/// Syncs all file systems, since a step can write anywhere, as through a link to a data disk.
+pub(crate) fn sync_everything() {
+    if !sync_in_child(&[]) {
+        rustix::fs::sync();
+    }
+}
+
+/// Runs the program `sync`, and returns whether it has succeeded.
+///
+/// A process cannot exit while one of its threads is in a sync. With a child process, neither the
+/// end of a run nor Ctrl-C waits for gigabytes to be written, or for a file server that is down.
+fn sync_in_child(arguments: &[&OsStr]) -> bool {
+    let status = Command::new("/bin/sync")
+        .args(arguments)
+        .env_clear()
+        .current_dir("/")
+        // If Ctrl-C reached the child, the caller would go on to sync in this process.
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
+    status.is_ok_and(|status| status.success())
+}
+
+/// The last entry of the run's log whose steps have their files on disk.
+pub(super) fn synced_index(live_dir: &Path) -> Result<LogIndex, Error> {
+    let path = live_dir.join(SYNCED_FILE);
+    let Some(bytes) = files::read_if_exists(&path)? else {
+        return Ok(LogIndex(0));
+    };
+    if let Some((checksum, index)) = bytes.split_last_chunk::<8>()
+        && Digest::of(index).0 == checksum
+    {
+        return Ok(LogIndex(u64::from_le_bytes(*index)));
+    }
+
+    let path = path.display().to_string();
+    let help = format!(
+        "rm {}    then resume the run; all its idempotent steps run again",
+        shell_quote(&path)
+    );
+    let message = "the record of which steps have their files on disk is corrupt";
+    Err(Error::new(Code::Damaged, message).at(path).with_help(help))
+}

@@ -1,0 +1,124 @@
+//! Keeps a power failure from giving a local run a wrong result (decision 0132).
+//!
+//! The outcome of a step is durable at once, but the files that it wrote in the working tree are
+//! not, and a sync for each step would be too slow. So [`BackgroundSync`] syncs from time to time,
+//! and records how far the run had come. After a reboot, [`Recovery`] discards the later results,
+//! and their steps run again. [`edits`] protects what the user has changed in between.
+
+mod background_sync;
+pub(crate) mod edits;
+
+use std::path::Path;
+
+pub(crate) use background_sync::{BackgroundSync, sync_everything};
+use dagmar_api::{RunAccess as _, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{LogIndex, RunId};
+use dagmar_common::step_path::format_step_path;
+use dagmar_coordinator::live_runs::LiveRuns;
+use dagmar_coordinator_core::retry::UnsyncedResults;
+use dagmar_storage::unsynced;
+use dagmar_worker::trial_records;
+
+use crate::live_directory::LiveRun;
+use crate::{StandaloneBackend, checkpoints, interrupted};
+
+/// The file in a live directory that names the boot in which all results of the run were valid.
+const BOOT_FILE: &str = "boot";
+/// How many of the repeated steps are named to the user.
+const NAMED_STEPS_MAX: usize = 5;
+
+/// Whether the host has rebooted since the run in this live directory was last executed.
+pub(crate) fn has_rebooted(live_dir: &Path) -> bool {
+    unsynced::read(&live_dir.join(BOOT_FILE)).is_none()
+}
+
+/// Records that the results of the run can be trusted until the host reboots.
+pub(crate) fn note_boot(live_dir: &Path) -> Result<(), Error> {
+    let path = live_dir.join(BOOT_FILE);
+    unsynced::write(&path, &[]).map_err(|error| Error::storage("write", &path, &error))
+}
+
+/// The results that an interrupted run has to discard before it continues.
+pub(crate) struct Recovery {
+    synced: LogIndex,
+    results: UnsyncedResults,
+}
+
+impl Recovery {
+    /// Call it before the engine of an interrupted run opens. Returns None if all results are valid.
+    /// Fails if the run `continues`, and would overwrite an edit.
+    pub fn prepare(
+        backend: &StandaloneBackend,
+        live: &LiveRun,
+        continues: bool,
+    ) -> Result<Option<Recovery>, Error> {
+        if !has_rebooted(live.dir()) {
+            // The last process may have died between the end of a step with `idempotent: false`
+            // and the sync after it. The outcome of that step is recorded once the engine opens.
+            // Such a step cannot have started if the worker has never synced its records.
+            let records = live.dir().join(trial_records::FILE);
+            if !matches!(trial_records::synced_length(&records), Ok(0)) {
+                sync_everything();
+            }
+            return Ok(None);
+        }
+
+        let run = live.run();
+        let runs = interrupted::open(live.dir())?;
+        // The engine reports a submission that has not reached the log.
+        if !runs.contains(run) {
+            return Ok(None);
+        }
+        let run_log = runs.run_log(run)?;
+        // Steps that run in copies of the project pass files only through the catalog.
+        if run_log.record.context.code_snapshot.is_some() {
+            return Ok(None);
+        }
+        let synced = background_sync::synced_index(live.dir())?;
+        let Some(results) = runs.unsynced_results(run, synced)? else {
+            return Ok(None);
+        };
+
+        if continues && run_log.record.context.fresh_directory.is_none() {
+            edits::protect(backend, run_log, &results.steps)?;
+        }
+        // These checkpoints may have been computed from results that will now be replaced.
+        if let Some(fence) = results.first_later_fence {
+            checkpoints::forget_since(&backend.project, run, fence)?;
+        }
+        Ok(Some(Recovery { synced, results }))
+    }
+
+    /// Discards the results, and leaves the run paused. This must be the engine's first command.
+    pub fn discard_and_pause(&self, runs: &LiveRuns, run: &RunId) -> Result<(), Error> {
+        runs.discard_results_and_pause(run, new_request_id()?, self.synced)
+    }
+
+    /// Ends the pause of [`Self::discard_and_pause`].
+    pub fn unpause(runs: &LiveRuns, run: &RunId) -> Result<(), Error> {
+        match runs.pause(run, new_request_id()?, None) {
+            // A cancelled run does not wait for the end of its pause.
+            Err(error) if error.code == Code::RunEnded => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Tells the user why finished steps have to run again.
+    pub fn explanation(&self) -> String {
+        let steps = &self.results.steps;
+        let mut names: Vec<String> = steps
+            .iter()
+            .take(NAMED_STEPS_MAX)
+            .map(|path| format_step_path(path))
+            .collect();
+        if steps.len() > names.len() {
+            names.push(format!("and {} more", steps.len() - names.len()));
+        }
+        format!(
+            "this machine rebooted before the files of some finished steps were synced to disk, so \
+             they have to run again: {}",
+            names.join(", ")
+        )
+    }
+}
