@@ -147,6 +147,31 @@ fn people_get_the_roles_of_their_groups() {
 }
 
 #[test]
+fn a_login_with_fewer_groups_demotes_older_sessions() {
+    require_program("curl", "curl");
+    let sso = SsoCluster::start();
+    let login_with_group = |group: &str, context: &str| {
+        sso.run(&format!(
+            "curl --silent \"$issuer/set-group?user=olga&group={group}\""
+        ));
+        sso.login(
+            "olga",
+            &format!("$address --ca-file authority.pem --context {context}"),
+        )
+    };
+
+    login_with_group("platform", "old");
+    sso.run("dagmar namespace create etl --on old");
+
+    login_with_group("ml-team", "new");
+    sso.assert_fails("dagmar namespace create web --on old", "admin");
+    sso.run("dagmar ls --namespace ml --on old");
+
+    assert_contains(&login_with_group("sales", "newest"), "has no role");
+    sso.assert_fails("dagmar ls --namespace ml --on old", "revoked");
+}
+
+#[test]
 fn jobs_present_their_own_tokens() {
     require_program("curl", "curl");
     let mut sso = SsoCluster::start();

@@ -167,7 +167,6 @@ impl Members {
             .ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
         let new_id = MemberId(random_id()?);
         let token = new_token(lifetime)?;
-        AuditScope::identify(name);
         AuditScope::add_detail("issuer", &subject.issuer);
         AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::SignIn {
@@ -180,10 +179,35 @@ impl Members {
         self.issued_token(token, self.authority.tokens.issue_api_token(role, token))
     }
 
+    /// Takes from a person's sessions the roles that the provider no longer gives that person.
+    pub fn demote(&self, subject: SsoSubject, grants: Grants) -> Result<(), Error> {
+        let demotion = MemberChange::Demote {
+            subject: subject.clone(),
+            grants: grants.clone(),
+        };
+        let account = subject.clone();
+        let is_needed = self
+            .driver
+            .read(move |state| state.members().has_session_beyond(account, &grants))?;
+        if !is_needed {
+            return Ok(());
+        }
+
+        // A restore finds the demotion by these details.
+        AuditScope::add_detail("issuer", subject.issuer);
+        AuditScope::add_detail("demoted_subject", subject.subject);
+        // The audit record must tell whether the sign-in has succeeded, which is not known yet.
+        AuditScope::outside(|| self.change(demotion))
+    }
+
     /// Ends the caller's session, if it has one.
     pub fn sign_out(&self, caller: &Caller) -> Result<(), Error> {
         match caller.credential() {
-            Credential::ApiToken { id, .. } => self.change(MemberChange::SignOut { token: *id }),
+            Credential::ApiToken { id, .. } => {
+                // A restore finds the ended session by this detail.
+                AuditScope::add_detail("token_id", *id);
+                self.change(MemberChange::SignOut { token: *id })
+            }
             _ => Ok(()),
         }
     }

@@ -16,6 +16,7 @@ use super::handlers::{blocking, malformed_status};
 use crate::auth::caller::Caller;
 use crate::auth::members::Members;
 use crate::auth::oidc::{IdentityProviders, LoginOutcome, SsoIdentity};
+use crate::raft::audit_scope::AuditScope;
 
 /// Calls that wait for a provider. Their callers are anonymous, and so have no quota.
 const PROVIDER_CALLS_MAX: usize = 64;
@@ -82,10 +83,18 @@ fn start_session(members: &Members, identity: SsoIdentity) -> Result<v1::LoginSe
         name,
         issuer,
         subject,
+        is_person,
         grants,
         session_lifetime,
     } = identity;
     let subject = SsoSubject { issuer, subject };
+    AuditScope::identify(&name);
+    // The jobs of a repository are one member, and a job of one branch must not demote another's.
+    if is_person {
+        members.demote(subject.clone(), grants.clone().unwrap_or_default())?;
+    }
+
+    let grants = grants?;
     let token = members.sign_in(subject, &name, grants.clone(), session_lifetime)?;
     let roles = grants
         .namespaces

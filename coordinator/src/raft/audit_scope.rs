@@ -47,6 +47,11 @@ impl AuditScope {
         move || CURRENT.sync_scope(scope, work)
     }
 
+    /// Runs work whose changes do not mean that the current call has succeeded.
+    pub fn outside<T>(work: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(None, work)
+    }
+
     /// Names a caller whom the handler itself has authenticated.
     pub fn identify(caller: &str) {
         if let Some(scope) = AuditScope::current() {

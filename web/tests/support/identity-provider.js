@@ -2,6 +2,7 @@
 //
 // Usage: node identity-provider.js PORT. It prints its issuer. Any password is valid.
 
+import { createHash } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import Provider from "oidc-provider";
@@ -48,6 +49,29 @@ provider.use(async (ctx, next) => {
   token.set("sub", `repo:${claims.repository}:ref:${claims.ref}`);
   for (const [name, value] of Object.entries(claims)) token.set(name, value);
   ctx.body = { value: await token.issue({ use: "idtoken" }) };
+});
+
+provider.use(async (ctx, next) => {
+  if (ctx.path !== "/set-group") return next();
+  GROUPS[ctx.query.user] = [ctx.query.group];
+  ctx.status = 204;
+});
+
+// Requires PKCE in the device flow too, as Keycloak can.
+const challenges = new Map();
+provider.use(async (ctx, next) => {
+  await next();
+  const form = ctx.oidc?.body ?? {};
+  if (ctx.body?.device_code && form.code_challenge_method === "S256") {
+    challenges.set(ctx.body.device_code, form.code_challenge);
+  }
+  if (!form.device_code) return;
+
+  const hash = createHash("sha256").update(form.code_verifier ?? "");
+  if (hash.digest("base64url") !== challenges.get(form.device_code)) {
+    ctx.status = 400;
+    ctx.body = { error: "invalid_grant", error_description: "PKCE verification failed" };
+  }
 });
 
 server.on("request", provider.callback());

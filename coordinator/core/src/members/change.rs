@@ -15,6 +15,7 @@ use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span, WallTime};
 
+use super::restore::common_grants;
 use super::{
     Administrator, CERTIFICATE_LIFETIME, KeyId, MemberKind, MemberRow, MemberTable,
     ROWS_PER_NAMESPACE_MAX, SsoSubject, TOKENS_PER_MEMBER_MAX, TokenKind, TokenRow,
@@ -75,6 +76,11 @@ pub enum MemberChange {
     Remove {
         by: Administrator,
         member: String,
+    },
+    /// The provider now gives a person only these roles, so their sessions lose all others.
+    Demote {
+        subject: SsoSubject,
+        grants: Grants,
     },
 }
 
@@ -268,6 +274,7 @@ impl MemberTable {
             MemberChange::Revoke { by, target } => self.revoke(&by, &target)?,
             MemberChange::RevokeWorker { by, worker } => self.revoke_worker(&by, worker, now)?,
             MemberChange::Remove { by, member } => self.remove(&by, &member)?,
+            MemberChange::Demote { subject, grants } => self.demote(subject, &grants),
         }
         Ok(())
     }
@@ -474,6 +481,41 @@ impl MemberTable {
         self.member_mut(member).grants = grants.clone();
         self.add_token(token.row(member, TokenKind::Session(grants), issuer, at));
         Ok(())
+    }
+
+    /// Whether an account has a session with a role that `grants` lacks.
+    pub fn has_session_beyond(&self, subject: SsoSubject, grants: &Grants) -> bool {
+        let Some(member) = self.member_of_account(subject) else {
+            return false;
+        };
+        self.tokens_of(member).any(|token| match &token.kind {
+            TokenKind::Session(held) => !token.is_revoked && !grants.includes(held),
+            TokenKind::Api | TokenKind::Join { .. } => false,
+        })
+    }
+
+    /// No session gains a role here, because the new one may depend on a second factor.
+    fn demote(&mut self, subject: SsoSubject, grants: &Grants) {
+        let Some(member) = self.member_of_account(subject) else {
+            return;
+        };
+        let row = self.member_mut(member);
+        row.grants = common_grants(&row.grants, grants);
+
+        for id in Vec::from_iter(self.tokens_of(member).map(|token| token.id)) {
+            let token = self.token_mut(id);
+            if let TokenKind::Session(held) = &mut token.kind {
+                *held = common_grants(held, grants);
+                token.is_revoked |= held.highest_role().is_none();
+            }
+        }
+    }
+
+    fn member_of_account(&self, subject: SsoSubject) -> Option<MemberId> {
+        let kind = MemberKind::Sso(subject);
+        self.members()
+            .find(|member| member.kind == kind)
+            .map(|member| member.id)
     }
 
     fn set_role(

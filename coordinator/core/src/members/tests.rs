@@ -302,3 +302,25 @@ fn rows_are_forgotten_once_no_credential_needs_them() {
     assert_eq!(fixture.names_after(CERTIFICATE_LIFETIME), ["anna", "busy"]);
     assert_eq!(fixture.names_after(HOUR), ["anna"]);
 }
+
+#[test]
+fn a_demotion_adds_no_role_and_ends_only_that_persons_sessions() {
+    let mut fixture = Fixture::default();
+    let bob = fixture.sign_in("1", "bob").unwrap();
+    let eve = fixture.sign_in("2", "eve").unwrap();
+    let demotion_to_admin_of = |namespace| MemberChange::Demote {
+        subject: SsoSubject {
+            issuer: "https://idp".into(),
+            subject: "1".into(),
+        },
+        grants: Grants::new(Role::Admin, &scope(namespace)),
+    };
+
+    let before = fixture.table.clone();
+    fixture.apply(demotion_to_admin_of("ml")).unwrap();
+    assert_eq!(fixture.table, before);
+
+    fixture.apply(demotion_to_admin_of("etl")).unwrap();
+    assert!(fixture.table.valid_token(bob).is_err());
+    assert!(fixture.table.valid_token(eve).is_ok());
+}

@@ -1,9 +1,12 @@
-//! How people sign in: the device flow (RFC 8628), and the authorization code flow with PKCE
+//! How people sign in: the device flow (RFC 8628) and the authorization code flow, both with PKCE
 //! (RFC 7636). Clients keep the state of a flow, so any coordinator can serve any of its steps.
 
 use std::time::Instant;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 use dagmar_common::time::Span;
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1;
@@ -15,6 +18,7 @@ use url::{Url, form_urlencoded};
 use super::config::{OAuthClient, SecureUrl};
 use super::id_token::{SsoIdentity, UnverifiedToken};
 use super::provider::{Discovery, Provider, ProviderReply};
+use crate::auth::random_hex;
 
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 const POLL_SECONDS_DEFAULT: u32 = 5;
@@ -58,16 +62,24 @@ impl UserFlows<'_> {
                 &discovery.device_authorization_endpoint
             })
             .await?;
-        let device: DeviceAuthorization = self
-            .post(url, &[("scope", &self.client.scope)])
-            .await?
-            .into_result()?;
+
+        // Some providers, such as Keycloak, can require PKCE in this flow too. The others have to
+        // ignore parameters that they do not know.
+        let verifier = random_hex::<32>()?;
+        let challenge = URL_SAFE_NO_PAD.encode(Digest::of(verifier.as_bytes()).0);
+        let fields = [
+            ("scope", self.client.scope.as_str()),
+            ("code_challenge", &challenge),
+            ("code_challenge_method", "S256"),
+        ];
+        let device: DeviceAuthorization = self.post(url, &fields).await?.into_result()?;
         let seconds = |count: u32| Some(duration(Span::from_secs(count.into())));
         let url = device
             .verification_uri_complete
             .unwrap_or(device.verification_uri);
         Ok(v1::StartDeviceLoginResponse {
-            device_code: device.device_code,
+            // The client keeps the verifier as a part of its opaque code.
+            device_code: format!("{verifier}.{}", device.device_code),
             user_code: device.user_code,
             verification_url: url.to_url().into(),
             ttl: seconds(device.expires_in),
@@ -75,8 +87,19 @@ impl UserFlows<'_> {
         })
     }
 
-    pub async fn poll_device(&self, device_code: &str) -> Result<LoginOutcome, Error> {
-        let grant = [("grant_type", DEVICE_GRANT), ("device_code", device_code)];
+    pub async fn poll_device(&self, code: &str) -> Result<LoginOutcome, Error> {
+        let (verifier, device_code) = code.split_once('.').ok_or_else(|| {
+            Error::new(
+                Code::Forbidden,
+                "this cluster did not issue the device code",
+            )
+            .with_help("dagmar login")
+        })?;
+        let grant = [
+            ("grant_type", DEVICE_GRANT),
+            ("device_code", device_code),
+            ("code_verifier", verifier),
+        ];
         match self.redeem(&grant).await? {
             ProviderReply::Rejected(rejection) if rejection.error == "authorization_pending" => {
                 Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down: false }))

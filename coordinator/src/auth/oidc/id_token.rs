@@ -18,14 +18,17 @@ use super::config::{Binding, Pattern, ProviderConfig, ProviderKind};
 const CLOCK_SKEW_SECONDS: u64 = 60;
 const EMAIL: &str = "email";
 
-/// Somebody whom a provider has vouched for, and to whom a binding has granted a role.
+/// Somebody whom a provider has vouched for.
 #[derive(Debug)]
 pub struct SsoIdentity {
     pub name: String,
     pub issuer: String,
     /// What identifies the owner of the name at the issuer.
     pub subject: String,
-    pub grants: Grants,
+    /// False for a CI job.
+    pub is_person: bool,
+    /// The error says that no binding grants a role.
+    pub grants: Result<Grants, Error>,
     pub session_lifetime: Span,
 }
 
@@ -147,30 +150,33 @@ impl Claims {
             ),
         };
 
+        Ok(SsoIdentity {
+            grants: self.required_grants(provider, &name),
+            name,
+            issuer: provider.issuer.clone(),
+            subject: subject.to_owned(),
+            is_person: matches!(provider.kind, ProviderKind::Users(_)),
+            session_lifetime: provider.session_lifetime,
+        })
+    }
+
+    fn required_grants(&self, provider: &ProviderConfig, name: &str) -> Result<Grants, Error> {
         let grants = self.grants(provider);
-        if grants == Grants::default() {
-            let claim_to_report = match provider.kind {
-                ProviderKind::Users(_) => &provider.groups_claim,
-                ProviderKind::Jobs { .. } => "sub",
-            };
-            let message = format!("the account {name} has no role in this cluster");
-            return Err(Error::new(Code::Forbidden, message)
-                .with_detail(self.describe(claim_to_report))
-                .with_help(format!(
-                    "ask an admin to add a binding to providers.{}",
-                    provider.name
-                )));
+        if grants != Grants::default() {
+            return Ok(grants);
         }
 
-        let issuer = provider.issuer.clone();
-        let session_lifetime = provider.session_lifetime;
-        Ok(SsoIdentity {
-            name,
-            issuer,
-            subject: subject.to_owned(),
-            grants,
-            session_lifetime,
-        })
+        let claim_to_report = match provider.kind {
+            ProviderKind::Users(_) => &provider.groups_claim,
+            ProviderKind::Jobs { .. } => "sub",
+        };
+        let message = format!("the account {name} has no role in this cluster");
+        Err(Error::new(Code::Forbidden, message)
+            .with_detail(self.describe(claim_to_report))
+            .with_help(format!(
+                "ask an admin to add a binding to providers.{}",
+                provider.name
+            )))
     }
 
     /// The highest roles of all matching bindings.

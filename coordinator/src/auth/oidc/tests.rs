@@ -160,7 +160,7 @@ fn matching_bindings_grant_their_highest_roles() {
     let key = Key::new("a");
     let ml = "ml".parse().unwrap();
     let roles = |changes| {
-        let grants = key.verify(&jobs(), &key.sign(changes))?.grants;
+        let grants = key.verify(&jobs(), &key.sign(changes))?.grants?;
         Ok::<_, Error>((grants.cluster, grants.namespaces.get(&ml).copied()))
     };
     assert_eq!(
