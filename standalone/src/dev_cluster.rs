@@ -42,7 +42,7 @@ const STORE: &str = "store";
 /// The address with which the system chooses a free port.
 const ANY_PORT: &str = "127.0.0.1:0";
 /// Timeout for a process to start or stop.
-const PROCESS_TIMEOUT: Duration = Duration::from_secs(20);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(35);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the cluster's first task, and for an election.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);

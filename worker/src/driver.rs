@@ -316,6 +316,17 @@ impl WorkerDriver {
         self.inputs.push(AgentInput::Drain);
     }
 
+    /// Returns the trials that have not started, and stops the others. Each one is reported when
+    /// its processes have exited.
+    pub fn stop_all(&mut self, reason: StopCause) {
+        self.inputs.push(AgentInput::StopAll(reason));
+    }
+
+    /// Whether a trial is being prepared, runs, or is storing its files.
+    pub fn has_open_trials(&self) -> bool {
+        self.tenants.values().any(|tenant| !tenant.open.is_empty())
+    }
+
     /// Reports the result of a health check: why this host cannot run trials, or None.
     pub fn report_health(&mut self, fault: Option<String>) {
         self.inputs.push(AgentInput::HealthChecked {
@@ -774,7 +785,11 @@ impl WorkerDriver {
                     .get(&fence)
                     .and_then(|id| self.tenants.get_mut(id));
                 if let Some(tenant) = owner.filter(|tenant| tenant.open.contains(&fence)) {
-                    tenant.stopping.insert(fence);
+                    // A tenant that takes long to stop a trial counts as stuck. An eviction may take
+                    // as long as the operator allows.
+                    if !matches!(reason, StopCause::Evicted { .. }) {
+                        tenant.stopping.insert(fence);
+                    }
                     tenant.send(Request::Stop { fence, reason });
                 }
             }

@@ -8,6 +8,7 @@ use dagmar_common::graph::{
     GPUS, MEMORY, RESOURCE_NAME_RULE, is_label_value, is_resource_name, parse_bytes,
 };
 use dagmar_common::time::Span;
+use dagmar_daemon::memory::host_memory;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
@@ -46,10 +47,13 @@ pub fn gpu_identity(name: &str) -> String {
     known.map_or(name, String::as_str).to_owned()
 }
 
-/// The number of `gpus` and the host's memory in bytes, sorted by resource name. An amount of 0 is
+/// The number of `gpus` and the usable memory in bytes, sorted by resource name. An amount of 0 is
 /// left out.
 pub fn detect_amounts(gpus: &[String]) -> Vec<(String, u64)> {
-    let amounts = [(GPUS, gpus.len() as u64), (MEMORY, detect_memory())];
+    let amounts = [
+        (GPUS, gpus.len() as u64),
+        (MEMORY, host_memory(Path::new("/"))),
+    ];
     let nonzero = amounts.into_iter().filter(|(_, amount)| *amount > 0);
     nonzero
         .map(|(name, amount)| (name.to_owned(), amount))
@@ -178,18 +182,6 @@ fn uuids_in_bus_order(devices: &Path, driver: &Path) -> Vec<String> {
         }
     }
     by_address.into_values().collect()
-}
-
-/// The memory of the host, or the container's limit if that is lower; 0 if unknown.
-fn detect_memory() -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    let host = kib.unwrap_or(0) * 1_024;
-    let limit = fs::read_to_string("/sys/fs/cgroup/memory.max")
-        .ok()
-        .and_then(|text| text.trim().parse::<u64>().ok());
-    limit.map_or(host, |limit| host.min(limit))
 }
 
 #[cfg(test)]

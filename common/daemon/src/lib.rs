@@ -4,6 +4,7 @@
 pub mod clock;
 pub mod config;
 pub mod log;
+pub mod memory;
 pub mod panics;
 pub mod subprocess;
 pub mod systemd;

@@ -1,16 +1,10 @@
 //! The memory that this process can use, which decides the default of `--state-limit`.
 
-use std::fs;
 use std::path::Path;
 
 use dagmar_common::limits::{LOCAL_STATE_BYTES_MAX, NAMESPACE_STATE_BYTES_DEFAULT};
+use dagmar_daemon::memory::host_memory;
 use rustix::process::{Resource, getrlimit};
-
-/// The mount point and the file with the memory limit, in both versions of cgroups.
-const CGROUP_LIMITS: [(&str, &str); 2] = [
-    ("sys/fs/cgroup", "memory.max"),
-    ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-];
 
 pub(super) fn default_state_limit() -> u64 {
     let own_limits = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
@@ -25,35 +19,10 @@ fn state_limit_for(memory: u64) -> u64 {
     quarter.clamp(NAMESPACE_STATE_BYTES_DEFAULT, LOCAL_STATE_BYTES_MAX)
 }
 
-/// The memory of the host, or the lowest limit of the cgroups around this process; 0 if unknown.
-fn host_memory(root: &Path) -> u64 {
-    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let meminfo = read(Path::new("proc/meminfo"));
-    let total = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = total.and_then(|total| total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    let mut memory = kib.unwrap_or(0) * 1_024;
-
-    for line in read(Path::new("proc/self/cgroup")).lines() {
-        // A line is `0::/PATH` in cgroups v2, and for example `4:memory:/PATH` in v1.
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some("" | "memory"), Some(own)) = (fields.next(), fields.next()) else {
-            continue;
-        };
-        for cgroup in Path::new(own.trim_start_matches('/')).ancestors() {
-            for (mount, file) in CGROUP_LIMITS {
-                let limit = read(&Path::new(mount).join(cgroup).join(file));
-                // A missing file and the value `max` both mean no limit.
-                memory = memory.min(limit.trim().parse().unwrap_or(u64::MAX));
-            }
-        }
-    }
-    memory
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -1,5 +1,6 @@
 //! Workers: placement, health and execution environments.
 
+pub mod evictions;
 pub mod gpus;
 pub mod health;
 pub mod lost_after;

@@ -201,6 +201,7 @@ impl Agent {
             }
             AgentInput::ShutDown => self.shut_down(out),
             AgentInput::Drain => self.drain(out),
+            AgentInput::StopAll(reason) => self.stop_all(reason, out),
         }
     }
 
@@ -570,7 +571,7 @@ impl Agent {
             }
             // A cancelled process may exit with 0 on TERM although its work is half done.
             Some(StopCause::Cancelled) => outcome.status = TrialStatus::Cancelled,
-            None => {}
+            Some(StopCause::Evicted { .. }) | None => {}
         }
 
         self.transition(
@@ -607,6 +608,14 @@ impl Agent {
         self.is_shutting_down = true;
         let held = self.fences.iter().map(|(fence, _)| fence).collect();
         self.recall(held, out);
+    }
+
+    fn stop_all(&mut self, reason: StopCause, out: &mut Vec<AgentOutput>) {
+        self.is_shutting_down = true;
+        for HeldFence { fence, .. } in self.fences() {
+            self.return_queued(fence);
+            self.stop(fence, reason, out);
+        }
     }
 
     /// Offers no CPUs from the next hello on, so that the leader grants nothing more. Running

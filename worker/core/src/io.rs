@@ -4,7 +4,7 @@ use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
     FromWorker, Outcome, ResidentFunction, Sequenced, StartTrial, ToWorker,
 };
-use dagmar_common::time::{BootTime, WallTime};
+use dagmar_common::time::{BootTime, Span, WallTime};
 
 /// An event that the driver reports to its agent. The time is passed with each turn.
 #[derive(Debug)]
@@ -56,6 +56,8 @@ pub enum AgentInput {
     ShutDown,
     /// This process takes no more trials, and exits when its trials have ended.
     Drain,
+    /// Like `ShutDown`, and the running trials are stopped too.
+    StopAll(StopCause),
 }
 
 impl AgentInput {
@@ -127,6 +129,9 @@ pub enum DisconnectReason {
 /// order matters: a later variant overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopCause {
+    /// The worker is leaving. The process gets `grace` to exit. Its outcome is `Cancelled` only if
+    /// the stop has reached it, so a trial that had already finished keeps its result.
+    Evicted { grace: Span },
     /// The run was cancelled; the outcome says so.
     Cancelled,
     /// The worker lost the lease; there is no outcome.

@@ -82,6 +82,14 @@ pub struct WorkerArguments {
     /// remaining time are not assigned to it
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub ends_in: Option<Span>,
+    /// On SIGTERM, accept no new steps, give running steps this long to finish, and then stop them
+    /// [default: leave them to the next worker with this --data]
+    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
+    pub drain_timeout: Option<Span>,
+    /// Time to stop running steps, after SIGINT or --drain-timeout. They get half of it to exit
+    /// after SIGTERM, and the rest is for storing their checkpoints
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = resources::parse_duration)]
+    pub stop_timeout: Span,
     /// Reschedule this worker's steps after this long without contact. The minimum is 60s, which
     /// suits spot instances [default: the coordinator's setting]
     #[arg(long, value_name = "TIME", value_parser = parse_lost_after)]

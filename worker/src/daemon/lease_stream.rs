@@ -24,9 +24,9 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use super::known_coordinators::KnownCoordinators;
+use super::log_upload::LogBacklog;
 use super::{DaemonEvent, log_upload, send_event};
 use crate::error_text::single_line;
-use crate::logs::segments::LogStore;
 use crate::preemption::Preemption;
 
 /// The delay after a failed connection; it doubles up to the maximum.
@@ -50,7 +50,7 @@ pub struct JoinConfig {
     pub credentials: Credentials,
     pub worker: WorkerId,
     pub name: String,
-    pub segments: Arc<LogStore>,
+    pub logs: Arc<LogBacklog>,
     /// Why this host cannot start steps or store their files; empty if it can.
     pub fault: watch::Receiver<String>,
 }
@@ -87,6 +87,7 @@ pub fn start(
         })?;
     runtime.spawn(forward_signals(preemption, events.clone()));
     runtime.spawn(log_upload::upload_to_all(join.clone(), events.clone()));
+    runtime.spawn(log_upload::delete_stored(join.logs.clone(), events.clone()));
     runtime.spawn(stay_connected(join, events));
     Ok(runtime)
 }
@@ -100,13 +101,8 @@ async fn forward_signals(preemption: Arc<Preemption>, events: Sender<DaemonEvent
     };
     loop {
         let event = tokio::select! {
-            // SIGTERM normally leaves the steps to the next daemon. They cannot outlive PID 1,
-            // though, so in that case stop them gracefully.
-            _ = terminate.recv() => match std::process::id() {
-                1 => DaemonEvent::Stop,
-                _ => DaemonEvent::Detach,
-            },
-            _ = interrupt.recv() => DaemonEvent::Stop,
+            _ = terminate.recv() => DaemonEvent::Terminate,
+            _ = interrupt.recv() => DaemonEvent::Interrupt,
         };
         preemption.start();
         if send_event(&events, event).is_err() {

@@ -7,6 +7,7 @@
 mod arguments;
 mod cluster_store;
 mod credentials;
+mod eviction;
 mod health;
 mod identity;
 mod known_coordinators;
@@ -18,7 +19,7 @@ mod retirement;
 mod tenants;
 mod users;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
-use dagmar_common::ids::{Digest, Incarnation, StreamNo, WorkerId};
+use dagmar_common::ids::{Digest, Fence, Incarnation, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{BootTime, Span};
@@ -38,8 +39,10 @@ use dagmar_daemon::{clock, host_name, systemd};
 use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
+use eviction::{Eviction, EvictionAction};
 use health::HealthCheck;
 use lease_stream::LeaseSender;
+use log_upload::LogBacklog;
 use metrics::counter;
 use monitoring::{Monitor, Observation};
 use retirement::{Retirement, RetirementAction};
@@ -55,6 +58,9 @@ use crate::run_as::{self, StepRights};
 
 /// The longest sleep of the loop, which also checks the health of the host.
 const POLL_INTERVAL: Span = Span::from_millis(200);
+/// How long a worker that was told to stop waits for its logs to be stored, and how often it checks.
+const LAST_LOGS_TIMEOUT: Span = Span::from_secs(5);
+const LAST_LOGS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An event that the daemon's loop handles.
 enum DaemonEvent {
@@ -68,16 +74,19 @@ enum DaemonEvent {
         Vec<Digest>,
         oneshot::Sender<Vec<oneshot::Receiver<bool>>>,
     ),
+    /// Asks for the attempts whose outcomes the leader has not confirmed yet.
+    ListHeld(oneshot::Sender<BTreeSet<Fence>>),
     /// Something happened in the executor.
     Wake,
-    /// Stops this daemon and leaves its tasks running.
-    Detach,
-    /// Ends this daemon and its tasks.
-    Stop,
+    /// SIGTERM has arrived.
+    Terminate,
+    /// SIGINT has arrived.
+    Interrupt,
 }
 
 /// Runs until SIGTERM, which leaves tasks to the next daemon, or SIGINT, which stops them too. An
-/// ephemeral worker has no next daemon, so on SIGTERM it waits for its tasks.
+/// ephemeral worker has no next daemon, so on SIGTERM it waits for its tasks. So does a worker with
+/// `--drain-timeout`, but only for that long.
 pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.init();
     install_crypto_provider();
@@ -114,25 +123,27 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
 
     let preemption = Arc::new(Preemption::default());
     let is_ephemeral = arguments.exit_when_idle.is_some() || arguments.max_lifetime.is_some();
-    let watched_preemption = is_ephemeral.then(|| preemption.clone());
+    let drains_on_sigterm = is_ephemeral || arguments.drain_timeout.is_some();
+    let watched_preemption = drains_on_sigterm.then(|| preemption.clone());
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_preemption)?;
     let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
 
     let (fault_sender, fault) = watch::channel(String::new());
+    let logs = Arc::new(LogBacklog::new(driver.logs().clone()));
     let join_config = lease_stream::JoinConfig {
         endpoints,
         coordinators,
         credentials,
         worker,
         name: identity.name,
-        segments: driver.logs().clone(),
+        logs: logs.clone(),
         fault,
     };
     let runtime = lease_stream::start(join_config, preemption, events)?;
 
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
-    let daemon = Daemon::new(&arguments, driver, fault_sender, health, monitor);
+    let daemon = Daemon::new(&arguments, driver, logs, fault_sender, health, monitor);
     let result = daemon.serve(&inputs);
     runtime.shutdown_background();
     result
@@ -206,7 +217,7 @@ const RETURN_PERIOD: Span = Span::from_millis(500);
 enum DaemonExit {
     /// Running steps are left to the next daemon.
     Detached,
-    /// Running steps are stopped too.
+    /// The running steps have been stopped.
     Stopped,
     /// An ephemeral worker has no steps left.
     Retired,
@@ -214,12 +225,15 @@ enum DaemonExit {
 
 struct Daemon {
     driver: WorkerDriver,
+    logs: Arc<LogBacklog>,
     lease_stream: Option<(StreamNo, LeaseSender)>,
     /// Why this host cannot start steps.
     host_fault: Option<String>,
     /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
     fault_sender: watch::Sender<String>,
     retirement: Retirement,
+    eviction: Eviction,
+    drain_timeout: Option<Span>,
     health: HealthCheck,
     monitor: Monitor,
 }
@@ -228,6 +242,7 @@ impl Daemon {
     fn new(
         arguments: &WorkerArguments,
         driver: WorkerDriver,
+        logs: Arc<LogBacklog>,
         fault_sender: watch::Sender<String>,
         health: HealthCheck,
         monitor: Monitor,
@@ -239,10 +254,13 @@ impl Daemon {
         );
         Daemon {
             driver,
+            logs,
             lease_stream: None,
             host_fault: None,
             fault_sender,
             retirement,
+            eviction: Eviction::new(arguments.stop_timeout),
+            drain_timeout: arguments.drain_timeout,
             health,
             monitor,
         }
@@ -265,13 +283,16 @@ impl Daemon {
 
             // Take everything that has arrived, so that one tick handles it as a batch.
             for event in first.into_iter().chain(events.try_iter()) {
-                if let Some(reason) = self.handle(event, now.boot) {
+                if let Some(reason) = self.handle(event, clock::boot()) {
                     return self.exit(reason, events, &mut outputs);
                 }
             }
 
+            if let Some(reason) = self.advance_eviction(clock::boot()) {
+                return self.exit(reason, events, &mut outputs);
+            }
             self.tick(&mut outputs)?;
-            if let Some(reason) = self.advance_retirement(now.boot) {
+            if let Some(reason) = self.advance_retirement(clock::boot()) {
                 return self.exit(reason, events, &mut outputs);
             }
         }
@@ -292,17 +313,60 @@ impl Daemon {
                 // This fails only if the connection has ended. The next one asks again.
                 let _ = reply.send(self.driver.purge(&namespace, blobs.into()));
             }
-            DaemonEvent::Wake => {}
-            DaemonEvent::Detach => {
-                // An ephemeral worker has no successor, so it retires and waits for its steps.
-                let is_ephemeral = self.retirement.expire_now(now);
-                if !is_ephemeral {
-                    return Some(DaemonExit::Detached);
-                }
+            DaemonEvent::ListHeld(reply) => {
+                let held = self.driver.held_fences();
+                // This fails only if the daemon is exiting.
+                let _ = reply.send(held.iter().map(|lease| lease.fence).collect());
             }
-            DaemonEvent::Stop => return Some(DaemonExit::Stopped),
+            DaemonEvent::Wake => {}
+            DaemonEvent::Terminate => return self.on_terminate(now),
+            DaemonEvent::Interrupt => return self.on_interrupt(now),
         }
         None
+    }
+
+    fn on_terminate(&mut self, now: BootTime) -> Option<DaemonExit> {
+        if let Some(timeout) = self.drain_timeout {
+            self.driver.return_unstarted();
+            self.eviction.schedule(now + timeout);
+        } else if std::process::id() == 1 {
+            // No step outlives the first process of a container.
+            self.eviction.schedule(now);
+        } else if self.retirement.is_permanent() {
+            return Some(DaemonExit::Detached);
+        }
+        self.retirement.expire_now(now);
+        None
+    }
+
+    fn on_interrupt(&mut self, now: BootTime) -> Option<DaemonExit> {
+        // There is nothing to report, and no new lease can be on its way.
+        if self.driver.is_idle() && self.lease_stream.is_none() {
+            return Some(DaemonExit::Stopped);
+        }
+        self.eviction.hurry(now);
+        self.retirement.expire_now(now);
+        None
+    }
+
+    fn advance_eviction(&mut self, now: BootTime) -> Option<DaemonExit> {
+        let has_open_trials = self.driver.has_open_trials();
+        match self.eviction.next_action(now, has_open_trials)? {
+            EvictionAction::StopSteps(reason) => {
+                if has_open_trials {
+                    tracing::info!("stopping the steps that have not finished");
+                }
+                self.driver.stop_all(reason);
+                None
+            }
+            EvictionAction::GiveUp => {
+                tracing::warn!(
+                    "cannot report all steps; they wait for the next worker with this --data, or for \
+                     --lost-after"
+                );
+                Some(DaemonExit::Stopped)
+            }
+        }
     }
 
     fn advance_retirement(&mut self, now: BootTime) -> Option<DaemonExit> {
@@ -317,7 +381,11 @@ impl Daemon {
                 self.driver.retire();
                 None
             }
-            RetirementAction::Exit => Some(DaemonExit::Retired),
+            RetirementAction::Exit if self.eviction.has_stopped_steps() => {
+                Some(DaemonExit::Stopped)
+            }
+            // The disk of an ephemeral worker goes with it, so it stays until its logs are stored.
+            RetirementAction::Exit => self.logs.prepare_exit().then_some(DaemonExit::Retired),
         }
     }
 
@@ -338,6 +406,10 @@ impl Daemon {
             }
             DaemonExit::Stopped => {
                 self.driver.shut_down();
+                // Without a leader, nobody would store them.
+                if self.lease_stream.is_some() {
+                    await_last_logs(&self.logs);
+                }
             }
             DaemonExit::Retired => {
                 self.return_unstarted(events, outputs)?;
@@ -412,7 +484,7 @@ impl Daemon {
             is_connected: self.lease_stream.is_some(),
             disk_fault: self.health.fault(),
             host_fault: self.host_fault.clone(),
-            upload_fault: self.driver.publish_stall_reason(),
+            upload_fault: self.driver.transfer_stall_reason(),
             leases: self.driver.held_fences(),
         }
     }
@@ -421,7 +493,7 @@ impl Daemon {
         let fault = self
             .host_fault
             .clone()
-            .or_else(|| self.driver.publish_stall_reason())
+            .or_else(|| self.driver.transfer_stall_reason())
             .unwrap_or_default();
         self.fault_sender.send_if_modified(|reported| {
             let is_new = *reported != fault;
@@ -436,6 +508,19 @@ impl Daemon {
         {
             sender.send(message);
         }
+    }
+}
+
+fn await_last_logs(logs: &LogBacklog) {
+    let deadline = clock::boot() + LAST_LOGS_TIMEOUT;
+    while !logs.prepare_exit() {
+        if clock::boot() >= deadline {
+            tracing::warn!(
+                "some step logs are not stored; the next worker with this --data sends them"
+            );
+            return;
+        }
+        std::thread::sleep(LAST_LOGS_POLL_INTERVAL);
     }
 }
 

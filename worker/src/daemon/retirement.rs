@@ -36,13 +36,13 @@ impl Retirement {
         }
     }
 
-    /// Ends the lifetime now. Returns false for a permanent worker.
-    pub fn expire_now(&mut self, now: BootTime) -> bool {
-        let is_permanent = self.idle_timeout.is_none() && self.expires_at.is_none();
-        if !is_permanent {
-            self.expires_at = Some(now);
-        }
-        !is_permanent
+    pub fn is_permanent(&self) -> bool {
+        self.idle_timeout.is_none() && self.expires_at.is_none()
+    }
+
+    /// Ends the lifetime now, also for a permanent worker.
+    pub fn expire_now(&mut self, now: BootTime) {
+        self.expires_at = Some(now);
     }
 
     pub fn next_action(
@@ -105,11 +105,11 @@ mod tests {
         assert_eq!(actions(Some(9), Some(2), "----"), "wwre");
         assert_eq!(actions(Some(1), None, "--!!"), "wrwe");
         let mut ephemeral = Retirement::new(BootTime(0), Some(Span::from_secs(9)), None);
-        assert!(ephemeral.expire_now(BootTime(1)));
+        ephemeral.expire_now(BootTime(1));
         assert_eq!(
             ephemeral.next_action(BootTime(1), false, true),
             RetirementAction::Retire
         );
-        assert!(!Retirement::new(BootTime(0), None, None).expire_now(BootTime(1)));
+        assert!(Retirement::new(BootTime(0), None, None).is_permanent());
     }
 }

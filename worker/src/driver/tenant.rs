@@ -543,14 +543,21 @@ impl Tenant {
         if self.withdraw(fence) {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         }
-        if let Some(input) = self.stages.abandon(fence) {
+        let ended = match reason {
+            // The result of a trial that is storing its files is still wanted.
+            StopCause::Evicted { .. } => self.stages.cancel_preparation(fence),
+            StopCause::Cancelled | StopCause::NotLeased => self.stages.abandon(fence),
+        };
+        if let Some(input) = ended {
             return self.inputs.push(input);
         }
-        self.stopping.insert(fence);
+
         match reason {
+            StopCause::Evicted { grace } => return self.runner.terminate(&[fence], grace.0),
             StopCause::Cancelled => self.batch.cancels.push(fence),
             StopCause::NotLeased => self.batch.kills.push(fence),
         }
+        self.stopping.insert(fence);
     }
 
     /// Removes a trial that waits in this turn's batch, for resources, or for a resident process.

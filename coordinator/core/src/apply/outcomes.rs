@@ -9,6 +9,7 @@ use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
 
 use crate::effect::{ApplyOutput, Effect, Reply};
 use crate::rules::EntryContext;
+use crate::rules::lease_expiry::LeaseExpiry;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::run::{MemoryIncrease, ReadyQueue};
@@ -62,6 +63,23 @@ impl State {
             });
             return;
         };
+
+        // Nobody has asked for this stop, so the worker is leaving. The step has neither ended nor
+        // crashed, and runs again unless it is not idempotent.
+        if outcome.status == TrialStatus::Cancelled
+            && !self
+                .turn(lease.slot, entry, out)
+                .expects_cancellation(lease.node)
+        {
+            let eviction = LeaseExpiry::Returned {
+                started: true,
+                is_crash: false,
+                backs_off: false,
+            };
+            self.expire_lease(entry, fence, eviction, out);
+            out.effects.push(Effect::Recorded { worker, fence });
+            return;
+        }
 
         // Drop a log range with a foreign fence. Otherwise this run would show the output of
         // another trial, and delete it along with its own.

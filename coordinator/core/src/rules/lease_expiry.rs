@@ -76,6 +76,11 @@ impl LeaseExpiry<'_> {
 }
 
 impl RunTurn<'_> {
+    /// Whether the coordinator wants the node's trial to be cancelled.
+    pub fn expects_cancellation(&self, row: u32) -> bool {
+        self.is_stopped(row) || self.run.nodes.get(row).flags.has(NodeFlags::CANCELLING)
+    }
+
     /// Handles a lease that ended without an outcome. The trial becomes ready again and spends no
     /// attempt, unless its run has stopped, it reached the crash limit, or it must not run twice.
     pub fn on_lease_expired(&mut self, fence: Fence, lease: &LeaseRow, expiry: LeaseExpiry<'_>) {

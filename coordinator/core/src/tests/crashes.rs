@@ -1,6 +1,6 @@
 //! Crashing supervisors and workers: the trial that causes the crashes fails, others do not.
 
-use dagmar_common::lease::LeaseState;
+use dagmar_common::lease::{LeaseState, TrialStatus};
 use dagmar_common::limits::{CRASH_LIMIT, ISOLATE_AFTER_CRASHES};
 use dagmar_common::record::RunStatus;
 
@@ -145,4 +145,23 @@ fn only_a_step_that_saved_a_checkpoint_under_its_lease_looks_for_one() {
 
     assert!(harness.running[&harness.fence("saves")].may_have_checkpoint);
     assert!(!harness.running[&harness.fence("late")].may_have_checkpoint);
+}
+
+#[test]
+fn an_eviction_is_neither_a_crash_nor_an_attempt() {
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph(&[task("a")]), &[]);
+    for _ in 0..=CRASH_LIMIT {
+        harness.finish(harness.fence("a"), TrialStatus::Cancelled, &[]);
+    }
+    harness.succeed("a", &[]);
+    assert_eq!(harness.run_result(run), "run ✓");
+}
+
+#[test]
+fn an_evicted_step_that_is_not_idempotent_fails() {
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph(&[task("a").non_idempotent()]), &[]);
+    harness.finish(harness.fence("a"), TrialStatus::Cancelled, &[]);
+    assert_eq!(harness.run_result(run), "run ✗");
 }
