@@ -14,7 +14,8 @@ store:
   url: ""
   # Variables that are not secret, such as AWS_REGION and AWS_ENDPOINT_URL.
   env: {}
-  # A Secret whose keys are variables, such as AWS_SECRET_ACCESS_KEY. Steps do not get them.
+  # A Secret whose keys are variables, such as AWS_SECRET_ACCESS_KEY. Only the coordinators get
+  # these and `env`.
   existingSecret: ""
 
 authority:
@@ -87,10 +88,13 @@ worker:
   # Secrets that steps can ask for, such as API_TOKEN: {name: SECRET, key: KEY}. Add
   # `namespaces: [ml]` to grant one to other Dagmar namespaces than `default`.
   secrets: {}
-  # How long a stopping worker waits for its steps. Unfinished steps run again.
+  # A Secret whose keys are variables of the workers, such as credentials for --allow-input. They
+  # need none for the store.
+  existingSecret: ""
+  # How long a worker takes to stop. Unfinished steps get SIGTERM 30 seconds earlier, and run again.
   terminationGracePeriodSeconds: 600
   # The daemon is root, so that it can run steps as `nobody`, who cannot read its key, the join
-  # token or the store's credentials. This meets the Pod Security Standard `baseline`.
+  # token or its credentials. This meets the Pod Security Standard `baseline`.
   securityContext:
     runAsUser: 0
     runAsGroup: 0

@@ -21,6 +21,24 @@ variable "store" {
   description = "Object store URL, such as s3://BUCKET/PREFIX; required with three coordinators"
 }
 
+variable "environment" {
+  type        = map(string)
+  default     = {}
+  description = "Environment variables that are not secret, such as AWS_REGION and AWS_ENDPOINT_URL"
+}
+
+variable "memory_mb" {
+  type        = number
+  default     = 2048
+  description = "Memory of each coordinator"
+}
+
+variable "extra_args" {
+  type        = list(string)
+  default     = []
+  description = "Further flags of the coordinators, such as --keep-runs=30d"
+}
+
 variable "watched_prefixes" {
   type        = list(string)
   default     = []
@@ -105,7 +123,25 @@ job "dagmar-coordinator" {
       config {
         image        = var.image
         network_mode = "host"
-        args         = concat(local.alone, local.members, local.store, local.watched, local.sso)
+        args         = concat(local.alone, local.members, local.store, local.watched, local.sso, var.extra_args)
+      }
+
+      env = var.environment
+
+      # The store's credentials. Unlike `env`, a Nomad Variable is hidden from readers of the job.
+      template {
+        destination = "secrets/environment"
+        perms       = "0600"
+        env         = true
+        # Otherwise a change would restart all allocations at once. Use `nomad job restart`.
+        change_mode = "noop"
+        data        = <<-END
+          {{ if nomadVarExists "nomad/jobs/dagmar-coordinator" }}
+          {{ with nomadVar "nomad/jobs/dagmar-coordinator" }}{{ range .Tuples }}
+          {{ .K }}={{ .V | toJSON }}
+          {{ end }}{{ end }}
+          {{ end }}
+        END
       }
 
       dynamic "template" {
@@ -124,7 +160,7 @@ job "dagmar-coordinator" {
 
       resources {
         cpu    = 1000
-        memory = 1024
+        memory = var.memory_mb
       }
     }
   }

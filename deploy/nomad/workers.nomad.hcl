@@ -39,14 +39,53 @@ variable "cache_size" {
   description = "Disk space for cached files"
 }
 
+variable "environment" {
+  type        = map(string)
+  default     = {}
+  description = "Environment variables that are not secret. Workers need none for the cluster's store"
+}
+
+variable "memory_mb" {
+  type        = number
+  default     = 4096
+  description = "Memory that each worker offers to its steps"
+}
+
+variable "cpu_mhz" {
+  type        = number
+  default     = 1000
+  description = "CPU time that Nomad reserves for each worker. Steps can also use what is idle"
+}
+
+variable "drain_seconds" {
+  type        = number
+  default     = 0
+  description = "Time for steps to finish when a worker stops. Raise the clients' max_kill_timeout by as much"
+}
+
+variable "stop_seconds" {
+  type        = number
+  default     = 20
+  description = "Time for unfinished steps to exit and store a checkpoint, after drain_seconds"
+}
+
+locals {
+  # The daemon shares the task's memory limit with the steps.
+  daemon_memory_mb = 512
+  # The last reports and logs take up to 10 seconds. Nomad's default allows 30 seconds in all.
+  kill_seconds = var.drain_seconds + var.stop_seconds + 10
+}
+
 job "dagmar-workers" {
   type        = "system"
   datacenters = var.datacenters
 
   # A stopped worker's steps are rescheduled on other workers, so replace one at a time.
   update {
-    max_parallel = 1
-    stagger      = "30s"
+    max_parallel      = 1
+    stagger           = "30s"
+    healthy_deadline  = "${local.kill_seconds + 300}s"
+    progress_deadline = "${local.kill_seconds + 600}s"
   }
 
   group "worker" {
@@ -79,10 +118,9 @@ job "dagmar-workers" {
 
     task "worker" {
       # Steps run as processes of the host, with the programs that are installed there.
-      driver = "raw_exec"
-      # With SIGTERM its steps would keep running unsupervised.
-      kill_signal  = "SIGINT"
-      kill_timeout = "60s"
+      driver       = "raw_exec"
+      kill_signal  = "SIGTERM"
+      kill_timeout = "${local.kill_seconds}s"
 
       config {
         command = "/usr/bin/dagmar"
@@ -94,13 +132,34 @@ job "dagmar-workers" {
           "--task-user", var.task_user,
           "--token-file", "/etc/dagmar/token",
           "--cache-size", var.cache_size,
+          "--resource", "memory=${var.memory_mb}MiB",
+          "--drain-timeout", "${var.drain_seconds}s",
+          "--stop-timeout", "${var.stop_seconds}s",
           "--metrics-listen", "0.0.0.0:7430",
         ], [for url in var.allowed_inputs : "--allow-input=${url}"], [for name in var.namespaces : "--namespace=${name}"], var.extra_args)
       }
 
+      env = var.environment
+
+      # Secrets for --secret, and credentials for allowed_inputs.
+      template {
+        destination = "secrets/environment"
+        perms       = "0600"
+        env         = true
+        # Otherwise a change would restart all allocations at once. Use `nomad job restart`.
+        change_mode = "noop"
+        data        = <<-END
+          {{ if nomadVarExists "nomad/jobs/dagmar-workers" }}
+          {{ with nomadVar "nomad/jobs/dagmar-workers" }}{{ range .Tuples }}
+          {{ .K }}={{ .V | toJSON }}
+          {{ end }}{{ end }}
+          {{ end }}
+        END
+      }
+
       resources {
-        cpu    = 1000
-        memory = 1024
+        cpu    = var.cpu_mhz
+        memory = var.memory_mb + local.daemon_memory_mb
       }
     }
   }

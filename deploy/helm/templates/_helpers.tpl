@@ -44,7 +44,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
-{{/* The end of a container's `env`, and its `envFrom`. Takes the root and the role's values. */}}
+{{/* The end of a coordinator's `env`, and its `envFrom`. Takes the root and the role's values. */}}
 {{- define "dagmar.storeEnvironment" -}}
 {{- $store := (first .).Values.store }}
 {{- range $name, $value := $store.env }}

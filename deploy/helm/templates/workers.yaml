@@ -34,7 +34,7 @@ spec:
       serviceAccountName: {{ $name }}
       {{- include "dagmar.podSettings" (list $ $values) | nindent 6 }}
       terminationGracePeriodSeconds: {{ int $values.terminationGracePeriodSeconds }}
-      # As PID 1, a worker would stop its steps on SIGTERM instead of waiting for them.
+      # The pod's pause process then collects orphaned processes.
       shareProcessNamespace: true
       containers:
         - name: worker
@@ -57,8 +57,8 @@ spec:
             - --resource=memory=$(MEMORY)MiB
             - --cache-size={{ $values.cacheSize }}
             - --log-format={{ $.Values.logFormat }}
-            # No step outlives its pod. A worker with a lifetime finishes its steps on SIGTERM.
-            - --max-lifetime=3650d
+            # No step outlives its pod. The last 30 seconds are for stopping and reporting steps.
+            - --drain-timeout={{ max 0 (sub (int $values.terminationGracePeriodSeconds) 30) }}s
             {{- range $key, $value := merge (dict) $values.labels (dict "pool" $pool) }}
             - {{ printf "--label=%s=%s" $key $value | quote }}
             {{- end }}
@@ -80,7 +80,11 @@ spec:
             {{- range $variable, $key := $values.secrets }}
             - {name: {{ quote $variable }}, valueFrom: {secretKeyRef: {{ toJson (omit $key "namespaces") }}}}
             {{- end }}
-          {{- include "dagmar.storeEnvironment" (list $ $values) | indent 10 }}
+            {{- with $values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- with $values.existingSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: metrics, containerPort: 7430}
           # A restart ends all steps, so a busy worker gets plenty of time.

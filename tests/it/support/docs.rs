@@ -18,7 +18,7 @@ const FOREIGN_KEYS: [&str; 4] = [
     "images:",
     "workerPools:",
     "scrape_configs:",
-    "dagmar_environment:",
+    "dagmar_coordinator_environment:",
 ];
 
 /// The timeout of one command, which may have to install packages.

@@ -60,6 +60,18 @@ class Ledger:
             raise AssertionError(f"lost steps: {lost[:10]}; doubled or wrong steps: {extra[:10]}")
 
 
+def checkpointing_step(ledger: Ledger) -> dict[str, Any]:
+    """Returns a step that saves a checkpoint on SIGTERM, and finishes only from that checkpoint."""
+    state = "$DAGMAR_CHECKPOINT/state"
+    lines = [
+        f"if [ -e {state} ]; then {ledger.command('continued')}; exit; fi",
+        f"trap 'head -c 20M /dev/urandom > {state}; {ledger.command('saved')}; exit 0' TERM",
+        ledger.command("began"),
+        "while true; do sleep 0.2 || true; done",
+    ]
+    return {"command": "\n".join(lines)}
+
+
 class Gate:
     """Holds the steps that run `command` until the scenario opens it."""
 

@@ -11,9 +11,14 @@ dagmar_addresses: >-
   {%- endfor -%}
 
 # The object store, required with three coordinators: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or
-# az://CONTAINER/PREFIX. Put its credentials, such as AWS_ACCESS_KEY_ID, in dagmar_environment.
+# az://CONTAINER/PREFIX.
 dagmar_store: ""
-dagmar_environment: {}
+
+# Environment variables of the coordinators, such as AWS_ACCESS_KEY_ID for the store.
+dagmar_coordinator_environment: {}
+
+# Environment variables of the workers, such as secrets. They need no credentials for the store.
+dagmar_worker_environment: {}
 
 # Set on the command line to restore from the store, after all coordinators have lost their data.
 # The directory is on the control node, and has your copies of authority.pem and authority.key.

@@ -14,8 +14,11 @@ argument_specs:
       dagmar_store:
         description: URL of the object store. Required with three coordinators.
         type: str
-      dagmar_environment:
-        description: Environment variables for the services, such as object store credentials.
+      dagmar_coordinator_environment:
+        description: Environment variables of the coordinators, such as object store credentials.
+        type: dict
+      dagmar_worker_environment:
+        description: Environment variables of the workers, such as secrets.
         type: dict
       dagmar_restore:
         description: Restore the cluster from its store, after all coordinators have lost their data.

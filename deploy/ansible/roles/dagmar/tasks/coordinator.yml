@@ -8,6 +8,7 @@
   ansible.builtin.import_tasks: service.yml
   vars: &service
     dagmar_service: coordinator
+    dagmar_service_environment: "{{ dagmar_coordinator_environment }}"
     dagmar_user: dagmar
     dagmar_options: >-
       --listen 0.0.0.0:{{ dagmar_port }}

@@ -53,8 +53,9 @@
 - name: Restore the latest backup on the first coordinator
   ansible.builtin.command:
     argv:
-      [runuser, -u, dagmar, --, dagmar, coordinator, restore, "{{ dagmar_store }}", --data, /var/lib/dagmar]
-  environment: "{{ dagmar_environment }}"
+      [runuser, -u, dagmar, --, dagmar, coordinator, restore, "{{ dagmar_store }}", --take-over,
+       --data, /var/lib/dagmar]
+  environment: "{{ dagmar_coordinator_environment }}"
   run_once: true
   any_errors_fatal: true
   changed_when: true

@@ -1,4 +1,12 @@
 # Installs the binary, and one service with its user and its options: `dagmar_service` names it.
+- name: Refuse the variable that gave every host the same credentials
+  ansible.builtin.assert:
+    that: dagmar_environment is not defined
+    fail_msg: >-
+      dagmar_environment was removed. Put the store's credentials in dagmar_coordinator_environment,
+      and what workers need in dagmar_worker_environment.
+    quiet: true
+
 - name: Copy the binary
   ansible.builtin.copy:
     src: "{{ dagmar_program }}"
@@ -28,13 +36,16 @@
     content: |
       # Written by Ansible.
       DAGMAR_OPTIONS={{ dagmar_options | split | join(' ') }}
-      {% for name, value in dagmar_environment | dictsort %}
+      {% for name, value in dagmar_service_environment | dictsort %}
       {{ name }}="{{ value | string | replace('\\', '\\\\') | replace('"', '\\"') }}"
       {% endfor %}
     dest: "/etc/dagmar/{{ dagmar_service }}"
     owner: root
     group: root
     mode: "0600"
+  # The file has credentials, which --diff and --verbose would print.
+  diff: false
+  no_log: true
 
 - name: Write the systemd unit
   ansible.builtin.copy:

@@ -2,6 +2,7 @@
   ansible.builtin.import_tasks: service.yml
   vars: &service
     dagmar_service: worker
+    dagmar_service_environment: "{{ dagmar_worker_environment }}"
     # Steps run as this user. The daemon runs as root, so they cannot read its key.
     dagmar_user: dagmar-task
     dagmar_home: /var/lib/dagmar-worker/work
