@@ -81,6 +81,11 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
             Code::Busy,
             "too many concurrent submissions; try again later",
         ),
+        Refusal::Maintenance => Error::new(
+            Code::Busy,
+            "the cluster is in maintenance mode, and accepts no new runs",
+        )
+        .with_help("try again after an operator has run `dagmar cluster maintenance off`"),
         Refusal::Namespace { namespace, reason } => namespace_error(&namespace, reason),
         Refusal::UnsupportedByReplicas => Error::new(
             Code::Newer,

@@ -4,6 +4,8 @@
 //! the log, and becomes a voter once it has caught up. So `add` changes nothing: it waits for that
 //! promotion, or explains how to start the coordinator.
 
+mod maintenance;
+
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,6 +17,7 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::Coordinator;
+use maintenance::MaintenanceArguments;
 use serde_json::{Value as Json, json};
 
 use super::audit::{self, AuditArguments};
@@ -70,6 +73,8 @@ pub enum ClusterAction {
         #[arg(long, value_name = "ADDRESS")]
         by: Option<String>,
     },
+    /// Stop accepting runs, and wait for the open ones to end
+    Maintenance(MaintenanceArguments),
     /// Show who changed what, and who was refused
     Audit(AuditArguments),
     /// Back up all live runs to a file for `coordinator restore`
@@ -102,6 +107,9 @@ pub fn execute(
         ClusterAction::Remove { member } => print_line(remove(&client, &members, member)?)?,
         ClusterAction::Replace { old, by } => {
             print_line(replace(&client, &members, old, by.as_deref())?)?;
+        }
+        ClusterAction::Maintenance(arguments) => {
+            return maintenance::execute(session, &client, arguments);
         }
         ClusterAction::Audit(arguments) => return audit::execute(session, &client, arguments),
         ClusterAction::Backup { file } => {
@@ -317,6 +325,9 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
         format_count(runs, "run"),
         format_count(steps, "step")
     ));
+    if status.is_in_maintenance {
+        lines.push(maintenance::IS_ON.to_owned());
+    }
     Ok(lines)
 }
 

@@ -259,6 +259,11 @@ fn cluster_status(cluster: &Client) -> Outcome {
         return Err(Error::new(Code::Newer, message).with_help("upgrade the older of the two"));
     }
 
+    if status.is_in_maintenance {
+        return Err(Error::new(Code::Busy, "the cluster is in maintenance mode")
+            .with_help("dagmar cluster maintenance off"));
+    }
+
     let ready = status.ready_worker_count;
     let disconnected = status.disconnected_worker_count;
     let live_runs = status.live_run_count;

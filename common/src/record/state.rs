@@ -33,7 +33,7 @@ pub enum RunHold {
 }
 
 impl RunState {
-    fn of(status: RunStatus, hold: Option<RunHold>) -> Self {
+    pub fn of(status: RunStatus, hold: Option<RunHold>) -> Self {
         match (status, hold) {
             (RunStatus::Running, None) => RunState::Running,
             (RunStatus::Running, Some(RunHold::Paused)) => RunState::Paused,

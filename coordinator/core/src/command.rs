@@ -185,6 +185,16 @@ pub enum Command {
         namespace: Namespace,
         change: Box<DeliveryChange>,
     },
+    /// Only for a local run whose host has rebooted. The steps that ended after the entry `synced`
+    /// run again, because their files may be lost.
+    DiscardResults {
+        run: RunId,
+        synced: LogIndex,
+    },
+    /// While on, only the children of live runs are accepted as new runs, and due runs stay due.
+    Maintenance {
+        enabled: bool,
+    },
 }
 
 /// The result of a node's decision request.
@@ -379,6 +389,7 @@ impl Command {
                 | Command::AuditStored { .. }
                 | Command::Checkpointed { .. }
                 | Command::Drain { .. }
+                | Command::Maintenance { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::Archived { runs, .. } => runs.len() * size_of::<RunNo>(),
@@ -398,6 +409,7 @@ impl Command {
                 Command::Pause { run, by, .. } => {
                     run.as_str().len() + by.as_ref().map_or(0, String::len)
                 }
+                Command::DiscardResults { run, .. } => run.as_str().len(),
                 Command::RetryStep(retry) => retry.run.as_str().len() + retry.path.len(),
                 Command::Hello(hello) => hello.estimated_size(),
                 Command::Namespace { .. } => DESCRIPTION_BYTES_MAX,

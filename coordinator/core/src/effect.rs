@@ -111,6 +111,8 @@ pub enum Refusal {
     /// The [`HistoryLookup`](crate::command::HistoryLookup) of a submission is too old to show that
     /// its id is free.
     StaleHistory,
+    /// The cluster is in maintenance mode, and accepts no new runs.
+    Maintenance,
 }
 
 impl From<LimitExceeded> for Refusal {

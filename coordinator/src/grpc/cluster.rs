@@ -1,4 +1,4 @@
-//! `dagmar.v1.ClusterService`: cluster status, membership and backups.
+//! `dagmar.v1.ClusterService`: cluster status, membership, maintenance and backups.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -10,9 +10,10 @@ use std::time::Duration;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
-use dagmar_common::record::RunStatus;
+use dagmar_common::record::{RunStatus, display};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
@@ -22,16 +23,20 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::handlers::blocking;
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::monitoring::Monitor;
 use crate::raft::backup;
+use crate::raft::backup_files::BackupFiles;
 use crate::raft::handle::{DriverHandle, DriverInput};
 use crate::raft::peers::{MemberStatus, PeerAccess, PeerInput, Peers};
 
 /// The longest wait for the next leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The most open runs that `GetMaintenance` names.
+const LISTED_RUNS_MAX: usize = 1_000;
 
 pub struct ClusterGrpc {
     handle: DriverHandle,
@@ -40,6 +45,7 @@ pub struct ClusterGrpc {
     /// The coordinators of the cluster; None if this one is alone.
     peers: Option<PeerAccess>,
     monitor: Arc<Monitor>,
+    backup_files: BackupFiles,
     /// The data directory, where backups are staged for download.
     data_dir: PathBuf,
     /// Counts requested backups, so that each gets a staging directory of its own.
@@ -53,6 +59,7 @@ impl ClusterGrpc {
         data_dir: &Path,
         peers: Option<PeerAccess>,
         monitor: Arc<Monitor>,
+        backup_files: BackupFiles,
     ) -> ClusterServiceServer<ClusterGrpc> {
         ClusterServiceServer::new(ClusterGrpc {
             handle: handle.clone(),
@@ -60,6 +67,7 @@ impl ClusterGrpc {
             started_at: clock::wall(),
             peers,
             monitor,
+            backup_files,
             data_dir: data_dir.to_owned(),
             backup_count: AtomicU64::new(0),
         })
@@ -196,6 +204,27 @@ impl ClusterService for ClusterGrpc {
         }))
     }
 
+    async fn set_maintenance(
+        &self,
+        request: Request<v1::SetMaintenanceRequest>,
+    ) -> Result<Response<v1::SetMaintenanceResponse>, Status> {
+        let command = Command::Maintenance {
+            enabled: request.into_inner().enabled,
+        };
+        let handle = Arc::new(self.handle.clone());
+        blocking(&handle, move |handle| handle.propose_durably(&command)).await?;
+        Ok(Response::new(v1::SetMaintenanceResponse {}))
+    }
+
+    async fn get_maintenance(
+        &self,
+        _: Request<v1::GetMaintenanceRequest>,
+    ) -> Result<Response<v1::GetMaintenanceResponse>, Status> {
+        let handle = Arc::new(self.handle.clone());
+        let status = blocking(&handle, |handle| Ok(handle.read(maintenance_status)?)).await?;
+        Ok(Response::new(status))
+    }
+
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
@@ -238,7 +267,7 @@ impl ClusterService for ClusterGrpc {
         let (_, extensions, _) = request.into_parts();
         Ok(Response::new(stream_blocking(
             extensions,
-            backup_chunks(handle, staging),
+            backup_chunks(handle, self.backup_files.clone(), staging),
         )))
     }
 
@@ -287,13 +316,14 @@ fn coordinator_summary(member: MemberStatus) -> v1::Coordinator {
 /// Takes a backup when its first chunk is requested, and streams it.
 fn backup_chunks(
     handle: DriverHandle,
+    files: BackupFiles,
     staging: PathBuf,
 ) -> impl Iterator<Item = Result<v1::GetBackupResponse, Error>> {
     let mut open = None;
     let mut next = move || -> Result<_, Error> {
         let file = match open.take() {
             Some(file) => file,
-            None => open_backup(&handle, &staging)?,
+            None => open_backup(&handle, &files, &staging)?,
         };
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
@@ -305,13 +335,28 @@ fn backup_chunks(
 }
 
 /// Writes a backup to an unlinked file, which disappears however its stream ends.
-fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
-    let opened = backup::write_backup(handle, staging).and_then(|(_, path)| {
-        File::open(&path).map_err(|error| Error::storage("read", &path, &error))
-    });
+fn open_backup(handle: &DriverHandle, files: &BackupFiles, staging: &Path) -> Result<File, Error> {
+    let frozen = handle.freeze()?;
+    files.register(&frozen.templates());
+    let opened = backup::write_backup(frozen, staging)
+        .and_then(|path| File::open(&path).map_err(|error| Error::storage("read", &path, &error)));
     // A leftover file only wastes space.
     let _ = fs::remove_dir_all(staging);
     opened
+}
+
+/// A run that has ended stays open until it is archived, because only then does the store have it.
+fn maintenance_status(state: &State) -> v1::GetMaintenanceResponse {
+    let open_runs = state.runs().take(LISTED_RUNS_MAX).map(|run| v1::OpenRun {
+        namespace: run.namespace().to_string(),
+        run_id: run.run_id().to_string(),
+        state: display::run_state(run.run_state()).to_owned(),
+    });
+    v1::GetMaintenanceResponse {
+        enabled: state.is_in_maintenance(),
+        open_run_count: state.runs().count() as u64,
+        open_runs: open_runs.collect(),
+    }
 }
 
 /// Counts only the runs and the workers of the caller's namespaces.
@@ -327,6 +372,7 @@ fn visible_counts(state: &State, caller: &Caller) -> v1::GetStatusResponse {
     let mut status = v1::GetStatusResponse {
         log_index: state.last_applied().0,
         live_run_count: runs.count() as u64,
+        is_in_maintenance: state.is_in_maintenance(),
         ..v1::GetStatusResponse::default()
     };
     for worker in state.workers() {

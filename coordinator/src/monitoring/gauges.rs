@@ -108,6 +108,11 @@ impl Monitor {
                 .and_then(|backups| backups.age())
                 .map(seconds),
         );
+        out.set(
+            "dagmar_unstored_logs_bytes",
+            "Step logs in this coordinator's memory that wait for the store",
+            subjects.namespaces.output_tail().bytes() as f64,
+        );
         let Some(summary) = self.summarize(is_leader) else {
             return;
         };
@@ -208,6 +213,11 @@ fn write_totals(out: &mut Gauges, summary: &StateSummary) {
         "dagmar_runs",
         "Number of runs that have not ended",
         totals.runs as f64,
+    );
+    out.set(
+        "dagmar_maintenance",
+        "1 if the cluster is in maintenance mode",
+        f64::from(totals.is_in_maintenance),
     );
     out.declare(
         "dagmar_steps",

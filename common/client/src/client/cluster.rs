@@ -1,4 +1,4 @@
-//! Calls to `ClusterService`: coordinators and backups.
+//! Calls to `ClusterService`: coordinators, maintenance and backups.
 
 use std::io;
 
@@ -35,6 +35,17 @@ impl Client {
             })?;
         }
         Ok(())
+    }
+
+    pub fn set_maintenance(&self, enabled: bool) -> Result<(), Error> {
+        let mut service = ClusterServiceClient::new(self.connection());
+        self.wait_for(service.set_maintenance(v1::SetMaintenanceRequest { enabled }))?;
+        Ok(())
+    }
+
+    pub fn maintenance(&self) -> Result<v1::GetMaintenanceResponse, Error> {
+        let mut service = ClusterServiceClient::new(self.connection());
+        self.wait_for(service.get_maintenance(v1::GetMaintenanceRequest {}))
     }
 
     pub fn transfer_leadership(&self, replica_id: u64) -> Result<(), Error> {

@@ -13,11 +13,12 @@ mod budget;
 mod children;
 mod decisions;
 mod deliveries;
+mod discard_results;
 mod members;
 mod namespaces;
 mod outcomes;
 mod pipelines;
-mod restore;
+pub(crate) mod restore;
 mod retry_step;
 mod run_quota;
 mod runs;
@@ -217,6 +218,9 @@ impl State {
                 *units += returned.len() as u32;
                 self.on_returned(entry, worker, incarnation, returned, out)
             }
+            Command::DiscardResults { run, synced } => {
+                self.on_discard_results(entry, run, synced, out)
+            }
             Command::Checkpointed { fence } => self.on_checkpointed(fence),
             Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
@@ -248,6 +252,10 @@ impl State {
             },
             Command::Delivery { namespace, change } => {
                 self.on_delivery_change(entry, &namespace, *change)
+            }
+            Command::Maintenance { enabled } => {
+                self.is_in_maintenance = enabled;
+                Reply::Done
             }
             Command::AlertDone { number } => {
                 self.alerts.remove(number);

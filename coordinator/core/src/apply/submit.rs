@@ -130,7 +130,12 @@ impl State {
         let is_temporary = matches!(
             reply,
             Reply::RetryLater
-                | Reply::Refused(Refusal::NotStaged | Refusal::StaleHistory | Refusal::Limit(_))
+                | Reply::Refused(
+                    Refusal::NotStaged
+                        | Refusal::StaleHistory
+                        | Refusal::Limit(_)
+                        | Refusal::Maintenance
+                )
         );
         if !is_temporary {
             self.requests[namespace].insert(entry.now, request, content, reply.clone());
@@ -161,6 +166,10 @@ impl State {
 
         self.check_ticket(namespace, &submit, &context.fields)?;
         let parent = self.find_parent(namespace, &context.fields, generation)?;
+        // Maintenance waits for the live runs to end, which a parent cannot do without its child.
+        if self.is_in_maintenance && parent.is_none() {
+            return Err(Refusal::Maintenance);
+        }
         let id = self.free_run_id(namespace, &submit, generation)?;
         self.check_queue(namespace, &context.fields, parent.is_some())?;
         self.check_downstream(namespace, &context.fields)?;
@@ -419,7 +428,7 @@ impl RunRow {
 }
 
 /// The footprint of a new run without its graph.
-fn submission_footprint(
+pub(super) fn submission_footprint(
     tag: &str,
     context: &StoredContext,
     parameters: &[(Arc<str>, Value)],
@@ -437,7 +446,7 @@ fn submission_footprint(
 
 /// A run that has done nothing yet. The caller fills in the rest of the submission, such as the
 /// namespace and the context.
-fn new_run(
+pub(super) fn new_run(
     number: RunNo,
     id: RunId,
     graph: Arc<SharedGraph>,

@@ -111,6 +111,11 @@ impl NamespaceView<'_> {
 
     /// The due runs that may start now. Those of one pipeline are adjacent and in order.
     pub fn launches(self) -> Vec<Launch> {
+        // Triggers still fire during maintenance, so that none of their events is missed.
+        if self.is_in_maintenance() {
+            return Vec::new();
+        }
+
         let mut launches = Vec::new();
         for name in self.deployments().with_work() {
             let Some(pipeline) = self.deployments().get(name) else {
@@ -288,7 +293,7 @@ impl Launch {
         } = self.due.clone();
 
         let mut partition_suffix = None;
-        match (graph.settings.calendar()?.zip(partition), &met.object) {
+        match (graph.settings.calendar()?.zip(partition), met.object.url()) {
             (Some((calendar, number)), _) => {
                 set_parameter(
                     submission,
@@ -324,7 +329,8 @@ impl Launch {
             version: self.version,
             trigger: trigger.into(),
             upstream_runs: met.successes.values().map(RunId::to_string).collect(),
-            object: met.object,
+            object: met.object.url().map(str::to_owned),
+            object_id: met.object.id().map(|id| id.to_string()),
             backfill,
             ticket: Some(ticket),
             ..RunDeployment::default()

@@ -1,7 +1,7 @@
 //! The state as one namespace sees it.
 
 use dagmar_common::delivery::DeliveryLedger;
-use dagmar_common::ids::{HistoryPosition, RequestId, RunId, RunNo};
+use dagmar_common::ids::{HistoryPosition, LogIndex, RequestId, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
 
 use super::RunView;
@@ -34,6 +34,10 @@ impl State {
 impl<'a> NamespaceView<'a> {
     pub fn name(self) -> &'a Namespace {
         self.namespace
+    }
+
+    pub fn is_in_maintenance(self) -> bool {
+        self.state.is_in_maintenance
     }
 
     pub fn run(self, run: RunNo) -> Option<RunView<'a>> {
@@ -89,6 +93,17 @@ impl<'a> NamespaceView<'a> {
     pub fn trigger_room(self, pipeline: &str) -> usize {
         self.deployments()
             .trigger_room(pipeline, &self.state.ruleset)
+    }
+
+    /// Some run with a lease that was granted before this entry of the log. Expired leases count,
+    /// because their workers may still report an outcome.
+    pub fn run_leased_before(self, index: LogIndex) -> Option<&'a RunId> {
+        let leases = self.state.leases.iter();
+        leases
+            .filter(|(_, lease)| lease.granted_at < index.0)
+            .map(|(_, lease)| self.state.runs.get(lease.slot))
+            .find(|run| run.namespace == *self.namespace)
+            .map(|run| &run.id)
     }
 
     pub fn deliveries(self) -> &'a DeliveryLedger {

@@ -10,7 +10,8 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
-    AttemptStatus, NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
+    AttemptStatus, NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunState, RunStatus,
+    display,
 };
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
@@ -105,6 +106,11 @@ impl<'a> RunView<'a> {
     /// When the run becomes late.
     pub fn deadline(&self) -> Option<WallTime> {
         self.run.deadline()
+    }
+
+    pub fn run_state(&self) -> RunState {
+        let (hold, _) = self.hold_and_reason();
+        RunState::of(self.run.status, hold)
     }
 
     pub fn graph(&self) -> &'a Arc<Graph> {

@@ -18,6 +18,7 @@ pub struct StateTotals {
     /// The capacity of the connected workers, and the part of it that trials occupy.
     pub cpu_millis: u64,
     pub cpu_millis_used: u64,
+    pub is_in_maintenance: bool,
 }
 
 /// The runs that have ended and are still in the state, because their archives are not durable.
@@ -51,7 +52,10 @@ impl State {
     }
 
     pub fn totals(&self) -> StateTotals {
-        let mut totals = StateTotals::default();
+        let mut totals = StateTotals {
+            is_in_maintenance: self.is_in_maintenance,
+            ..StateTotals::default()
+        };
         for (_, run) in self.runs.unarchived() {
             if run.status != RunStatus::Running {
                 continue;

@@ -72,6 +72,7 @@ pub struct State {
     pub(crate) last_run: RunNo,
     /// Numbers nodes in the order in which they become ready.
     pub(crate) ready_sequence: u64,
+    pub(crate) is_in_maintenance: bool,
     pub(crate) namespaces: NamespaceTable,
     pub(crate) runs: RunTable,
     pub(crate) workers: Workers,
@@ -136,6 +137,7 @@ impl State {
             leader_epoch: LeaderEpoch::default(),
             last_run: RunNo(0),
             ready_sequence: 0,
+            is_in_maintenance: false,
             namespaces: NamespaceTable::default(),
             runs: RunTable::default(),
             workers: Workers::default(),
@@ -174,6 +176,11 @@ impl State {
     /// the scheduler does. Local runs have separate states, so their workers use shared locks.
     pub(crate) fn is_local(&self) -> bool {
         self.scheduler.pools.are_external
+    }
+
+    /// Whether new runs are refused, and the runs of triggers wait.
+    pub fn is_in_maintenance(&self) -> bool {
+        self.is_in_maintenance
     }
 
     pub fn log_time(&self) -> LogTime {

@@ -932,6 +932,7 @@ impl Pack for Refusal {
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
             Refusal::UnsupportedByReplicas => writer.varint(9),
             Refusal::StaleHistory => writer.varint(12),
+            Refusal::Maintenance => writer.varint(31),
             Refusal::Pipeline(refusal) => (11_u8, refusal.clone()).pack(writer),
             Refusal::StepNotRetryable { path, reason } => {
                 (10_u8, (path.clone(), reason.clone())).pack(writer)
@@ -974,6 +975,7 @@ impl Pack for Refusal {
             },
             9 => Refusal::UnsupportedByReplicas,
             12 => Refusal::StaleHistory,
+            31 => Refusal::Maintenance,
             11 => Refusal::Pipeline(Pack::unpack(reader)?),
             10 => {
                 let (path, reason) = Pack::unpack(reader)?;

@@ -11,6 +11,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::RETIRED_LEVEL;
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
+use crate::deployment::Templates;
 use crate::placement::WaitingRun;
 use crate::state::archived::RecentArchives;
 use crate::state::cow_table::Freeze;
@@ -40,6 +41,7 @@ impl State {
             leader_epoch: self.leader_epoch,
             last_run: self.last_run,
             ready_sequence: self.ready_sequence,
+            is_in_maintenance: self.is_in_maintenance,
             namespaces: self.namespaces.clone(),
             runs,
             workers: self.workers.clone(),
@@ -181,6 +183,13 @@ impl FrozenState {
         writer.finish()
     }
 
+    pub fn templates(&self) -> Templates {
+        let deployments = self.0.deployments.iter();
+        deployments
+            .map(|(namespace, all)| (namespace.clone(), all.templates()))
+            .collect()
+    }
+
     /// Index of the last entry that is applied in this copy.
     pub fn last_applied(&self) -> dagmar_common::ids::LogIndex {
         self.0.last_applied
@@ -217,6 +226,7 @@ impl Pack for State {
         self.lost_processes.pack(writer);
         if u32::from(writer.version()) != RETIRED_LEVEL {
             self.deliveries.pack(writer);
+            self.is_in_maintenance.pack(writer);
         }
     }
 
@@ -247,9 +257,10 @@ impl Pack for State {
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Pack::unpack(reader)?;
         state.lost_processes = Pack::unpack(reader)?;
-        // A backup of 0.1.0 has no ledgers.
+        // A backup of 0.1.0 has neither ledgers nor a maintenance mode.
         if u32::from(reader.version()) != RETIRED_LEVEL {
             state.deliveries = Pack::unpack(reader)?;
+            state.is_in_maintenance = Pack::unpack(reader)?;
         }
         Ok(state)
     }

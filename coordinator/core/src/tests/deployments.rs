@@ -435,6 +435,36 @@ fn refused(refusal: PipelineRefusal) -> Reply {
 }
 
 #[test]
+fn maintenance_delays_triggers_and_accepts_only_children() {
+    let mut cluster = Cluster::with(&[
+        ("p", plain().schedule("0 * * * *", None)),
+        ("report", plain()),
+    ]);
+    let parent = cluster
+        .harness
+        .submit(&graph(&[child_step()]), &[("target", "prod")]);
+    cluster.apply(Command::Maintenance { enabled: true });
+
+    assert_eq!(
+        cluster.try_start("report", None),
+        Reply::Refused(Refusal::Maintenance)
+    );
+    assert_eq!(cluster.launch_at(utc(10, 1, 0)), NOTHING);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
+
+    let harness = &mut cluster.harness;
+    let link = child_request(harness, parent).unwrap().parent;
+    submit_child(harness, &graph(&[task("x")]), &link).unwrap();
+    harness.run_to_end(&[], &[]);
+    assert_eq!(harness.run_result(parent), "run ✓");
+    let restored = State::restore(snapshot(&mut harness.state)).unwrap();
+    assert!(restored.is_in_maintenance());
+
+    cluster.apply(Command::Maintenance { enabled: false });
+    assert_eq!(cluster.launch(), ["p-20240110-0100", "p-20240110-0200"]);
+}
+
+#[test]
 fn a_scheduled_time_starts_one_run_that_knows_it() {
     let mut cluster = Cluster::with(&[("p", plain().schedule("0 6 * * *", None))]);
     assert_eq!(cluster.launch_at(utc(10, 5, 59)), NOTHING);
