@@ -6,7 +6,7 @@
 mod deletion;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
@@ -28,12 +28,13 @@ use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunc
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
-use crate::blobs::{ClusterBlobs, RunStartGuard};
+use crate::blobs::{ClusterBlobs, PinGuard};
 use crate::free_space;
 use crate::history::ClusterHistory;
 use crate::live_runs::LiveRuns;
 use crate::pipelines::template;
 use crate::raft::backup::Backups;
+use crate::raft::backup_files::BackupFiles;
 use crate::worker_logs::WorkerLogs;
 
 /// The poll interval and limit when waiting for the archive of an ended run.
@@ -49,7 +50,10 @@ pub struct ClusterBackend {
     blobs: ClusterBlobs,
     output: Arc<WorkerLogs>,
     backups: Option<Arc<Backups>>,
+    backup_files: BackupFiles,
     destinations: Arc<Destinations>,
+    /// Runs share this lock while they start.
+    submissions: Arc<RwLock<()>>,
 }
 
 impl ClusterBackend {
@@ -59,6 +63,7 @@ impl ClusterBackend {
         blobs: ClusterBlobs,
         output: Arc<WorkerLogs>,
         backups: Option<Arc<Backups>>,
+        backup_files: BackupFiles,
         destinations: Arc<Destinations>,
     ) -> Self {
         ClusterBackend {
@@ -67,13 +72,23 @@ impl ClusterBackend {
             blobs,
             output,
             backups,
+            backup_files,
             destinations,
+            submissions: Arc::default(),
         }
     }
 
-    /// Checks a run's tag and destinations, and blocks blob deletion until the run is in the state. Every
+    /// Waits for the runs that are starting, and lets no others start while the guard exists.
+    pub(crate) fn block_submissions(&self) -> RwLockWriteGuard<'_, ()> {
+        self.submissions
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks a run's tag and destinations, and pins its files until the run is in the state. Every
     /// way of starting a run goes through here.
-    fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
+    fn admit(&self, launch: &RunLaunch) -> Result<PinGuard, Error> {
+        let submission = &launch.submission;
         // Tags are limited because a list of runs includes the tag of every run.
         if submission.tag.len() > RUN_CONTEXT_NAME_BYTES_MAX {
             let message =
@@ -82,13 +97,18 @@ impl ClusterBackend {
         }
 
         self.check_services(submission)?;
-        self.blobs.lock_for_run_start(submission)
+        self.blobs
+            .pin_submission(submission, launch.import.as_ref())
     }
 
-    /// The part of a start that blocks deletions.
+    /// The part of a start during which its files are pinned.
     fn admit_and_launch(&self, launch: &mut RunLaunch, was_archived: bool) -> Result<RunId, Error> {
         self.check_generation_is_new(launch)?;
-        let _guard = self.admit(&launch.submission)?;
+        let _pins = self.admit(launch)?;
+        let _starting = self
+            .submissions
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         let run = &launch.submission.run;
         // The files of the steps that a retry keeps are gone with the run.
         if was_archived && !self.is_archived(run)? {
@@ -284,10 +304,9 @@ impl RunBackend for ClusterBackend {
         if launch.submission.context.tracker.is_some() {
             // A submission that is refused should leave nothing in MLflow.
             self.check_generation_is_new(&launch)?;
-            drop(self.admit(&launch.submission)?);
+            drop(self.admit(&launch)?);
         }
 
-        // MLflow may take minutes. With the lock held, an `rm` would wait, and all starts behind it.
         let tracking = launch.start_tracking(&self.destinations);
         let launched = self.admit_and_launch(&mut launch, was_archived);
         let is_tracking_unused = match &launched {

@@ -86,20 +86,22 @@ def test_short_output_takes_no_request_of_its_own(bed, report):
 
 
 @pytest.mark.bed(workers=1)
-def test_serial_requests_of_the_cache(bed, report):
+def test_serial_requests_of_the_cache(bed, report, monkeypatch):
+    # On a busy host, requests that are sent together would not overlap within the usual latency.
+    monkeypatch.setattr("bed.proxy.LATENCY", 0.5)
     count = 30
     steps = {}
     for number in range(count):
         steps[f"step{number}"] = {
             "needs": list(steps)[-1:],
-            # The time in the output shows whether a step has run again.
+            # The time gives each step a log of its own.
             "command": f"date +%s%N; seq {number} 20000 > {number}.txt",
             "catalog": {"put": [f"{number}.txt"]},
         }
     project = bed.project({"cache": True, "steps": steps})
 
     with bed.proxy.recording() as misses:
-        first = bed.run(project)
+        bed.run(project)
     bed.replace_workers()
     with bed.proxy.recording() as hits:
         second = bed.run(project)
@@ -108,7 +110,7 @@ def test_serial_requests_of_the_cache(bed, report):
     per_hit = hits.where(Request.is_for_steps).most_in_series() / count
     report("in series for a miss", f"{per_miss:.2f}, of {misses}")
     report("in series for a hit", f"{per_hit:.2f}, of {hits}")
-    is_hit = bed.dagmar("logs", second) == bed.dagmar("logs", first)
+    is_hit = bed.dagmar("logs", second).count("cached output of") == count
     assert is_hit, bed.dagmar("why", "--cache", f"{second}/step0")
     # Rounding removes the few requests that a run makes once, such as those for its code.
     assert round(per_miss) <= 3

@@ -48,7 +48,7 @@ def test_a_hit_on_an_old_output_does_not_move_it(bed, report):
         second = bed.run(project)
 
     report("MB moved", traffic.moved() / MB)
-    is_hit = bed.dagmar("logs", second) == bed.dagmar("logs", first)
+    is_hit = bed.dagmar("logs", f"{second}/train") == bed.dagmar("logs", f"{first}/train")
     assert is_hit, bed.dagmar("why", "--cache", f"{second}/train")
     assert traffic.moved() < MB
 

@@ -15,7 +15,7 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::Span;
-use dagmar_proto::convert::{duration, span};
+use dagmar_proto::convert::duration;
 use dagmar_proto::v1;
 use dagmar_runs::catalog::{download, lineage};
 use dagmar_storage::BlobStore;
@@ -27,8 +27,6 @@ use crate::options::OutputFormat;
 use crate::render::{catalog as render, lineage as render_lineage};
 use crate::session::{RunTarget, Session, print_json, print_line, print_lines};
 use crate::terminal::{self, stdout};
-
-const DAY: Span = Span(24 * 3_600 * 1_000_000);
 
 #[derive(Clone, Debug, Args)]
 pub struct CatalogArguments {
@@ -429,14 +427,11 @@ fn collect_garbage(
     let v1::CollectGarbageResponse {
         blob_count: files,
         size_bytes: bytes,
-        added_grace_period,
+        warnings,
+        ..
     } = session.service.collect_garbage(request)?;
-    let added = span(&added_grace_period.unwrap_or_default());
-    if added.0 > 0 {
-        let days = format_count(added.0 / DAY.0, "day");
-        session.hint(&format!(
-            "files are kept {days} longer because a shared store does not record every use"
-        ));
+    for warning in &warnings {
+        session.notices().warn(warning);
     }
 
     let verb = if dry_run { "would remove" } else { "removed" };

@@ -58,9 +58,13 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
     if retained > 0 {
         let files = format_count(retained, "file");
         let verb = if retained == 1 { "was" } else { "were" };
+        let next = if removed.deletes_retained_blobs {
+            "the cluster deletes the unused ones once that run has ended"
+        } else {
+            "to delete unused files, run `dagmar catalog gc --older-than 0s` when no run is live"
+        };
         session.hint(&format!(
-            "{files} {verb} kept because a live run may need the same content; to delete unused \
-             files, run `dagmar catalog gc --older-than 0s` when no run is live"
+            "{files} {verb} kept because a live run may need the same content; {next}"
         ));
     }
 

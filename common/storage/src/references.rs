@@ -20,7 +20,7 @@ use dagmar_common::large_value;
 use dagmar_common::value::Value;
 
 use crate::replay::RecordedResults;
-use crate::trace::{Input, Observation, Trace};
+use crate::trace::{Input, Observation, SharedInputs, Trace};
 use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +79,25 @@ pub struct References<'a> {
     followed_traces: HashSet<Digest>,
     hash_only: Option<HashOnly>,
     follows_input_files: bool,
+    /// The blobs whose references have yet to be followed.
+    unread: Vec<(Digest, Referrer)>,
+    defers_reads: bool,
+}
+
+/// The blobs that are fetched side by side before they are read.
+const PREFETCH_BLOBS: usize = 64;
+
+/// The kinds of blob that refer to others.
+#[derive(Clone, Copy)]
+enum Referrer {
+    /// A part of the listing of a tree.
+    Listing,
+    /// The root of a code snapshot, whose files without content are collected.
+    Snapshot,
+    Trace,
+    /// The inputs that several traces have in common.
+    SharedInputs,
+    LargeValue,
 }
 
 /// Files that snapshots and traces record only by hash. A blob with such a hash need not exist, but
@@ -111,7 +130,56 @@ impl<'a> References<'a> {
             followed_traces: HashSet::new(),
             hash_only: None,
             follows_input_files: true,
+            unread: Vec::new(),
+            defers_reads: false,
         }
+    }
+
+    /// Lets the blobs to read pile up across calls, so that a remote store can send them side by
+    /// side. The visits are then complete only after [`finish`](Self::finish).
+    pub fn defer_reads(&mut self) {
+        self.defers_reads = true;
+    }
+
+    /// Follows the references that are still unread.
+    pub fn finish(&mut self) -> Result<(), Error> {
+        while !self.unread.is_empty() {
+            let start = self.unread.len().saturating_sub(PREFETCH_BLOBS);
+            let batch = self.unread.split_off(start);
+            if let Err(error) = self.read_batch(&batch) {
+                // The caller cannot tell to which of its calls a deferred read belongs. Keep the
+                // batch, so that ignoring the error of one call loses nothing of the others.
+                if self.defers_reads {
+                    self.unread.extend(batch);
+                }
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_when_due(&mut self) -> Result<(), Error> {
+        if self.defers_reads && self.unread.len() < PREFETCH_BLOBS {
+            return Ok(());
+        }
+        self.finish()
+    }
+
+    fn read_batch(&mut self, batch: &[(Digest, Referrer)]) -> Result<(), Error> {
+        let blobs: BTreeSet<Digest> = batch.iter().map(|(blob, _)| *blob).collect();
+        if blobs.len() > 1 {
+            ignore_unreachable(self.source.prefetch(&Vec::from_iter(blobs)))?;
+        }
+        for &(blob, kind) in batch {
+            ignore_unreachable(match kind {
+                Referrer::Listing => self.read_listing(blob),
+                Referrer::Snapshot => self.read_snapshot(blob),
+                Referrer::Trace => self.read_trace(blob),
+                Referrer::SharedInputs => self.read_shared_inputs(blob),
+                Referrer::LargeValue => self.read_large_value(blob),
+            })?;
+        }
+        Ok(())
     }
 
     /// Leaves out the inputs that traces have stored.
@@ -134,24 +202,22 @@ impl<'a> References<'a> {
 
     /// Visits the tree of a code snapshot.
     pub fn snapshot(&mut self, root: Digest) -> Result<(), Error> {
-        self.tree(root)?;
-        let Some(hash_only) = &mut self.hash_only else {
-            return Ok(());
-        };
-        if !hash_only.followed_snapshots.insert(root) {
-            return Ok(());
+        self.add_listing(root);
+        if let Some(hash_only) = &mut self.hash_only
+            && hash_only.followed_snapshots.insert(root)
+        {
+            self.unread.push((root, Referrer::Snapshot));
         }
+        self.read_when_due()
+    }
 
-        ignore_unreachable(tree::for_each_entry(
-            self.source,
-            root,
-            Path::new(""),
-            &mut |entry| {
-                let unstored = entry.content().filter(|content| !content.is_available());
-                hash_only.files.extend(unstored.map(|content| content.hash));
-                Ok(())
-            },
-        ))
+    fn read_snapshot(&mut self, root: Digest) -> Result<(), Error> {
+        let hash_only = self.hash_only.get_or_insert_default();
+        tree::for_each_entry(self.source, root, Path::new(""), &mut |entry| {
+            let unstored = entry.content().filter(|content| !content.is_available());
+            hash_only.files.extend(unstored.map(|content| content.hash));
+            Ok(())
+        })
     }
 
     /// Visits a blob whose references the caller follows.
@@ -178,25 +244,29 @@ impl<'a> References<'a> {
 
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),
-            Some(Artifact::Tree(artifact)) => self.tree(artifact.tree.root)?,
-            None => self.data_and_large_values_in(value)?,
+            Some(Artifact::Tree(artifact)) => self.add_listing(artifact.tree.root),
+            None => self.add_data_in(value),
         }
-        Ok(())
+        self.read_when_due()
     }
 
     /// Visits the listing of a tree and its files. If a part of the listing is lost, the files in
     /// the other parts are still visited.
     pub fn tree(&mut self, root: Digest) -> Result<(), Error> {
-        let mut pending = vec![root];
-        while let Some(node) = pending.pop() {
-            if self.followed_nodes.insert(node) {
-                (self.visit)(BlobUse::Whole(node));
-                let children = if_reachable(tree::visit_node(self.source, node, self.visit))?;
-                if let Some(children) = children {
-                    ignore_unreachable(self.source.prefetch(&children))?;
-                    pending.extend(children);
-                }
-            }
+        self.add_listing(root);
+        self.read_when_due()
+    }
+
+    fn add_listing(&mut self, node: Digest) {
+        if self.followed_nodes.insert(node) {
+            self.blob(node);
+            self.unread.push((node, Referrer::Listing));
+        }
+    }
+
+    fn read_listing(&mut self, node: Digest) -> Result<(), Error> {
+        for child in tree::visit_node(self.source, node, self.visit)? {
+            self.add_listing(child);
         }
         Ok(())
     }
@@ -208,18 +278,18 @@ impl<'a> References<'a> {
             return Ok(());
         }
         (self.visit)(BlobUse::Whole(blob));
-        ignore_unreachable(self.follow_trace(blob))
+        self.unread.push((blob, Referrer::Trace));
+        self.read_when_due()
     }
 
-    fn follow_trace(&mut self, blob: Digest) -> Result<(), Error> {
+    fn read_trace(&mut self, blob: Digest) -> Result<(), Error> {
         let trace = Trace::load(self.source, blob)?;
         if let Some(hash_only) = &mut self.hash_only {
             hash_only.add_inputs(&trace.inputs);
             if let Some(inputs) = trace.shared_inputs
                 && hash_only.followed_inputs.insert(inputs)
-                && let Some(shared) = if_reachable(trace.load_shared_inputs(self.source))?
             {
-                hash_only.add_inputs(&shared.inputs);
+                self.unread.push((inputs, Referrer::SharedInputs));
             }
         }
 
@@ -229,13 +299,20 @@ impl<'a> References<'a> {
         }
 
         if let Some(written_files) = trace.written_files {
-            self.tree(written_files)?;
+            self.add_listing(written_files);
         }
         if self.follows_input_files
             && let Some(input_files) = trace.input_files
         {
-            self.tree(input_files)?;
+            self.add_listing(input_files);
         }
+        Ok(())
+    }
+
+    fn read_shared_inputs(&mut self, blob: Digest) -> Result<(), Error> {
+        let shared = SharedInputs::load(self.source, blob)?;
+        let hash_only = self.hash_only.get_or_insert_default();
+        hash_only.add_inputs(&shared.inputs);
         Ok(())
     }
 
@@ -260,53 +337,38 @@ impl<'a> References<'a> {
     }
 
     /// A large value can hold further references, also to large values.
-    fn data_and_large_values_in(&mut self, value: &Value) -> Result<(), Error> {
-        self.data_in(value)?;
-        let mut pending = large_value::references_in(value);
-        while let Some(blob) = pending.pop() {
-            if self.followed_values.insert(blob) {
-                (self.visit)(BlobUse::Whole(blob));
-                if let Some(inner) = if_reachable(self.read_large_value(blob))? {
-                    self.data_in(&inner)?;
-                    pending.extend(large_value::references_in(&inner));
-                }
-            }
-        }
+    fn read_large_value(&mut self, blob: Digest) -> Result<(), Error> {
+        let bytes = self.source.read_blob(blob)?;
+        self.add_data_in(&Value::from_raw_json(String::from_utf8_lossy(&bytes)));
         Ok(())
     }
 
-    fn read_large_value(&self, blob: Digest) -> Result<Value, Error> {
-        Ok(Value::from_raw_json(String::from_utf8_lossy(
-            &self.source.read_blob(blob)?,
-        )))
-    }
-
-    /// Visits the files, directories and Python objects that the text of a value names.
-    fn data_in(&mut self, value: &Value) -> Result<(), Error> {
+    /// Visits the files, directories, Python objects and large values that a value names.
+    fn add_data_in(&mut self, value: &Value) {
         for reference in data::references_in(value) {
             match reference {
                 DataRef::File { content, .. } => self.file(&content),
-                DataRef::Dir { tree, .. } => self.tree(tree.root)?,
-                DataRef::Object { blob, .. } => (self.visit)(BlobUse::Whole(blob)),
+                DataRef::Dir { tree, .. } => self.add_listing(tree.root),
+                DataRef::Object { blob, .. } => self.blob(blob),
             }
         }
-        Ok(())
+        for blob in large_value::references_in(value) {
+            if self.followed_values.insert(blob) {
+                self.blob(blob);
+                self.unread.push((blob, Referrer::LargeValue));
+            }
+        }
     }
 }
 
-/// Returns None if the result is from reading a blob that is missing, or that is not what a
-/// submitter has claimed it to be. Such a blob keeps no others alive, so the search goes on. The
-/// blob itself has been visited, so a caller that needs it still finds out.
-fn if_reachable<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
+/// Ignores the error from reading a blob that is missing, or that is not what a submitter has
+/// claimed it to be. Such a blob keeps no others alive, so the search goes on. The blob itself has
+/// been visited, so a caller that needs it still finds out.
 fn ignore_unreachable(result: Result<(), Error>) -> Result<(), Error> {
-    if_reachable(result).map(drop)
+    match result {
+        Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(()),
+        result => result,
+    }
 }
 
 /// Returns which of the given blobs a store does not have.

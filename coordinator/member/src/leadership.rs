@@ -40,6 +40,14 @@ impl StreamEvent {
     }
 }
 
+/// One period in which a member leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tenure {
+    pub term: Term,
+    /// The entries before this index are from earlier leaders.
+    pub first_index: LogIndex,
+}
+
 pub struct Leadership {
     term: Term,
     /// The index of the term's initial empty entry. Log time continues from the entries before it,
@@ -80,6 +88,13 @@ impl Leadership {
             last_proposed_at: BootTime(0),
             inputs: Vec::new(),
             outputs: Vec::new(),
+        }
+    }
+
+    pub fn tenure(&self) -> Tenure {
+        Tenure {
+            term: self.term,
+            first_index: self.first_index,
         }
     }
 

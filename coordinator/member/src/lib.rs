@@ -19,7 +19,7 @@ mod turn;
 #[cfg(test)]
 mod tests;
 
-pub use leadership::StreamEvent;
+pub use leadership::{StreamEvent, Tenure};
 pub use log_compaction::{ENTRIES_RETAINED, LOG_BYTES_MIN, SnapshotPolicy};
 pub use member::{FIRST_REMOTE_STREAM, Member, MemberConfig, RuleLevels};
 pub use output::{AppliedEntry, HaltReason, MemberOutput};

@@ -348,6 +348,11 @@ impl<T, L> Member<T, L> {
         self.leadership.is_some()
     }
 
+    /// None unless this member leads.
+    pub fn tenure(&self) -> Option<crate::Tenure> {
+        self.leadership.as_ref().map(Leadership::tenure)
+    }
+
     pub fn role_state(&self) -> RoleState {
         self.role_state
     }

@@ -19,7 +19,7 @@ use dagmar_storage::{BlobSource, BlobStore};
 use crate::{Retention, code_snapshots};
 
 /// Copies the blobs that `into` does not have.
-pub(crate) fn copy_missing(
+pub fn copy_missing(
     from: &dyn BlobSource,
     blobs: &[Digest],
     into: &BlobStore,
@@ -99,7 +99,7 @@ pub fn follow_snapshots(
 
 /// Follows the outputs and the inputs of a step. If a retry has kept this step but run its producer
 /// again, the old inputs are in no other record.
-fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
+pub fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
     for attempt in &node.attempts {
         references.values(&attempt.parameters)?;

@@ -1,28 +1,32 @@
 //! Garbage collection of the blobs that nothing references: mark and sweep, with a grace period.
 //!
-//! The candidates are the blobs that have not been used since a cutoff time. Marking drops those
-//! that a live run, an archive or another root of the backend references. Runs can be submitted
-//! meanwhile, so the sweep checks the time of last use again, while it blocks submissions.
+//! The candidates are the blobs that are older than a cutoff time. Marking drops those
+//! that a live run, an archive or another root of the backend references. Runs go on meanwhile, so
+//! the backend's [`Sweep`] also spares the blobs that they have started to use.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
+use std::thread;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
-use dagmar_proto::convert::{duration, span};
+use dagmar_daemon::panics::isolated;
+use dagmar_proto::convert::span;
 use dagmar_proto::v1;
-use dagmar_storage::REUPLOAD_AFTER;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
+use crate::garbage::{Garbage, add_chunks};
 use crate::history::{IndexedHistory, RunHistory};
-use crate::{RunBackend, blobs};
+use crate::{RunBackend, Sweep, blobs};
 
-/// Blobs that are deleted at a time, while submissions wait.
-pub(crate) const BATCH_BLOBS: usize = 128;
+/// The archives that are fetched from a shared store at a time.
+const CONCURRENT_ARCHIVES: usize = 16;
+/// Larger archives are read one by one, which bounds the memory.
+const PREFETCHED_ARCHIVE_BYTES_MAX: u64 = 1 << 20;
 
 pub(crate) fn collect(
     backend: &impl RunBackend,
@@ -36,9 +40,7 @@ pub(crate) fn collect(
     backend.prepare_deletion()?;
     let now = clock::wall();
 
-    // Wait for the submissions in progress by taking their lock once. Otherwise a run that has
-    // uploaded its blobs could be missing from `runs`, and the blobs would look like garbage.
-    backend.block_submissions(&mut |_| Ok(()))?;
+    let sweep = backend.begin_sweep()?;
     let runs = backend.live_outlines()?;
     if let Some(damage) = unreadable_runs(backend)?.into_iter().next() {
         return Err(unreadable_error(damage));
@@ -47,31 +49,78 @@ pub(crate) fn collect(
     // A live run references a blob only after the step that stored it has ended, so every blob that
     // was used since the oldest live run was submitted must stay. Reusing a pack of another run
     // counts as a use.
-    let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
-    // A blob is not uploaded to a shared store again on every use, so its time there can lag by up
-    // to `REUPLOAD_AFTER`.
-    let extra_grace = if backend.has_shared_store() && needed_since < now {
-        Span::from(REUPLOAD_AFTER)
-    } else {
-        Span(0)
-    };
-
-    let cutoff = minus(needed_since, extra_grace);
+    let cutoff = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
     let old = backend.blobs_older_than(clock::system(cutoff))?;
-    let garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
-    let garbage = Vec::from_iter(without_unlogged_trees(backend, garbage)?);
+    let blobs = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    let mut garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs)?)?;
 
-    let mut sizes = backend.blob_sizes(&garbage)?;
-    if !request.dry_run {
-        let deleted: HashSet<Digest> = sweep(backend, &garbage, cutoff)?.into_iter().collect();
-        sizes.retain(|(blob, _)| deleted.contains(blob));
+    let mut sizes = backend.blob_sizes(&garbage.contents())?;
+    if request.dry_run {
+        garbage.delete(&|blobs| sweep.unused(blobs, cutoff))?;
+    } else {
+        delete(backend, &*sweep, &mut garbage, cutoff)?;
+    }
+    sizes.retain(|(blob, _)| garbage.deleted.contains(blob));
+
+    let mut warnings = Vec::new();
+    if garbage.remaining_file_count() > 0
+        && let Some(obstacle) = sweep.obstacle()
+    {
+        warnings.push(format!("files were kept: {obstacle}; try again later"));
+    }
+    Ok(v1::CollectGarbageResponse {
+        blob_count: garbage.deleted_files().len() as u64,
+        size_bytes: sizes.iter().map(|(_, size)| size).sum(),
+        added_grace_period: None,
+        warnings,
+    })
+}
+
+/// Deletes the unreferenced blobs from before `cutoff`, and returns their number. Unlike a
+/// collection on request, this includes the files of failed attempts.
+pub fn expire(backend: &impl RunBackend, cutoff: WallTime) -> Result<usize, Error> {
+    let old = backend.blobs_older_than(clock::system(cutoff))?;
+    if old.is_empty() {
+        return Ok(0);
+    }
+    let sweep = backend.begin_sweep()?;
+    if let Some(obstacle) = sweep.obstacle() {
+        return Err(Error::new(Code::Busy, obstacle));
     }
 
-    Ok(v1::CollectGarbageResponse {
-        blob_count: sizes.len() as u64,
-        size_bytes: sizes.iter().map(|(_, size)| size).sum(),
-        added_grace_period: Some(duration(extra_grace)),
-    })
+    let blobs = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    let mut garbage = Garbage::new(backend, blobs)?;
+    delete(backend, &*sweep, &mut garbage, cutoff)?;
+    Ok(garbage.deleted_files().len())
+}
+
+/// Tries again to delete blobs of removed runs. Returns those that are still in use although
+/// nothing references them.
+pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
+    let now = clock::wall();
+    let sweep = backend.begin_sweep()?;
+    // The search reads all runs, so it waits until it can achieve something.
+    if sweep.unused(blobs, now)?.is_empty() {
+        return Ok(blobs.to_vec());
+    }
+
+    backend.prepare_deletion()?;
+    let mut candidates = blobs.iter().copied().collect();
+    add_chunks(backend, &mut candidates)?;
+    let blobs = unreferenced(backend, candidates, &BTreeSet::new())?;
+    let mut garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs)?)?;
+    delete(backend, &*sweep, &mut garbage, now)?;
+    Ok(garbage.remaining())
+}
+
+fn delete(
+    backend: &impl RunBackend,
+    sweep: &dyn Sweep,
+    garbage: &mut Garbage,
+    unused_since: WallTime,
+) -> Result<(), Error> {
+    garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since))?;
+    backend.finish_collection(&Vec::from_iter(garbage.deleted.iter().copied()))
 }
 
 /// Spares the blobs of the trees that are kept although no run log references them, such as the
@@ -87,9 +136,11 @@ fn without_unlogged_trees(
             }
         };
         let mut references = References::new(backend, &mut mark);
+        references.defer_reads();
         for tree in backend.unlogged_trees()? {
             references.tree(tree.root)?;
         }
+        references.finish()?;
     }
     Ok(garbage)
 }
@@ -110,24 +161,6 @@ fn unreadable_error(damage: String) -> Error {
         .with_detail(damage)
         .with_detail("its files would appear to be unreferenced")
         .with_help("dagmar ls --all    lists the runs that cannot be read")
-}
-
-/// Deletes the garbage that has not been used since `cutoff`, and returns it. A submission that
-/// came during the scan has either used its blobs by now, or will find them missing.
-pub fn sweep(
-    backend: &impl RunBackend,
-    garbage: &[Digest],
-    cutoff: WallTime,
-) -> Result<Vec<Digest>, Error> {
-    let mut deleted = Vec::new();
-    for batch in garbage.chunks(BATCH_BLOBS) {
-        backend.block_submissions(&mut |_| {
-            deleted.extend(backend.delete_unused(batch, cutoff)?);
-            Ok(())
-        })?;
-    }
-    backend.finish_collection(&deleted)?;
-    Ok(deleted)
 }
 
 /// The candidates that nothing references, apart from the `removed` runs. Fails if any other
@@ -159,30 +192,52 @@ pub fn unreferenced(
     // Snapshots and traces record some files only by hash, and `mark` is not called for those. An
     // import may have stored them nevertheless, so they are collected and marked separately.
     references.collect_hash_only();
+    references.defer_reads();
 
     let live_runs = live.into_iter().map(|run| Ok(RootRun::Live(run.run_id)));
     let archived_runs = index.all_ids().map(|run| run.map(RootRun::Archived));
-    for run in live_runs.chain(archived_runs) {
-        let run = run?;
+    let mut runs = live_runs.chain(archived_runs).peekable();
+    while runs.peek().is_some() {
         if unmarked.is_empty() {
             return Ok(HashSet::new());
         }
-        if removed.contains(run.id()) {
-            continue;
+        let group = runs.by_ref().take(CONCURRENT_ARCHIVES);
+        let mut group = group.collect::<Result<Vec<_>, Error>>()?;
+        group.retain(|run| !removed.contains(run.id()));
+        if backend.has_shared_store() {
+            prefetch_archives(&*history, &group);
         }
 
-        // An error is harmless if another process has removed the run in the meantime.
-        if let Err(error) = run.follow(backend, &*history, &mut references)
-            && backend.contains(run.id())?
-        {
-            return Err(error);
+        for run in group {
+            // An error is harmless if another process has removed the run in the meantime.
+            if let Err(error) = run.follow(backend, &*history, &mut references)
+                && backend.contains(run.id())?
+            {
+                return Err(error);
+            }
+            unmarked.mark(references.take_hash_only());
         }
-        unmarked.mark(references.take_hash_only());
     }
 
     backend.follow_roots(removed, &mut references)?;
+    references.finish()?;
     unmarked.mark(references.take_hash_only());
     Ok(unmarked.take())
+}
+
+/// Reads archives side by side, which leaves them in the history's cache. Errors are left to the
+/// read that follows.
+fn prefetch_archives(history: &dyn RunHistory, runs: &[RootRun]) {
+    thread::scope(|scope| {
+        for run in runs {
+            let bytes = history.bytes_of(run.id()).unwrap_or_default();
+            if bytes > PREFETCHED_ARCHIVE_BYTES_MAX {
+                continue;
+            }
+            let read = || drop(isolated(|| Archive::all_generations(history, run.id())));
+            let _ = thread::Builder::new().spawn_scoped(scope, read);
+        }
+    });
 }
 
 /// The blobs to which no reference has been found yet. The scan and its callback share the set.

@@ -5,7 +5,6 @@
 //! that an interrupted removal can be repeated.
 
 use std::collections::{BTreeSet, HashSet};
-use std::mem::take;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
@@ -18,13 +17,11 @@ use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
-use crate::gc::{BATCH_BLOBS, oldest_live_submission, unreferenced};
+use crate::garbage::{self, Garbage};
+use crate::gc::{oldest_live_submission, unreferenced};
 use crate::history::index::SortKey;
 use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint, RunHistory, deliveries};
-
-/// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
-const SCANS_MAX: u32 = 3;
 
 pub(crate) fn remove(
     backend: &impl RunBackend,
@@ -81,21 +78,33 @@ pub(crate) fn remove(
     let withdrawn = deliveries::withdraw(backend.ledger_store(), &runs)?;
     response.warnings.extend(withdrawn);
     backend.begin_removal(&runs, &mut footprint)?;
-    let mut deletion = BlobDeletion {
-        remaining: footprint.blobs.clone(),
-        deleted: Vec::new(),
+    let mut garbage = Garbage::default();
+    let remaining = match delete_blobs(backend, &runs, footprint.blobs.clone(), &mut garbage) {
+        Ok(()) => {
+            response.retained_blob_count = garbage.remaining_file_count() as u64;
+            garbage.remaining()
+        }
+        // Remove the runs anyway. Their blobs are deleted later.
+        Err(error) => {
+            let warning = format!("cannot delete the files of these runs: {error}");
+            response.warnings.push(warning);
+            let unchecked = footprint.blobs.difference(&garbage.deleted).copied();
+            unchecked.chain(garbage.remaining()).collect()
+        }
     };
-    match deletion.run(backend, &runs) {
-        Ok(()) => response.retained_blob_count = deletion.remaining.len() as u64,
-        // Remove the runs anyway. Garbage collection deletes their blobs later.
-        Err(error) => response
-            .warnings
-            .push(format!("cannot delete the files of these runs: {error}")),
-    }
 
-    let deleted = deletion.deleted;
-    response.deleted_blob_count = deleted.len() as u64;
+    response.deleted_blob_count = garbage.deleted_files().len() as u64;
+    let deleted = Vec::from_iter(garbage.deleted);
     backend.finish_removal(&runs, footprint, &deleted)?;
+    // This must come last, or a second attempt could find the blobs referenced by these very runs.
+    if !remaining.is_empty() {
+        match backend.delete_later(&remaining) {
+            Ok(is_arranged) => response.deletes_retained_blobs = is_arranged,
+            Err(error) => response
+                .warnings
+                .push(format!("files remain until `dagmar catalog gc`: {error}")),
+        }
+    }
     tracing::info!(
         runs = runs.len(),
         files = deleted.len(),
@@ -136,77 +145,23 @@ fn add_footprint(
     Ok(())
 }
 
-/// The progress of deleting the blobs of removed runs.
-struct BlobDeletion {
-    /// The blobs that still exist, and that no other run is known to reference.
-    remaining: HashSet<Digest>,
-    /// Valid even after an error.
-    deleted: Vec<Digest>,
-}
+/// Deletes the candidates that no other run references or is about to reference. `garbage` tells
+/// how far that got, even after an error.
+fn delete_blobs(
+    backend: &impl RunBackend,
+    removed: &BTreeSet<RunId>,
+    mut candidates: HashSet<Digest>,
+    garbage: &mut Garbage,
+) -> Result<(), Error> {
+    let now = clock::wall();
+    let sweep = backend.begin_sweep()?;
+    // Read before the search: a run that has ended by now has recorded all of its blobs.
+    let unused_since = oldest_live_submission(&backend.live_outlines()?).unwrap_or(now);
 
-impl BlobDeletion {
-    /// Deletes the blobs that no other run references or is about to reference.
-    fn run(&mut self, backend: &impl RunBackend, removed: &BTreeSet<RunId>) -> Result<(), Error> {
-        for _ in 0..SCANS_MAX {
-            let now = clock::wall();
-            let submissions_before_scan = submission_count(backend)?;
-
-            // Read before the scan: a run that has ended by now has recorded all of its blobs.
-            let live_since = oldest_live_submission(&backend.live_outlines()?);
-            // A worker that finds a blob in a shared store relies on it without recording the use,
-            // so no blob can be deleted while a run is live.
-            if live_since.is_some() && backend.has_shared_store() {
-                break;
-            }
-
-            self.remaining = unreferenced(backend, take(&mut self.remaining), removed)?;
-            let unused_since = live_since.unwrap_or(now);
-            let is_done = self.delete_remaining(backend, unused_since, submissions_before_scan)?;
-            if is_done {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the remaining blobs in batches. Stops and returns false if a run was submitted since
-    /// the scan began, because that run may reference one of them.
-    fn delete_remaining(
-        &mut self,
-        backend: &impl RunBackend,
-        unused_since: WallTime,
-        submissions_before_scan: u64,
-    ) -> Result<bool, Error> {
-        let blobs: Vec<Digest> = self.remaining.iter().copied().collect();
-        for batch in blobs.chunks(BATCH_BLOBS) {
-            let mut is_scan_stale = false;
-            backend.block_submissions(&mut |submissions| {
-                is_scan_stale = submissions != submissions_before_scan;
-                if is_scan_stale {
-                    return Ok(());
-                }
-                for blob in backend.delete_unused(batch, unused_since)? {
-                    if self.remaining.remove(&blob) {
-                        self.deleted.push(blob);
-                    }
-                }
-                Ok(())
-            })?;
-            if is_scan_stale {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-}
-
-fn submission_count(backend: &impl RunBackend) -> Result<u64, Error> {
-    let mut submissions = 0;
-    backend.block_submissions(&mut |count| {
-        submissions = count;
-        Ok(())
-    })?;
-    Ok(submissions)
+    // Chunks take part in the search, because one may equal a small file of another run.
+    garbage::add_chunks(backend, &mut candidates)?;
+    *garbage = Garbage::new(backend, unreferenced(backend, candidates, removed)?)?;
+    garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since))
 }
 
 /// The runs that a policy removes.

@@ -1,8 +1,9 @@
 //! What removal and garbage collection need from a backend.
 //!
 //! The `remove` and `gc` modules decide what to delete, and a `Retention` does it. A removal calls
-//! `prepare_deletion`, `begin_removal`, `delete_unused` and `finish_removal`, in that order.
+//! `prepare_deletion`, `begin_removal`, `begin_sweep` and `finish_removal`, in that order.
 
+use std::any::Any;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::SystemTime;
 
@@ -13,6 +14,7 @@ use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::checkpoint::{CheckpointMarker, run_hash};
 use dagmar_storage::references::{BlobUses, References};
+use dagmar_storage::transfer::ChunkList;
 
 use crate::blobs;
 use crate::steps::for_each_step;
@@ -45,21 +47,37 @@ pub trait Retention {
         references: &mut References<'_>,
     ) -> Result<(), Error>;
 
-    /// Whether the blobs are in a shared store, which does not record every use of a blob.
+    /// Whether the blobs are in a shared store, where each question costs a request.
     fn has_shared_store(&self) -> bool;
 
-    /// The blobs that have not been stored or used since `time`.
+    /// The blobs that were stored before `time`. A project leaves out those that it has used since.
     fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error>;
 
-    /// Deletes those of the blobs that have not been used since `time`, and returns them.
-    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error>;
+    /// The large files that are stored as lists of chunks.
+    fn chunked_files(&self) -> Result<Vec<Digest>, Error> {
+        Ok(Vec::new())
+    }
 
-    /// Calls `work` while no run can be submitted, with the number of submissions so far. Backends
-    /// that do not count them pass 0, and rely on the times at which blobs were used.
-    fn block_submissions(
-        &self,
-        work: &mut dyn FnMut(u64) -> Result<(), Error>,
-    ) -> Result<(), Error>;
+    /// The lists of those of the files that have one.
+    fn chunk_lists(&self, _files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
+        Ok(Vec::new())
+    }
+
+    /// Call it before the search for references. A blob that a run starts to use later is then
+    /// either kept, or found missing by that run.
+    fn begin_sweep(&self) -> Result<Box<dyn Sweep + '_>, Error>;
+
+    /// Arranges for [`crate::gc::delete_deferred`] to get these blobs of removed runs. Returns false
+    /// if the backend does nothing in the background.
+    fn delete_later(&self, _blobs: &[Digest]) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    /// Keeps all blobs until the result is dropped. Hold it from the check that the files of an
+    /// earlier run exist until the run that reuses them has started.
+    fn pause_deletions(&self) -> Result<Box<dyn Any>, Error> {
+        Ok(Box::new(()))
+    }
 
     /// Called before anything is deleted. Adds what only the backend knows to the footprint.
     fn begin_removal(
@@ -78,6 +96,22 @@ pub trait Retention {
 
     /// Deletes other copies of blobs that garbage collection has deleted.
     fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error>;
+}
+
+/// One garbage collection or removal. It knows which unreferenced blobs are in use nevertheless,
+/// because a run is about to reference them. A cluster knows that from pins. A project has none,
+/// and goes by whether a blob was used after the time `since`.
+pub trait Sweep {
+    /// Why every blob has to count as used, if that is so.
+    fn obstacle(&self) -> Option<String> {
+        None
+    }
+
+    /// Those of the blobs that are not in use.
+    fn unused(&self, blobs: &[Digest], since: WallTime) -> Result<Vec<Digest>, Error>;
+
+    /// Deletes those of the blobs that are not in use, and returns them.
+    fn delete_unused(&self, blobs: &[Digest], since: WallTime) -> Result<Vec<Digest>, Error>;
 }
 
 /// A tree that belongs to a run, although no run log references it.
@@ -156,7 +190,10 @@ impl RunFootprint {
             if !backend.has_shared_store() {
                 references.collect_hash_only();
             }
-            blobs::follow_run(references, run_log)?;
+            references.defer_reads();
+            let followed = blobs::follow_run(references, run_log);
+            references.finish()?;
+            followed?;
             hash_only.extend(references.take_hash_only());
             Ok(())
         })?;

@@ -36,6 +36,10 @@ pub struct Runs<B>(pub B);
 
 impl<B: RunBackend> RunService for Runs<B> {
     fn submit(&self, request: SubmitRequest) -> Result<StartedRun, Error> {
+        let _pause = match request.reuse {
+            Some(_) => Some(self.0.pause_deletions()?),
+            None => None,
+        };
         lifecycle::submit(&self.0, request)
     }
 
@@ -49,10 +53,12 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<StartedRun, Error> {
+        let _pause = self.0.pause_deletions()?;
         retry::retry(&self.0, request, mode)
     }
 
     fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<StartedRun, Error> {
+        let _pause = self.0.pause_deletions()?;
         reproduce::reproduce(&self.0, request, mode)
     }
 

@@ -4,6 +4,7 @@
 //! is recorded in the shared history with a *tombstone*: the list of attempts and blobs of which
 //! every coordinator and worker must delete its own copies.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
@@ -20,9 +21,10 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, UnloggedTree, deliveries, gc};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, Sweep, UnloggedTree, deliveries, gc};
 use dagmar_storage::references::References;
-use dagmar_storage::{BLOB_RETENTION, BlobSource, checkpoint};
+use dagmar_storage::transfer::ChunkList;
+use dagmar_storage::{BLOB_RETENTION, BlobPieces, BlobSource, checkpoint};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::pipelines::template;
@@ -35,6 +37,10 @@ const BATCH_RUNS: u32 = 10_000;
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.blobs.open_file(blob)
+    }
+
+    fn stream_blob(&self, blob: Digest, size: u64) -> Result<Option<BlobPieces>, Error> {
+        self.blobs.stream_blob(blob, size)
     }
 
     fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
@@ -100,7 +106,10 @@ impl Retention for ClusterBackend {
         references: &mut References<'_>,
     ) -> Result<(), Error> {
         checkpoint::follow(&self.blobs.checkpoints()?, removed, references)?;
-        template::follow_all(&self.live.scoped(), &self.blobs, references)
+        for digest in self.needed_templates()? {
+            template::follow(&self.blobs, digest, references)?;
+        }
+        Ok(())
     }
 
     fn has_shared_store(&self) -> bool {
@@ -111,18 +120,25 @@ impl Retention for ClusterBackend {
         self.blobs.older_than(time)
     }
 
-    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
-        let unused = self.blobs.unused_since(time, blobs.iter().copied());
-        self.blobs.remove(&unused)?;
-        Ok(unused)
+    fn chunked_files(&self) -> Result<Vec<Digest>, Error> {
+        self.blobs.chunked_files()
     }
 
-    fn block_submissions(
-        &self,
-        work: &mut dyn FnMut(u64) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let (_guard, submissions) = self.blobs.lock_for_deletion();
-        work(submissions)
+    fn chunk_lists(&self, files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
+        self.blobs.chunk_lists(files)
+    }
+
+    fn begin_sweep(&self) -> Result<Box<dyn Sweep + '_>, Error> {
+        Ok(Box::new(self.blobs.begin_sweep()?))
+    }
+
+    fn delete_later(&self, blobs: &[Digest]) -> Result<bool, Error> {
+        self.blobs.delete_later(blobs)?;
+        Ok(true)
+    }
+
+    fn pause_deletions(&self) -> Result<Box<dyn Any>, Error> {
+        Ok(Box::new(self.blobs.pause_deletions()?))
     }
 
     fn begin_removal(
@@ -183,6 +199,20 @@ impl Retention for ClusterBackend {
 }
 
 impl ClusterBackend {
+    /// The versions of pipelines that this cluster, or one restored from its backups, can run.
+    fn needed_templates(&self) -> Result<BTreeSet<Digest>, Error> {
+        // The state comes first: a version that has left it cannot enter a later backup.
+        let mut templates = self
+            .live
+            .scoped()
+            .read(|state| state.deployments().templates())?;
+        if let Some(backups) = &self.backups {
+            templates.extend(backups.templates(&self.live.namespace)?);
+        }
+        templates.extend(self.backup_files.templates(&self.live.namespace)?);
+        Ok(templates)
+    }
+
     /// Whether the index is current, or can be made so.
     pub(crate) fn has_current_history(&self) -> bool {
         self.history.catch_up().is_ok()
@@ -241,7 +271,12 @@ impl ClusterBackend {
                     .collect()
             })?;
             if runs.is_empty() {
-                self.history.forget_removals(horizon)?;
+                // The record of a removal keeps an older backup file from reviving the run.
+                let oldest_backup = self
+                    .backup_files
+                    .oldest()?
+                    .map_or(horizon, clock::minus_max_skew);
+                self.history.forget_removals(horizon.min(oldest_backup))?;
                 break;
             }
 
@@ -257,14 +292,14 @@ impl ClusterBackend {
         Ok(count)
     }
 
-    /// The time, at most `horizon`, before which the history has all output of this namespace. That
-    /// is the earliest submission of a run that is live, or whose archived output is incomplete.
-    pub(crate) fn output_archived_until(&self, horizon: WallTime) -> Result<WallTime, Error> {
-        // Live runs first, so that one that ends in between is found twice rather than missed.
-        let live = self.live.list()?.into_iter().map(|run| run.submitted_at);
-        self.history.catch_up()?;
-        let lacking = self.history.index().lacking_output(horizon)?.into_values();
-        Ok(live.chain(lacking).fold(horizon, WallTime::min))
+    /// Deletes the files that were pinned when their runs were removed.
+    pub(crate) fn delete_deferred(&self) -> Result<(), Error> {
+        // The search for references would read a quarantined run, which could crash this process.
+        if self.live.handle.quarantine().affects(&self.live.namespace) {
+            return Ok(());
+        }
+        self.blobs
+            .retry_deferred(|blobs| gc::delete_deferred(self, blobs))
     }
 
     /// Deletes old unreferenced blobs, and returns their number.
@@ -275,16 +310,8 @@ impl ClusterBackend {
         {
             return Ok(0);
         }
-        self.blobs.remove_abandoned_uploads()?;
-        let old = self.blobs.expired(now)?.into_iter().collect();
-        let removed_runs = BTreeSet::new();
-        let garbage = Vec::from_iter(gc::unreferenced(self, old, &removed_runs)?);
-        let cutoff = WallTime(
-            now.0
-                .saturating_sub_unsigned(Span::from(BLOB_RETENTION).0)
-                .max(0),
-        );
-        gc::sweep(self, &garbage, cutoff).map(|deleted| deleted.len())
+        self.backup_files.expire(now)?;
+        gc::expire(self, now.minus(Span::from(BLOB_RETENTION)))
     }
 
     /// Deletes this coordinator's copies of the blobs and the output, and keeps the tombstone for
@@ -292,8 +319,7 @@ impl ClusterBackend {
     fn purge(&self, tombstone: &Tombstone) -> Result<(), Error> {
         self.blobs
             .remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
-        self.output
-            .redact(&tombstone.attempts, clock::system(tombstone.since))?;
+        self.output.tail.discard(&tombstone.attempts);
         self.output.tombstones.add(tombstone)
     }
 

@@ -2,13 +2,19 @@
 //!
 //! An entry lists earlier results for one cache key. Each result names a *trace*: the blob that
 //! records what the attempt read and wrote.
+//!
+//! All lookups and additions go to the leader, which remembers the entries that it has read or
+//! written in its term. An outdated entry can only cause a miss, since workers verify each result.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Term};
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{CacheEntry, ResultCache, SharedStore};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
 use super::ClusterBlobs;
@@ -16,6 +22,46 @@ use super::ClusterBlobs;
 /// In the shared store.
 const RESULTS_DIR: &str = "results";
 const SALT_FILE: &str = "results/salt";
+
+/// The limits for the entries that one namespace keeps in memory.
+const REMEMBERED_MAX: usize = 4_096;
+const REMEMBERED_ENTRY_BYTES_MAX: usize = 4 << 10;
+const CONCURRENT_WRITES: usize = 16;
+/// Limits the reads that no call waits for.
+static PREFETCHES: Semaphore = Semaphore::const_new(256);
+
+/// An entry in its stored form, if it is known. It is locked while the store is asked, so that
+/// simultaneous lookups share one request, and no addition overwrites another.
+type Slot = tokio::sync::Mutex<Option<Vec<u8>>>;
+
+#[derive(Default)]
+pub(super) struct RememberedEntries(Mutex<Slots>);
+
+#[derive(Default)]
+struct Slots {
+    term: Option<Term>,
+    by_key: HashMap<Digest, Arc<Slot>>,
+}
+
+impl RememberedEntries {
+    fn slots(&self) -> MutexGuard<'_, Slots> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slot(&self, term: Option<Term>, key: Digest) -> Arc<Slot> {
+        let mut slots = self.slots();
+        // Another leader may have changed any entry in between.
+        if slots.term != term {
+            slots.term = term;
+            slots.by_key.clear();
+        }
+        if slots.by_key.len() >= REMEMBERED_MAX {
+            // Only the slots that are in use stay.
+            slots.by_key.retain(|_, slot| Arc::strong_count(slot) > 1);
+        }
+        slots.by_key.entry(key).or_default().clone()
+    }
+}
 
 impl ClusterBlobs {
     /// Drops the entries whose traces are gone. Call it outside the async runtime.
@@ -25,17 +71,39 @@ impl ClusterBlobs {
             let has_trace = |trace| self.sizes(&[trace]).map_or(true, |sizes| !sizes.is_empty());
             return self.result_cache().prune(has_trace);
         };
-        self.runtime.block_on(prune_entries(store))
+        let pruned = self.runtime.block_on(prune_entries(store));
+        self.entries.slots().by_key.clear();
+        pruned
     }
 
     pub(crate) async fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
-        match self.durable_shared_store() {
-            Some(store) => read_entry(store, key).await,
-            None => block_in_place(|| self.result_cache().read(key)),
+        let Some(store) = self.durable_shared_store() else {
+            return block_in_place(|| self.result_cache().read(key));
+        };
+        let slot = self.entry_slot(key).await?;
+        let mut known = slot.lock().await;
+        let entry = read_entry(store, key, known.take()).await?;
+        *known = to_remember(&entry);
+        Ok(entry)
+    }
+
+    /// Starts to read entries into memory. Errors are left to the calls that need the entries.
+    pub(crate) fn prefetch_cache_entries(&self, keys: Vec<Digest>) {
+        if self.durable_shared_store().is_none() {
+            return;
+        }
+        for key in keys {
+            let Ok(permit) = PREFETCHES.try_acquire() else {
+                return;
+            };
+            let blobs = self.clone();
+            self.runtime.spawn(async move {
+                let _ = blobs.cache_entry(key).await;
+                drop(permit);
+            });
         }
     }
 
-    /// In a shared store, one of two simultaneous additions to an entry can be lost.
     pub(crate) async fn add_cache_entries(
         &self,
         entries: Vec<(Digest, CacheEntry)>,
@@ -43,11 +111,30 @@ impl ClusterBlobs {
         let Some(store) = self.durable_shared_store() else {
             return block_in_place(|| self.result_cache().add(entries));
         };
-        for (key, new) in entries {
-            let old = read_entry(store, key).await?;
-            write_entry(store, key, &new.followed_by(old)).await?;
-        }
+        stream::iter(entries)
+            .map(|(key, new)| self.add_cache_entry(store, key, new))
+            .buffer_unordered(CONCURRENT_WRITES)
+            .try_collect()
+            .await
+    }
+
+    async fn add_cache_entry(
+        &self,
+        store: &SharedStore,
+        key: Digest,
+        new: CacheEntry,
+    ) -> Result<(), Error> {
+        let slot = self.entry_slot(key).await?;
+        let mut known = slot.lock().await;
+        // The slot stays empty if the write fails, since the store may then have either version.
+        let entry = new.followed_by(read_entry(store, key, known.take()).await?);
+        write_entry(store, key, &entry).await?;
+        *known = to_remember(&entry);
         Ok(())
+    }
+
+    async fn entry_slot(&self, key: Digest) -> Result<Arc<Slot>, Error> {
+        Ok(self.entries.slot(self.leading_term().await?, key))
     }
 
     /// The salt that all hosts use for this namespace's traces. If the shared store has none yet,
@@ -93,16 +180,28 @@ async fn prune_entries(store: &SharedStore) -> Result<(), Error> {
         .map(|(trace, _)| *trace)
         .collect();
 
-    for (key, entry) in CacheEntry::prune(entries, |trace| stored.contains(&trace)) {
-        write_entry(store, key, &entry).await?;
-    }
-    Ok(())
+    stream::iter(CacheEntry::prune(entries, |trace| stored.contains(&trace)))
+        .map(|(key, entry)| async move { write_entry(store, key, &entry).await })
+        .buffer_unordered(CONCURRENT_WRITES)
+        .try_collect()
+        .await
 }
 
-async fn read_entry(store: &SharedStore, key: Digest) -> Result<CacheEntry, Error> {
-    let bytes = store
-        .get_bytes_if_exists(&format!("{RESULTS_DIR}/{key}"))
-        .await?;
+fn to_remember(entry: &CacheEntry) -> Option<Vec<u8>> {
+    Some(entry.to_bytes()).filter(|bytes| bytes.len() <= REMEMBERED_ENTRY_BYTES_MAX)
+}
+
+/// Asks the store unless the entry is `known`.
+async fn read_entry(
+    store: &SharedStore,
+    key: Digest,
+    known: Option<Vec<u8>>,
+) -> Result<CacheEntry, Error> {
+    let name = format!("{RESULTS_DIR}/{key}");
+    let bytes = match known {
+        Some(bytes) => Some(bytes),
+        None => store.get_bytes_if_exists(&name).await?,
+    };
     Ok(bytes
         .and_then(|bytes| CacheEntry::from_bytes(&bytes))
         .unwrap_or_default())

@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 use dagmar_api::{Cancellation, RunAccess, RunService};
 use dagmar_common::error::Code;
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{Sequenced, ToWorker};
+use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo};
+use dagmar_common::lease::{LogRange, Sequenced, ToWorker};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
@@ -17,19 +17,24 @@ use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;
 use dagmar_proto::v1;
 use dagmar_runs::{RunHistory, Runs};
-use dagmar_storage::{BlobStore, SharedStore, log_segments};
+use dagmar_storage::{BlobStore, SharedStore};
 use tokio::runtime::Runtime;
 
 use super::*;
 use crate::ClusterBackend;
 use crate::background::leader_tasks::TaskThreads;
 use crate::blobs::ClusterBlobs;
+use crate::disk_budget::DiskBudget;
+use crate::history::output::RunGeneration;
 use crate::history::store::SegmentStore;
 use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::testing::{stubs, submission};
-use crate::raft::backup::write_backup;
+use crate::raft::backup::{load_file, write_backup};
+use crate::raft::backup_files::BackupFiles;
 use crate::restore;
 use crate::worker_logs::WorkerLogs;
+use crate::worker_logs::tail::OutputChunk;
+use crate::worker_logs::tail::tests::{WORKER, upload};
 
 /// The transport of a coordinator without workers.
 struct NoWorkers;
@@ -72,11 +77,11 @@ impl TestCoordinator {
 
     fn with_store(data_dir: &Path, store: SegmentStore) -> Self {
         let (handle, inputs) = DriverHandle::new();
-        let logs = Arc::new(WorkerLogs::open(&data_dir.join("output")).unwrap());
+        let logs = Arc::new(WorkerLogs::open(data_dir).unwrap());
         let history = ClusterHistory::start(HistoryConfig {
             data_dir,
             store,
-            cache_bytes: 1 << 20,
+            disk: Some(DiskBudget::new(&data_dir, None)),
             logs: logs.clone(),
             driver: handle.within(&Namespace::DEFAULT),
             is_leader: Box::new(|| true),
@@ -96,6 +101,7 @@ impl TestCoordinator {
             election_timeout: None,
             lost_after: None,
             state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
+            log_bytes_max: None,
             tasks: Box::new(
                 tasks
                     .with_archiver(history.clone(), run_sinks.clone())
@@ -104,14 +110,20 @@ impl TestCoordinator {
             run_sinks,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
-        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), None, RUNTIME.handle()).unwrap();
+        let disk = DiskBudget::new(&data_dir, None);
+        let blobs =
+            ClusterBlobs::open(&data_dir.join("blobs"), None, &disk, RUNTIME.handle()).unwrap();
         let live = coordinator.live_runs(logs.clone());
         let backend = ClusterBackend::new(
             live.clone(),
             history.clone(),
-            blobs,
+            blobs.with_driver(live.scoped()),
             logs.clone(),
             None,
+            BackupFiles {
+                store: SharedStore::open("memory:").unwrap(),
+                runtime: RUNTIME.handle().clone(),
+            },
             Arc::default(),
         );
         TestCoordinator {
@@ -317,9 +329,7 @@ fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
     let old = tempfile::tempdir().unwrap();
     let new = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(old.path());
-    let backup = write_backup(cluster.coordinator.handle(), old.path())
-        .unwrap()
-        .1;
+    let backup = write_backup(cluster.coordinator.handle().freeze().unwrap(), old.path()).unwrap();
     for run in ["later", "later-2"] {
         cluster.submit(run).unwrap();
     }
@@ -327,7 +337,10 @@ fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
     cluster.wait_until_archived();
     drop(cluster);
     std::fs::rename(old.path().join("history"), new.path().join("history")).unwrap();
-    restore::from_backup(&backup, &new.path().join("log"), &Default::default()).unwrap();
+    let state = load_file(&backup).unwrap();
+    let id = restore::new_cluster_id().unwrap();
+    let mut restored = restore::RestoredCluster::new(state, id, Default::default()).unwrap();
+    restored.create_log(&new.path().join("log")).unwrap();
 
     let cluster = TestCoordinator::open(new.path());
     assert_eq!(cluster.submit("later"), Err(Code::RunIdTaken));
@@ -568,35 +581,95 @@ fn a_run_does_not_expire_while_a_delivery_is_pending() {
     assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
 }
 
+/// Has a coordinator receive one chunk for each text, alternately of the attempts 1 and 2.
+fn receive_output(cluster: &TestCoordinator, texts: &[&str]) -> Vec<OutputChunk> {
+    let connection = cluster.logs.tail.connect(WORKER);
+    let mut offset = 0;
+    for (fence, text) in [1, 2].into_iter().cycle().zip(texts) {
+        let request = upload(offset, fence, text);
+        connection.receive(&request).unwrap();
+        offset += request.data.len() as u64;
+    }
+    let mut chunks = cluster.logs.tail.all_chunks();
+    chunks.sort_by_key(|chunk| chunk.start);
+    chunks
+}
+
+fn store_output(cluster: &TestCoordinator, run: &str, chunks: &[OutputChunk]) {
+    let owner = RunGeneration {
+        run: RunId::new(run),
+        generation: 0,
+    };
+    let output = [(owner, chunks.to_vec())].into();
+    cluster.history.store_output(output, &[]).unwrap();
+}
+
 #[test]
-fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
+fn output_is_read_once_from_overlapping_blocks_and_the_tail() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());
-    cluster.submit_graph("live", waiting()).unwrap();
-    let worker = WorkerId(7);
-    let now = clock::wall();
-    let day = Span::from_secs(86_400);
-    let directory = data_dir
-        .path()
-        .join(format!("output/{:016x}", worker.short().0));
-    std::fs::create_dir_all(&directory).unwrap();
-    for (number, text, time) in [(1, "text", now.minus(day)), (2, "", now.plus(day))] {
-        let path = log_segments::segment_path(&directory, number);
-        std::fs::write(&path, text).unwrap();
-        std::fs::File::open(path)
-            .unwrap()
-            .set_modified(clock::system(time))
-            .unwrap();
+    let chunks = receive_output(&cluster, &["a", "-", "b", "-", "c", "-", "d", "-", "e"]);
+    // Each of several leaders has stored what the worker did not know to be stored.
+    for range in [0..6, 2..4, 0..1, 3..7] {
+        store_output(&cluster, "r", &chunks[range]);
     }
 
-    let until = cluster
-        .service
-        .0
-        .output_archived_until(now.plus(Span(30 * day.0)))
-        .unwrap();
-    cluster.logs.remove_before(until).unwrap();
-    assert_eq!(log_segments::segments_in(&directory).unwrap(), [2]);
+    let reader = cluster.history.output_of(&RunId::new("r"));
+    let location = LogRange {
+        worker: WORKER,
+        fence: chunks[0].fence,
+        ..LogRange::default()
+    };
+    let after = |from| {
+        let records = reader.live(&location, from).unwrap().unwrap().records;
+        Vec::from_iter(records.into_iter().flat_map(|text| text.bytes))
+    };
+    assert_eq!(after(1), b"bcd");
+    store_output(&cluster, "r", &chunks[7..]);
+    assert_eq!(after(4), b"e");
+    assert_eq!(after(5), b"");
+}
 
-    // A worker that still has the first segment does not send it again.
-    assert_eq!(cluster.logs.segment_lengths(worker).unwrap()[0], (1, 4));
+#[test]
+fn a_lost_object_in_the_middle_of_a_log_is_reported() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    let chunks = receive_output(&cluster, &["a", "-", "b", "-", "c"]);
+    let [first, second, _] = [0..2, 2..4, 4..5].map(|range| {
+        store_output(&cluster, "r", &chunks[range]);
+        cluster.history.index().segments().unwrap()
+    });
+    let middle = second.difference(&first).next().unwrap();
+    std::fs::remove_file(data_dir.path().join("history").join(&middle.name)).unwrap();
+    cluster.history.refresh().unwrap();
+
+    let location = LogRange {
+        worker: WORKER,
+        fence: chunks[0].fence,
+        segment: 1,
+        length: chunks[4].end().offset,
+        ..LogRange::default()
+    };
+    let reader = cluster.history.output_of(&RunId::new("r"));
+    let error = reader.read(&location, &mut |_| true).unwrap_err();
+    assert_eq!(error.code, Code::Damaged);
+}
+
+#[test]
+fn output_without_a_run_is_forgotten() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    cluster.submit("ended").unwrap();
+    cluster.wait_until_archived();
+    cluster.submit_graph("live", waiting()).unwrap();
+    let runs = ["ended", "live", "lost"];
+    let chunks = receive_output(&cluster, &["text"]);
+    for run in runs {
+        store_output(&cluster, run, &chunks);
+    }
+
+    let history = &cluster.history;
+    history.forget_orphaned_output(clock::wall()).unwrap();
+    let blocks = runs.map(|run| history.index().output_of(&RunId::new(run)).unwrap().len());
+    assert_eq!(blocks, [1, 1, 0]);
 }

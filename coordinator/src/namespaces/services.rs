@@ -22,21 +22,21 @@ use crate::background::object_poller::ObjectPoller;
 use crate::background::run_sinks::RunSinks;
 use crate::background::spawn_error;
 use crate::blobs::{ClusterBlobs, NamedStore};
+use crate::disk_budget::DiskBudget;
 use crate::history::store::SegmentStore;
 use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::LiveRuns;
 use crate::pipelines::{Launcher, Pipelines};
 use crate::raft::backup::Backups;
+use crate::raft::backup_files::BackupFiles;
 use crate::raft::handle::NamespaceHandle;
 use crate::raft::peers::{Roster, is_leader};
 use crate::worker_logs::WorkerLogs;
 
-/// The cache of finished runs gets `--cache-size` divided by this, on top of the cache of files.
-const HISTORY_CACHE_DIVISOR: u64 = 10;
-
 /// What the namespaces of a coordinator share, and from which each gets its part.
 pub struct ClusterResources {
     pub data_dir: PathBuf,
+    pub disk: DiskBudget,
     pub store: Option<NamedStore>,
     pub runtime: Handle,
     pub live: LiveRuns,
@@ -44,6 +44,7 @@ pub struct ClusterResources {
     pub roster: Option<Arc<Roster>>,
     pub output: Arc<WorkerLogs>,
     pub backups: Option<Arc<Backups>>,
+    pub backup_files: BackupFiles,
     pub run_sinks: RunSinks,
     pub allowed_inputs: Vec<Granted<WatchedPrefix>>,
     /// For the default namespace only.
@@ -86,12 +87,13 @@ impl ClusterResources {
         files::create_dir_all(data_dir)?;
         let shared = self.namespace_store(namespace);
         let history = self.start_history(data_dir, shared.as_ref(), &driver)?;
-        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, &self.runtime)?;
+        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, &self.disk, &self.runtime)?;
+        let blobs = blobs.with_driver(driver.clone());
 
         let run_sinks = self
             .run_sinks
             .for_namespace(namespace)
-            .with_blobs(blobs.locator());
+            .with_blobs(Arc::new(blobs.clone()));
         let destinations = run_sinks.destinations().clone();
         let backend = ClusterBackend::new(
             live.clone(),
@@ -99,6 +101,7 @@ impl ClusterResources {
             blobs.clone(),
             self.output.clone(),
             self.backups.clone(),
+            self.backup_files.clone(),
             destinations.clone(),
         );
         let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
@@ -165,7 +168,7 @@ impl ClusterResources {
         ClusterHistory::start(HistoryConfig {
             data_dir,
             store: open_segment_store(durable, data_dir, &self.runtime)?,
-            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_DIVISOR),
+            disk: durable.map(|_| self.disk.clone()),
             logs: self.output.clone(),
             driver: driver.clone(),
             is_leader: is_leader(self.roster.clone()),

@@ -1,5 +1,5 @@
-//! The retention thread: applies removals, and periodically removes expired runs, old copies of
-//! output and unreferenced blobs.
+//! The retention thread: applies removals, and periodically removes expired runs, the output of
+//! lost runs and unreferenced blobs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,8 @@ use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 
 use super::NamespaceRegistry;
-use crate::history::OUTPUT_GRACE_PERIOD;
+use crate::history::ClusterHistory;
+use crate::history::output::OUTPUT_GRACE_PERIOD;
 use crate::raft::peers::Roster;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -49,6 +50,7 @@ impl Sweeper {
 #[derive(Default)]
 struct SweepSchedule {
     sweeps: u32,
+    was_collection_put_off: bool,
     last_sweep: Option<Instant>,
 }
 
@@ -56,6 +58,10 @@ impl SweepSchedule {
     fn is_due(&self) -> bool {
         self.last_sweep
             .is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
+    }
+
+    fn is_collection_due(&self) -> bool {
+        self.was_collection_put_off || self.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION)
     }
 
     fn advance(&mut self) {
@@ -71,7 +77,6 @@ fn serve(
     stopped: &Receiver<()>,
 ) {
     let mut schedules = BTreeMap::<Namespace, SweepSchedule>::new();
-    let mut output_schedule = SweepSchedule::default();
     loop {
         if let Err(error) = isolated(|| registry.delete_removed()) {
             tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");
@@ -80,7 +85,6 @@ fn serve(
         // Use the majority's time: a single clock that is ahead would expire everything. Nothing
         // expires while that time is unknown.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
-        let mut is_any_overdue = false;
         for (namespace, services) in registry.opened() {
             let _span = (!namespace.is_default())
                 .then(|| tracing::warn_span!("sweep", %namespace).entered());
@@ -91,6 +95,9 @@ fn serve(
                     "cannot delete runs that were removed elsewhere; will retry: {error}"
                 );
             }
+            if let Err(error) = isolated(|| backend.delete_deferred()) {
+                tracing::warn!("cannot delete the files of removed runs; will retry: {error}");
+            }
 
             if let Some(now) = now
                 && schedule.is_due()
@@ -100,22 +107,16 @@ fn serve(
                     let horizon = retention_horizon(now, retention);
                     report("runs", isolated(|| backend.expire_runs(horizon)));
                 }
-                if schedule.sweeps.is_multiple_of(SWEEPS_PER_COLLECTION) {
-                    report("files", isolated(|| backend.expire_blobs(now)));
+                if schedule.is_collection_due() {
+                    let expired = isolated(|| backend.expire_blobs(now));
+                    schedule.was_collection_put_off = expired
+                        .as_ref()
+                        .is_err_and(|error| error.code.is_transient());
+                    report("files", expired);
+                    sweep_output(&services.history, now);
                 }
                 schedule.advance();
             }
-            is_any_overdue |= schedule.is_due();
-        }
-
-        // Expiring output needs the current history of every namespace. A namespace that is still
-        // due could not be swept above, because its history is behind.
-        if let Some(now) = now
-            && output_schedule.is_due()
-            && !is_any_overdue
-        {
-            sweep_output(registry, now, retention);
-            output_schedule.advance();
         }
 
         if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
@@ -124,15 +125,12 @@ fn serve(
     }
 }
 
-/// Deletes the copies of output on this coordinator and the workers. They are kept for the grace
-/// period or for `retention`, whichever is shorter.
-fn sweep_output(registry: &NamespaceRegistry, now: WallTime, retention: Option<Span>) {
-    let runs_horizon = retention.map(|retention| retention_horizon(now, retention));
-    let horizon = now
-        .minus(OUTPUT_GRACE_PERIOD)
-        .max(runs_horizon.unwrap_or_default());
-    if let Err(error) = isolated(|| registry.expire_output(horizon)) {
-        tracing::warn!("cannot remove expired logs: {error}");
+fn sweep_output(history: &ClusterHistory, now: WallTime) {
+    let before = now.minus(OUTPUT_GRACE_PERIOD);
+    if history.is_leader()
+        && let Err(error) = isolated(|| history.forget_orphaned_output(before))
+    {
+        tracing::warn!("cannot remove the logs of lost runs: {error}");
     }
 }
 

@@ -88,7 +88,8 @@ impl Pipelines {
             if is_changed {
                 // Until the state refers to the version, nothing else keeps its blobs from
                 // deletion.
-                let _guard = self.blobs.lock_for_run_start(&new)?;
+                let _pause = self.blobs.pause_deletions()?;
+                let _pins = self.blobs.pin_submission(&new, None)?;
                 version.template = template::store(&self.blobs, &new)?;
                 activation.version = NewVersion::Deployed(version);
                 self.change(&name, PipelineChange::Activate(activation))?;

@@ -20,6 +20,7 @@ use dagmar_coordinator_core::effect::{Reply, RunEvent};
 use dagmar_coordinator_core::query::{NamespaceView, QueueClock, RunningTrials};
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
+use dagmar_member::Tenure;
 use dagmar_replica::SnapshotMeta;
 
 use crate::quarantine::Quarantine;
@@ -51,6 +52,7 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(StateRead, Consistency),
     Inspect(Inspection),
+    Tenure(Box<dyn FnOnce(Option<Tenure>) + Send>),
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     CopyRuns(Namespace, Vec<RunId>, Box<dyn FnOnce(State) + Send>),
     /// Adds a watcher. The `Weak` tells the driver whether its [`Subscription`] still exists.
@@ -143,6 +145,11 @@ impl From<DriverStopped> for Error {
     fn from(stopped: DriverStopped) -> Error {
         Error::new(Code::Interrupted, stopped.to_string())
     }
+}
+
+/// The error for work that only the leader may do. A repeated call reaches the new leader.
+pub(crate) fn leader_changed_error() -> Error {
+    Error::new(Code::Unreachable, "the cluster's leader has changed").with_help("try again")
 }
 
 /// A cloneable handle to the driver, for any thread.
@@ -313,6 +320,43 @@ impl DriverHandle {
         let read: StateRead = Box::new(move |state, _| drop(sender.send(read(state))));
         self.send(DriverInput::Read(read, self.consistency))?;
         reply.await.map_err(|_| DriverStopped)
+    }
+
+    /// None unless this coordinator believes that it leads.
+    pub(crate) async fn tenure(&self) -> Result<Option<Tenure>, DriverStopped> {
+        let (sender, reply) = tokio::sync::oneshot::channel();
+        self.send(DriverInput::Tenure(Box::new(move |tenure| {
+            // The client may have gone away meanwhile.
+            let _ = sender.send(tenure);
+        })))?;
+        reply.await.map_err(|_| DriverStopped)
+    }
+
+    /// Like [`read_async`](Self::read_async), but fails unless a majority confirms during the call
+    /// that this coordinator leads.
+    pub(crate) async fn read_as_leader<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State, Tenure) -> T + Send + 'static,
+    ) -> Result<(Tenure, T), Error> {
+        let driver = DriverHandle {
+            consistency: Consistency::Linearizable,
+            ..self.clone()
+        };
+        let confirm = async {
+            // A coordinator that has just started may be about to win its election.
+            if driver.tenure().await?.is_none() {
+                driver.read_async(|_| ()).await?;
+            }
+            let tenure = driver.tenure().await?.ok_or_else(leader_changed_error)?;
+            let value = driver.read_async(move |state| read(state, tenure)).await?;
+            // A follower can read too, by asking its leader.
+            if driver.tenure().await? != Some(tenure) {
+                return Err(leader_changed_error());
+            }
+            Ok((tenure, value))
+        };
+        let confirmed = tokio::time::timeout(LEADER_TIMEOUT, confirm).await;
+        confirmed.map_err(|_| leader_changed_error())?
     }
 
     /// Like [`read`](Self::read), with the leased attempts that have started.

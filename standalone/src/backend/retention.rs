@@ -17,7 +17,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunFootprint, UnloggedTree, blobs};
+use dagmar_runs::{Retention, RunFootprint, Sweep, UnloggedTree, blobs};
 use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache, checkpoint};
 use dagmar_worker::stages::spare_inputs_dir;
@@ -94,6 +94,44 @@ impl BlobSource for StandaloneBackend {
     }
 }
 
+/// Deletes from a project's catalog, which records when each blob was last used.
+struct CatalogSweep<'a>(&'a StandaloneBackend);
+
+impl CatalogSweep<'_> {
+    fn block_submissions(&self) -> Result<Option<File>, Error> {
+        // Release our own shared lock, or the exclusive one would wait forever. It can only be left
+        // over from a submission that failed.
+        drop(self.0.take_submission_lock());
+        self.0
+            .existing_catalog()?
+            .map(|store| lock_catalog(store, File::lock))
+            .transpose()
+    }
+}
+
+impl Sweep for CatalogSweep<'_> {
+    fn unused(&self, blobs: &[Digest], since: WallTime) -> Result<Vec<Digest>, Error> {
+        let Some(store) = self.0.existing_catalog()? else {
+            return Ok(Vec::new());
+        };
+        let is_unused = |blob: &Digest| {
+            store
+                .last_used(*blob)
+                .is_some_and(|at| at < clock::system(since))
+        };
+        Ok(blobs.iter().copied().filter(is_unused).collect())
+    }
+
+    fn delete_unused(&self, blobs: &[Digest], since: WallTime) -> Result<Vec<Digest>, Error> {
+        let _lock = self.block_submissions()?;
+        let unused = self.unused(blobs, since)?;
+        if let Some(store) = self.0.existing_catalog()? {
+            store.remove(&unused)?;
+        }
+        Ok(unused)
+    }
+}
+
 impl Retention for StandaloneBackend {
     fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         Ok(self
@@ -159,34 +197,12 @@ impl Retention for StandaloneBackend {
             .map_or(Ok(Vec::new()), |store| store.older_than(time))
     }
 
-    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
-        let Some(store) = self.existing_catalog()? else {
-            return Ok(Vec::new());
-        };
-        let is_unused = |blob: &Digest| {
-            store
-                .last_used(*blob)
-                .is_some_and(|at| at < clock::system(time))
-        };
-        let unused: Vec<Digest> = blobs.iter().copied().filter(is_unused).collect();
-        store.remove(&unused)?;
-        Ok(unused)
-    }
-
-    fn block_submissions(
-        &self,
-        work: &mut dyn FnMut(u64) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        // Release our own shared lock, or the exclusive one would wait forever. It can only be left
-        // over from a submission that failed.
-        drop(self.take_submission_lock());
-        let _lock = self
-            .existing_catalog()?
-            .map(|store| lock_catalog(store, File::lock))
-            .transpose()?;
-        // This backend does not count submissions.
-        let submission_count = 0;
-        work(submission_count)
+    fn begin_sweep(&self) -> Result<Box<dyn Sweep + '_>, Error> {
+        let sweep = CatalogSweep(self);
+        // Wait for the submissions in progress by taking their lock once. Otherwise a run that has
+        // stored its blobs might not be listed yet, and the blobs would look like garbage.
+        drop(sweep.block_submissions()?);
+        Ok(Box::new(sweep))
     }
 
     fn begin_removal(

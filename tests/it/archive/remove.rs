@@ -330,12 +330,8 @@ steps:
             .out
     };
 
-    assert_eq!(
-        gc("1h"),
-        "removed 0 files, 0 bytes\n",
-        "a client may just have asked for it"
-    );
-    assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
+    assert_eq!(gc("3h"), "removed 0 files, 0 bytes\n");
+    assert_eq!(gc("1h"), "removed 1 file, 0 bytes\n");
 
     // A real backup has this short run only by chance.
     fs::create_dir_all(cluster.project.path("d/store/backups")).expect("the directory is writable");

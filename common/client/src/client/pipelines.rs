@@ -41,6 +41,7 @@ impl PipelineService for Client {
             fill_request_id(&mut submission.request_id)?;
             request.submission = Some(self.upload_if_large(submission)?);
         }
+        let _pins = self.take_pins();
         self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
             rpc.deploy_pipeline(request).await
         })
@@ -85,6 +86,7 @@ impl PipelineService for Client {
         mut request: v1::StartPipelineRequest,
     ) -> Result<v1::StartPipelineResponse, Error> {
         fill_request_id(&mut request.request_id)?;
+        let _pins = self.take_pins();
         self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
             rpc.start_pipeline(request).await
         })

@@ -225,6 +225,7 @@ impl<T: WorkerTransport> Driver<T> {
                 read(member.state(), &|| member.running_trials());
             }
             DriverInput::Inspect(inspect) => inspect(member.state(), &self.instruments.queue_clock),
+            DriverInput::Tenure(callback) => callback(member.tenure()),
             DriverInput::Freeze(callback) => callback(member.freeze()),
             DriverInput::CopyRuns(namespace, runs, callback) => {
                 callback(member.clone_runs(&namespace, &runs))

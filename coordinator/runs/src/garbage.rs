@@ -1,0 +1,170 @@
+//! Deletes unreferenced blobs without breaking the large files that stay.
+//!
+//! A shared store keeps a large file as a list of *chunks*. Runs reference only the file, so every
+//! chunk looks unreferenced, and several files can share one. Therefore the lists are deleted first.
+//! A chunk goes only if no list that has it is left, whether a run or a pin has kept that list.
+
+use std::collections::{HashMap, HashSet};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+
+use crate::Retention;
+
+/// Blobs that are deleted at a time, while those who need the same content wait.
+const BATCH_BLOBS: usize = 128;
+/// Lists of chunks that are in memory at a time.
+const BATCH_LISTS: usize = 16;
+
+/// Deletes those of some blobs that are unused, and returns them.
+type DeleteUnused<'a> = &'a dyn Fn(&[Digest]) -> Result<Vec<Digest>, Error>;
+
+/// Unreferenced blobs, and the progress of their deletion.
+#[derive(Default)]
+pub(crate) struct Garbage {
+    blobs: HashSet<Digest>,
+    /// For each large file in the store, those of its chunks that are in `blobs`.
+    chunks_by_file: HashMap<Digest, Vec<Digest>>,
+    /// All values of `chunks_by_file`.
+    chunks: HashSet<Digest>,
+    /// This is also valid after an error.
+    pub deleted: HashSet<Digest>,
+}
+
+impl Garbage {
+    /// Call it during a sweep. A list that is stored later has its chunks pinned by its uploader.
+    pub fn new(backend: &impl Retention, blobs: HashSet<Digest>) -> Result<Garbage, Error> {
+        let mut garbage = Garbage {
+            blobs,
+            ..Garbage::default()
+        };
+        if garbage.blobs.is_empty() {
+            return Ok(garbage);
+        }
+
+        for files in backend.chunked_files()?.chunks(BATCH_LISTS) {
+            for list in backend.chunk_lists(files)? {
+                garbage.add_list(list.file(), list.chunks());
+            }
+        }
+        Ok(garbage)
+    }
+
+    fn add_list(&mut self, file: Digest, chunks: &[Digest]) {
+        let unreferenced = chunks.iter().filter(|chunk| self.blobs.contains(chunk));
+        let distinct: HashSet<Digest> = unreferenced.copied().collect();
+        self.chunks.extend(&distinct);
+        self.chunks_by_file.insert(file, Vec::from_iter(distinct));
+    }
+
+    pub fn delete(&mut self, delete_unused: DeleteUnused<'_>) -> Result<(), Error> {
+        // A forged list may have the name of another file's chunk, which would be deleted with it.
+        // So whatever is a chunk waits for the second round.
+        let files = Vec::from_iter(self.files());
+        self.delete_in_batches(&files, delete_unused)?;
+
+        let orphans = self.chunks_only_of(&self.deleted);
+        self.delete_in_batches(&orphans, delete_unused)
+    }
+
+    fn delete_in_batches(
+        &mut self,
+        blobs: &[Digest],
+        delete_unused: DeleteUnused<'_>,
+    ) -> Result<(), Error> {
+        for batch in blobs.chunks(BATCH_BLOBS) {
+            self.deleted.extend(delete_unused(batch)?);
+        }
+        Ok(())
+    }
+
+    /// The unreferenced chunks that belong to no other files than these.
+    fn chunks_only_of(&self, files: &HashSet<Digest>) -> Vec<Digest> {
+        let mut exclusive = self.chunks.clone();
+        for (file, chunks) in &self.chunks_by_file {
+            if !files.contains(file) {
+                for chunk in chunks {
+                    exclusive.remove(chunk);
+                }
+            }
+        }
+        Vec::from_iter(exclusive)
+    }
+
+    /// What users count as files: everything but chunks.
+    fn files(&self) -> impl Iterator<Item = Digest> {
+        self.blobs.difference(&self.chunks).copied()
+    }
+
+    pub fn deleted_files(&self) -> Vec<Digest> {
+        self.deleted.difference(&self.chunks).copied().collect()
+    }
+
+    /// The blobs that were in use. The chunks of a large file among them are left out.
+    pub fn remaining(&self) -> Vec<Digest> {
+        let mut remaining = self.chunks_only_of(&self.deleted);
+        remaining.extend(self.files());
+        remaining.retain(|blob| !self.deleted.contains(blob));
+        remaining
+    }
+
+    pub fn remaining_file_count(&self) -> usize {
+        let remaining = self.files().filter(|file| !self.deleted.contains(file));
+        remaining.count()
+    }
+
+    /// The blobs whose bytes a deletion may free. A large file is represented by its chunks.
+    pub fn contents(&self) -> Vec<Digest> {
+        let mut contents = self.chunks_only_of(&self.blobs);
+        let is_whole = |file: &Digest| !self.chunks_by_file.contains_key(file);
+        contents.extend(self.files().filter(is_whole));
+        contents
+    }
+}
+
+/// Adds the chunks of the large files among `blobs`.
+pub(crate) fn add_chunks(
+    backend: &impl Retention,
+    blobs: &mut HashSet<Digest>,
+) -> Result<(), Error> {
+    let mut large = backend.chunked_files()?;
+    large.retain(|file| blobs.contains(file));
+    for files in large.chunks(BATCH_LISTS) {
+        for list in backend.chunk_lists(files)? {
+            blobs.extend(list.chunks());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_stays_while_any_list_has_it() {
+        let [referenced, pinned, unused, first, second, third] =
+            [1, 2, 3, 4, 5, 6].map(|byte| Digest([byte; 32]));
+        let mut garbage = Garbage {
+            blobs: [pinned, unused, first, second, third].into(),
+            ..Garbage::default()
+        };
+        garbage.add_list(referenced, &[first]);
+        garbage.add_list(pinned, &[second]);
+        garbage.add_list(unused, &[first, second, third]);
+        // This list is forged.
+        garbage.add_list(first, &[second]);
+
+        let delete_unused = |blobs: &[Digest]| {
+            Ok(blobs
+                .iter()
+                .copied()
+                .filter(|blob| *blob != pinned)
+                .collect())
+        };
+        garbage.delete(&delete_unused).unwrap();
+        assert_eq!(garbage.deleted, [unused, third].into());
+        assert_eq!(garbage.deleted_files(), [unused]);
+        assert_eq!(garbage.remaining_file_count(), 1);
+    }
+}

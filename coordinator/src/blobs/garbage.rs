@@ -1,0 +1,56 @@
+//! Lists and deletes the objects in which blobs are stored. Call all of this outside the async
+//! runtime.
+//!
+//! A shared store has a large file as a list of chunks. The list has the name of the file, and each
+//! chunk is an ordinary blob.
+
+use std::time::SystemTime;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_storage::SharedStore;
+use dagmar_storage::transfer::ChunkList;
+use futures_util::future::{try_join, try_join_all};
+
+use super::ClusterBlobs;
+
+impl ClusterBlobs {
+    /// The blobs, chunks and large files that were stored before this time.
+    pub fn older_than(&self, cutoff: SystemTime) -> Result<Vec<Digest>, Error> {
+        let Some(shared) = &self.shared else {
+            return self.local.older_than(cutoff);
+        };
+        let listed = try_join(shared.store.older_than(cutoff), shared.store.list_chunked());
+        let (mut blobs, large_files) = self.runtime.block_on(listed)?;
+        for (file, stored_at) in large_files {
+            if stored_at < cutoff {
+                blobs.push(file);
+            }
+        }
+        Ok(blobs)
+    }
+
+    pub(crate) fn chunked_files(&self) -> Result<Vec<Digest>, Error> {
+        let Some(shared) = &self.shared else {
+            return Ok(Vec::new());
+        };
+        let files = self.runtime.block_on(shared.store.list_chunked())?;
+        Ok(files.into_iter().map(|(file, _)| file).collect())
+    }
+
+    /// Reads the lists of a few files side by side. Files without a list are left out.
+    pub(crate) fn chunk_lists(&self, files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
+        let Some(shared) = &self.shared else {
+            return Ok(Vec::new());
+        };
+        let reads = files.iter().map(|file| shared.store.chunk_list(*file));
+        let lists = self.runtime.block_on(try_join_all(reads))?;
+        Ok(lists.into_iter().flatten().collect())
+    }
+}
+
+/// Deletes the blob or the list of each name, but not the chunks of a list.
+pub(super) async fn remove(store: &SharedStore, names: &[Digest]) -> Result<(), Error> {
+    try_join(store.remove(names), store.remove_chunk_lists(names)).await?;
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Keeps the files of a new run or deployment until the replicated state references them.
+//!
+//! A client pins what it uploads, but loses those pins with its connection or with the leader. So
+//! the coordinator pins the files again, and checks that they exist. Call all of this outside the
+//! async runtime.
+
+use std::collections::HashSet;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::Submission;
+use dagmar_coordinator_core::retry::decode_step_records;
+use dagmar_runs::{ImportedSteps, blobs, data_parameters};
+use dagmar_storage::references::BlobUses;
+use dagmar_storage::transfer::WHOLE_BYTES_MAX;
+use dagmar_storage::upload::{self, WriteBlobs};
+use dagmar_storage::{BlobStore, files};
+
+use super::PinGuard;
+use crate::blobs::ClusterBlobs;
+
+impl ClusterBlobs {
+    /// Pins everything that a run starts with. Fails if its code or its data is not stored.
+    pub(crate) fn pin_submission(
+        &self,
+        submission: &Submission,
+        import: Option<&ImportedSteps>,
+    ) -> Result<PinGuard, Error> {
+        let guard = self.required_pins()?.begin_request();
+        let uses = BlobUses::collect(self, |references| {
+            references.defer_reads();
+            blobs::follow_submission(references, submission)?;
+            if let Some(import) = import {
+                for step in decode_step_records(&import.steps) {
+                    blobs::follow_step(references, &step)?;
+                }
+            }
+            references.finish()
+        })?;
+        let used = Vec::from_iter(uses.whole().chain(uses.packs()));
+        self.runtime.block_on(guard.pin(&used))?;
+
+        // The checks may also ask for files that stand in for a pack, which are not pinned yet.
+        let find_missing = |blobs: &[Digest]| {
+            self.runtime.block_on(guard.pin(blobs))?;
+            self.runtime.block_on(self.find_missing(blobs))
+        };
+        data_parameters::check(submission, self, &find_missing)?;
+        // The code of a deployed pipeline was checked when it was deployed, and is kept since.
+        if submission.context.deployment.is_none()
+            && let Some(snapshot) = submission.context.code_snapshot
+        {
+            self.check_code(snapshot, &find_missing)?;
+        }
+        Ok(guard)
+    }
+
+    fn check_code(
+        &self,
+        snapshot: Digest,
+        find_missing: data_parameters::FindMissing<'_>,
+    ) -> Result<(), Error> {
+        let uses = BlobUses::collect(self, |references| references.tree(snapshot))?;
+        let missing = uses.unsatisfied(&|blobs| Ok(HashSet::from_iter(find_missing(blobs)?)))?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(
+            Error::new(Code::FilesMissing, "files of this project are not stored")
+                .with_detail("they were never uploaded here, or have been deleted since")
+                .with_help("submit again to upload the files again"),
+        )
+    }
+
+    /// Lets nothing be deleted while the guard exists. This is for requests that find out only
+    /// gradually which blobs they need. They must pin those before they drop the guard.
+    pub(crate) fn pause_deletions(&self) -> Result<PinGuard, Error> {
+        self.runtime
+            .block_on(self.required_pins()?.pause_deletions())
+    }
+
+    /// Stores blobs that this coordinator has made. The caller must have paused deletions, until
+    /// the replicated state references the blobs.
+    pub fn store_own(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
+        // Staging tells which blobs there are, and keeps a cache from evicting them too early.
+        let temp = files::private_temp_dir()?;
+        let staged = BlobStore::open(temp.path())?;
+        upload::into_store(&staged, &|_| {}, write)?;
+        let mut stored = staged.list()?;
+
+        match &self.shared {
+            Some(shared) => self
+                .runtime
+                .block_on(shared.store.upload(&staged, &stored))?,
+            None => blobs::copy_missing(&staged, &stored, &self.local)?,
+        }
+        for (file, size) in staged.sizes(&stored) {
+            if size > WHOLE_BYTES_MAX {
+                for list in self.chunk_lists(&[file])? {
+                    stored.extend(list.chunks());
+                }
+            }
+        }
+
+        // A sweep that began before the pause may have taken these blobs for garbage. It respects
+        // this pin even after its release.
+        let guard = self.required_pins()?.begin_request();
+        self.runtime.block_on(guard.pin(&stored))
+    }
+}

@@ -1,0 +1,145 @@
+//! Deletes the blobs that garbage collection or `dagmar rm` has found unreferenced, unless they are
+//! pinned. Call all of this outside the async runtime.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId, Term};
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::State;
+use dagmar_member::Tenure;
+use dagmar_runs::Sweep;
+use dagmar_storage::SharedStore;
+use tokio::time::{Instant, sleep_until};
+
+use super::table::PinTable;
+use super::{BATCH_TIMEOUT, Pins, announcement_path, withdraw};
+use crate::blobs::deferred::{encode_hashes, unique_name};
+use crate::blobs::{ClusterBlobs, garbage};
+use crate::raft::handle::leader_changed_error;
+
+const PAUSED: &str = "files cannot be deleted while a retry or a deployment is being prepared";
+
+pub(crate) struct ClusterSweep<'a> {
+    blobs: &'a ClusterBlobs,
+    pins: &'a Pins,
+    id: u64,
+    /// In any later term, this coordinator may have missed pins.
+    term: Term,
+    /// A run with a lease from an earlier leader, which may have pinned any blob there.
+    inherited_run: Option<RunId>,
+}
+
+impl ClusterBlobs {
+    pub(crate) fn begin_sweep(&self) -> Result<ClusterSweep<'_>, Error> {
+        let pins = self.required_pins()?;
+        let namespace = pins.driver.namespace().clone();
+        let find_inherited = move |state: &State, tenure: Tenure| {
+            let view = state.within(&namespace);
+            view.run_leased_before(tenure.first_index).cloned()
+        };
+
+        self.runtime.block_on(async {
+            let driver = pins.driver.cluster();
+            let (tenure, inherited_run) = driver.read_as_leader(find_inherited).await?;
+            // Read them now, or a later pin would take this sweep's batch for an old leader's.
+            pins.read_announcements(tenure.term).await?;
+            pins.release_ended().await?;
+            Ok(ClusterSweep {
+                blobs: self,
+                pins,
+                id: pins.wait_for(PAUSED, PinTable::begin_sweep).await?,
+                term: tenure.term,
+                inherited_run,
+            })
+        })
+    }
+}
+
+impl Sweep for ClusterSweep<'_> {
+    fn obstacle(&self) -> Option<String> {
+        if let Some(run) = &self.inherited_run {
+            return Some(format!(
+                "a step of {run} started under an earlier leader, and may need any file until it ends"
+            ));
+        }
+        let has_overflowed = self.pins.table().has_overflowed(self.id);
+        has_overflowed.then(|| "live runs and uploads use too many files to tell which".to_owned())
+    }
+
+    fn unused(&self, blobs: &[Digest], _since: WallTime) -> Result<Vec<Digest>, Error> {
+        if self.inherited_run.is_some() {
+            return Ok(Vec::new());
+        }
+        Ok(self.pins.table().unpinned(self.id, blobs))
+    }
+
+    fn delete_unused(&self, blobs: &[Digest], since: WallTime) -> Result<Vec<Digest>, Error> {
+        if self.unused(blobs, since)?.is_empty() {
+            return Ok(Vec::new());
+        }
+        let begin = |table: &mut PinTable| table.begin_batch(self.id, blobs);
+        let runtime = &self.blobs.runtime;
+        let batch = runtime.block_on(self.pins.wait_for(PAUSED, begin))?;
+
+        let deleted = self.delete(&batch);
+        self.pins.table().end_batch(self.id);
+        deleted?;
+        Ok(batch)
+    }
+}
+
+impl ClusterSweep<'_> {
+    fn delete(&self, batch: &[Digest]) -> Result<(), Error> {
+        if let Some(shared) = &self.blobs.shared {
+            let deletion = self.announce_and_delete(&shared.store, batch);
+            self.blobs.runtime.block_on(deletion)?;
+        }
+        self.blobs.local.remove(batch)
+    }
+
+    async fn announce_and_delete(
+        &self,
+        store: &SharedStore,
+        batch: &[Digest],
+    ) -> Result<(), Error> {
+        let name = unique_name()?;
+        let hashes = encode_hashes(batch);
+        store.put_bytes(&announcement_path(name), hashes).await?;
+
+        // If this coordinator still leads after the announcement, every successor will find it.
+        let deadline = Instant::now() + BATCH_TIMEOUT;
+        if self.pins.confirm_term().await.ok() != Some(self.term) {
+            withdraw(store, name).await;
+            return Err(leader_changed_error());
+        }
+
+        // The deadline is checked first, so that a process that was suspended sends nothing more.
+        let deleted = tokio::select! {
+            biased;
+            () = sleep_until(deadline) => Err(timeout_error(store)),
+            deleted = garbage::remove(store, batch) => deleted,
+        };
+        match deleted {
+            Ok(()) => withdraw(store, name).await,
+            Err(_) => self.pins.let_settle(store, name, batch),
+        }
+        deleted
+    }
+}
+
+impl Drop for ClusterSweep<'_> {
+    fn drop(&mut self) {
+        let mut table = self.pins.table();
+        // A batch is still open only after a panic.
+        table.end_batch(self.id);
+        table.end_sweep(self.id);
+    }
+}
+
+fn timeout_error(store: &SharedStore) -> Error {
+    let message = format!(
+        "{} did not delete a batch of files within {} seconds",
+        store.url(),
+        BATCH_TIMEOUT.as_secs()
+    );
+    Error::new(Code::StoreUnavailable, message).with_help("dagmar doctor    checks the store")
+}
