@@ -4,7 +4,7 @@ use std::path::Path;
 
 use dagmar_common::artifact::Artifact;
 use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::Outcome;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree;
@@ -34,7 +34,7 @@ impl Workspaces {
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
         if !artifacts.is_empty() {
             // The coordinator registers only trees, so single files need a tree that lists them.
-            let combined = self.upload_combined_listing(&**remote, &artifacts)?;
+            let combined = self.upload_combined_listing(&**remote, outcome.fence, &artifacts)?;
             trees.extend(artifacts.iter().filter_map(|artifact| match artifact {
                 Artifact::Tree(artifact) => Some(artifact.tree.root),
                 Artifact::File(_) => None,
@@ -53,6 +53,7 @@ impl Workspaces {
     fn upload_combined_listing(
         &self,
         remote: &dyn RemoteStore,
+        fence: Fence,
         artifacts: &[Artifact],
     ) -> Result<Digest, Error> {
         let mut writer = OutputWriter::new(self.store()?);
@@ -62,7 +63,7 @@ impl Workspaces {
 
         let content_blobs = stored.tree.content_blobs();
         let listing_blobs = Vec::from_iter(stored.blobs.difference(&content_blobs).copied());
-        remote.send(self.store()?, &listing_blobs)?;
+        remote.send(fence, self.store()?, &listing_blobs)?;
         Ok(stored.reference.root)
     }
 }

@@ -12,8 +12,8 @@ pub trait RemoteStore: Send + Sync {
     /// Downloads blobs into the local `store`.
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
-    /// Uploads blobs from the local `store`, and returns when they are durable in the cluster.
-    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
+    /// Pins blobs, uploads them from the local `store`, and returns when they are durable.
+    fn send(&self, fence: Fence, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Commits the checkpoint of a trial, whose blobs were sent; None discards it.
     fn replace_checkpoint(
@@ -35,10 +35,8 @@ pub trait RemoteStore: Send + Sync {
         Ok(())
     }
 
-    /// Restarts the retention of blobs. Returns those that must be sent again for that.
-    fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs.to_vec())
-    }
+    /// Keeps blobs from being deleted until the run of a lease ends. Returns those that are missing.
+    fn pin(&self, fence: Fence, blobs: &[Digest]) -> Result<Vec<Digest>, Error>;
 
     /// Adds the result of the trial with this lease to the cache, if the store has one.
     fn add_cache_entries(
@@ -52,6 +50,9 @@ pub trait RemoteStore: Send + Sync {
     fn cache_entry(&self, _key: Digest) -> Result<CacheEntry, Error> {
         Ok(CacheEntry::default())
     }
+
+    /// Announces entries that will be needed soon, so that the store can read them side by side.
+    fn prefetch_cache_entries(&self, _keys: &[Digest]) {}
 
     /// The salt that all workers of the store use; None if each has its own.
     fn cache_salt(&self) -> Result<Option<Salt>, Error> {

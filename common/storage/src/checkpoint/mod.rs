@@ -13,6 +13,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::thread;
 use std::time::SystemTime;
 
 use dagmar_common::data::FileLocation;
@@ -25,9 +26,11 @@ use crate::{BlobSource, BlobStore, tree};
 
 /// Holds markers named `RUN-STEP/FENCE-SEQUENCE-ROOT`, with hashes for the run and the step.
 pub const MARKERS_DIR: &str = "checkpoints";
+/// How many blobs are checked for their owner at a time, since each may take a request.
+const CONCURRENT_CHECKS: usize = 16;
 
 /// A store with blobs and markers.
-pub trait CheckpointStore: BlobSource {
+pub trait CheckpointStore: BlobSource + Sync {
     /// The markers at any depth of a directory, relative to it.
     fn list_markers(&self, directory: &str) -> Result<Vec<String>, Error>;
 
@@ -173,14 +176,26 @@ impl CheckpointSlot {
         };
 
         let mut unused = Vec::from_iter(old.listing.difference(&needed.listing).copied());
-        for (blob, size) in old.contents {
-            // Check the owner before deleting: a forged listing could name any blob of the
-            // namespace.
-            if !needed.contents.contains_key(&blob) && self.owns(store, blob, size) {
-                unused.push(blob);
-            }
+        let mut contents = Vec::from_iter(old.contents);
+        contents.retain(|(blob, _)| !needed.contents.contains_key(blob));
+        // Check the owner before deleting: a forged listing could name any blob of the namespace.
+        for group in contents.chunks(CONCURRENT_CHECKS) {
+            unused.extend(self.owned_among(store, group));
         }
         store.free_blobs(&unused)
+    }
+
+    /// Checks blobs with their sizes side by side. One that cannot be checked is left out.
+    fn owned_among(&self, store: &dyn CheckpointStore, blobs: &[(Digest, u64)]) -> Vec<Digest> {
+        thread::scope(|scope| {
+            let mut checks = Vec::new();
+            for &(blob, size) in blobs {
+                let check = move || self.owns(store, blob, size).then_some(blob);
+                checks.extend(thread::Builder::new().spawn_scoped(scope, check));
+            }
+            let owned = checks.into_iter().filter_map(|check| check.join().ok()?);
+            owned.collect()
+        })
     }
 
     /// Whether a blob ends with this slot's tag, which shows that nothing else shares it.

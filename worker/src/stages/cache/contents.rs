@@ -360,7 +360,10 @@ impl Trial<'_> {
     }
 
     /// The files in the artifacts and values of a step, by hash.
-    fn contents_of(&self, outputs: &[OutputValue]) -> Result<HashMap<Digest, FileContent>, Error> {
+    pub fn contents_of(
+        &self,
+        outputs: &[OutputValue],
+    ) -> Result<HashMap<Digest, FileContent>, Error> {
         let mut files = Vec::new();
         let mut trees = Vec::new();
         for OutputValue { key, value, .. } in outputs {

@@ -56,7 +56,7 @@ pub struct RunMemo {
     /// The files that the catalog stores in packs (blobs with several files), by hash. Building
     /// this index reads every listing in the catalog, so it is done only on demand.
     pub packed: OnceLock<HashMap<Digest, FileContent>>,
-    /// A cache hit restarts the retention period of its blobs, to protect them from garbage
+    /// A local cache hit restarts the retention of its blobs, to protect them from garbage
     /// collection. These are the blobs for which the run has done so already.
     pub renewed: Mutex<HashSet<Digest>>,
 }

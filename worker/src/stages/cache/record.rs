@@ -22,6 +22,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
+use dagmar_storage::references::BlobUse;
 use dagmar_storage::trace::{
     Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace,
     TracedCode, TracedPath, TracedResult, Write,
@@ -307,7 +308,7 @@ impl Recorder<'_> {
             }
         }
 
-        let not_added = self.publish(&blobs, entries)?;
+        let not_added = self.publish(&self.unsent(&blobs, outcome), entries)?;
         insert_output(outcome, Trace::output(blob));
         if trial.is_in_place() {
             lock(&trial.run.written).extend(trace.writes.into_iter().map(|write| write.path));
@@ -465,6 +466,21 @@ impl Recorder<'_> {
             results: Vec::new(),
             selectors: vec![selector],
         }))
+    }
+
+    /// Leaves out the written files that this attempt has uploaded already, as its outputs.
+    fn unsent(&self, blobs: &[Digest], outcome: &Outcome) -> Vec<Digest> {
+        if self.trial.workspaces.remote.is_none() {
+            return Vec::new();
+        }
+        // After an error, the files are simply sent again.
+        let published = self.trial.contents_of(&outcome.outputs).unwrap_or_default();
+        let uses = published.values().filter_map(BlobUse::of);
+        let sent: BTreeSet<Digest> = uses.map(BlobUse::blob).collect();
+
+        let mut unsent = blobs.to_vec();
+        unsent.retain(|blob| !sent.contains(blob));
+        unsent
     }
 
     /// Uploads the blobs of a trace, and adds the entries that name it. If only the entries fail,

@@ -13,15 +13,15 @@ use std::time::SystemTime;
 
 use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::ids::Digest;
 use dagmar_storage::BlobSource;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{
-    Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter, Walk,
-    changed_while_stored, stays_inside,
+    BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter,
+    Walk, changed_while_stored, stays_inside,
 };
 
-use super::stored_form::{Label, TRAILER_BYTES, trailer};
+use super::stored_form::{Label, PIECE_BYTES, Pieces, TRAILER_BYTES, trailer};
 use crate::limits::CHECKPOINT_LISTING_BYTES_MAX;
 use crate::stages::catalog_put::OutputWriter;
 use crate::stages::workspaces::Workspaces;
@@ -63,26 +63,29 @@ struct Stamp {
 #[derive(Default)]
 pub struct SavedFiles {
     listing_hash: Option<u64>,
-    /// These are neither read nor uploaded again.
-    large_files: HashMap<Stamp, FileContent>,
+    /// The pieces of the large files, which are not read again.
+    large_files: HashMap<Stamp, Vec<FileContent>>,
+    /// These are not uploaded again.
+    pub blobs: BTreeSet<Digest>,
+    /// Whether this attempt has saved the checkpoint, as opposed to restoring it.
+    pub is_own: bool,
 }
 
 /// A checkpoint whose new blobs are staged.
 pub struct Snapshot<'a> {
     pub writer: OutputWriter<'a>,
     pub root: Digest,
-    /// All blobs that it needs. The writer may have others, from passes that started over.
-    pub blobs: BTreeSet<Digest>,
+    /// The writer may have further blobs, from passes that started over.
     pub files: SavedFiles,
 }
 
 struct Copier<'a> {
     directory: &'a Path,
     label: Label,
-    fence: Fence,
+    saved_blobs: &'a BTreeSet<Digest>,
     /// Whether this is one of the [`STRICT_PASSES`].
     is_strict: bool,
-    large_files: HashMap<Stamp, FileContent>,
+    large_files: HashMap<Stamp, Vec<FileContent>>,
 }
 
 enum CopyError {
@@ -100,10 +103,23 @@ impl From<Error> for CopyError {
 impl SavedFiles {
     /// Describes a directory that was just restored, so that it is not saved again unchanged. This
     /// reads with the rights of the worker, so call it while no step can reach the directory.
-    pub fn of_restored(directory: &Path) -> Result<SavedFiles, Error> {
+    pub fn of_restored(
+        directory: &Path,
+        pieces: Pieces,
+        blobs: BTreeSet<Digest>,
+    ) -> Result<SavedFiles, Error> {
+        let listing = list(directory)?;
+        let mut large_files = HashMap::new();
+        for (path, pieces) in pieces {
+            if let Some(Listed::File(stamp)) = listing.get(&path) {
+                large_files.insert(*stamp, pieces);
+            }
+        }
         Ok(SavedFiles {
-            listing_hash: Some(hash(&list(directory)?)),
-            large_files: HashMap::new(),
+            listing_hash: Some(hash(&listing)),
+            large_files,
+            blobs,
+            is_own: false,
         })
     }
 }
@@ -114,7 +130,6 @@ impl<'a> Snapshot<'a> {
         workspaces: &'a Workspaces,
         directory: &Path,
         label: Label,
-        fence: Fence,
         saved: &SavedFiles,
     ) -> Result<Option<Snapshot<'a>>, Error> {
         let store = workspaces.store()?;
@@ -122,7 +137,7 @@ impl<'a> Snapshot<'a> {
         let mut copier = Copier {
             directory,
             label,
-            fence,
+            saved_blobs: &saved.blobs,
             is_strict: true,
             large_files: saved.large_files.clone(),
         };
@@ -146,14 +161,19 @@ impl<'a> Snapshot<'a> {
                 }
             };
             let mut large_files = copier.large_files;
-            large_files.retain(|_, content| stored.blobs.contains(&content.hash));
+            large_files.retain(|_, pieces| {
+                pieces
+                    .iter()
+                    .all(|piece| stored.blobs.contains(&piece.hash))
+            });
             return Ok(Some(Snapshot {
                 writer,
                 root: stored.reference.root,
-                blobs: stored.blobs,
                 files: SavedFiles {
                     listing_hash,
                     large_files,
+                    blobs: stored.blobs,
+                    is_own: true,
                 },
             }));
         }
@@ -186,17 +206,18 @@ impl Copier<'_> {
                 && stamp.is_large()
                 && !self.large_files.contains_key(stamp)
             {
-                let content = self.copy_large(path, stamp, writer)?;
-                self.large_files.insert(*stamp, content);
+                let pieces = self.copy_large(path, stamp, writer)?;
+                self.large_files.insert(*stamp, pieces);
             }
         }
 
-        let top = self.label.directory();
+        let top = self.label.files();
         let mut tree = TreeWriter::new(writer.blobs()?, PackSize::DATA);
         for (path, listed) in listing {
             let kind = match listed {
                 Listed::File(stamp) if stamp.is_large() => {
-                    EntryKind::File(self.large_files[stamp].clone())
+                    self.add_large(path, stamp, &mut tree)?;
+                    continue;
                 }
                 Listed::File(stamp) => {
                     let bytes = self.read_small(path, stamp)?;
@@ -214,38 +235,59 @@ impl Copier<'_> {
         Ok(tree.finish(&mut |_| Err(io::ErrorKind::NotFound.into()))?)
     }
 
+    /// Returns the pieces of a file, and stages those that the current checkpoint lacks.
     fn copy_large(
         &self,
         path: &Path,
         stamp: &Stamp,
         writer: &mut OutputWriter<'_>,
-    ) -> Result<FileContent, CopyError> {
+    ) -> Result<Vec<FileContent>, CopyError> {
         let (file, opened) = self.open(path, stamp)?;
-        let (hash, size) = writer
-            .blobs()?
-            .add_open_file(self.with_trailer(&file, &opened), path)?;
-        check_read(path, &file, &opened, size)?;
-        Ok(FileContent {
-            hash,
-            size,
-            is_executable: stamp.is_executable,
-            location: FileLocation::Blob,
-        })
+        let mut pieces = Vec::new();
+        let mut read_bytes = 0;
+        while read_bytes < opened.size {
+            let length = PIECE_BYTES.min(opened.size - read_bytes);
+            let mut bytes = read_next(path, &file, length)?;
+            read_bytes += length;
+
+            bytes.extend(self.label.slot.tag().0);
+            let piece = FileContent {
+                hash: Digest::of(&bytes),
+                size: bytes.len() as u64,
+                is_executable: false,
+                location: FileLocation::Blob,
+            };
+            if !self.saved_blobs.contains(&piece.hash) {
+                writer.blobs()?.put_bytes(piece.hash, bytes)?;
+            }
+            pieces.push(piece);
+        }
+        check_read(path, &file, &opened)?;
+        Ok(pieces)
+    }
+
+    /// Adds the entries for a large file that has been copied.
+    fn add_large(
+        &self,
+        path: &Path,
+        stamp: &Stamp,
+        tree: &mut TreeWriter<'_>,
+    ) -> Result<(), Error> {
+        let directory = self.label.pieces().join(path);
+        for (index, piece) in self.large_files[stamp].iter().enumerate() {
+            let name = format!("{index:08}");
+            tree.add_entry(Entry::file(directory.join(name), piece.clone()))?;
+        }
+        let trailer = trailer(stamp.modified, self.label.slot);
+        tree.add_small(self.label.files().join(path), &trailer, stamp.is_executable)
     }
 
     fn read_small(&self, path: &Path, stamp: &Stamp) -> Result<Vec<u8>, CopyError> {
         let (file, opened) = self.open(path, stamp)?;
-        let mut bytes = Vec::new();
-        self.with_trailer(&file, &opened)
-            .read_to_end(&mut bytes)
-            .map_err(|error| read_error(path, &error))?;
-        check_read(path, &file, &opened, bytes.len() as u64)?;
+        let mut bytes = read_next(path, &file, opened.size)?;
+        check_read(path, &file, &opened)?;
+        bytes.extend(trailer(opened.modified, self.label.slot));
         Ok(bytes)
-    }
-
-    fn with_trailer(&self, file: &File, stamp: &Stamp) -> impl Read {
-        let trailer = trailer(stamp.modified, self.fence, self.label.slot);
-        file.take(stamp.size).chain(io::Cursor::new(trailer))
     }
 
     /// Opens a listed file, and returns it with its current stamp.
@@ -268,15 +310,20 @@ impl Copier<'_> {
     }
 }
 
-/// Fails if a file was rewritten while `stored_bytes` were read from it.
-fn check_read(
-    path: &Path,
-    file: &File,
-    opened: &Stamp,
-    stored_bytes: u64,
-) -> Result<(), CopyError> {
+/// Reads exactly `length` bytes, into a buffer that has room for a trailer.
+fn read_next(path: &Path, file: &File, length: u64) -> Result<Vec<u8>, CopyError> {
+    let mut bytes = Vec::with_capacity((length + TRAILER_BYTES) as usize);
+    match file.take(length).read_to_end(&mut bytes) {
+        Ok(count) if count as u64 == length => Ok(bytes),
+        Ok(_) => Err(CopyError::Changed(path.to_owned())),
+        Err(error) => Err(read_error(path, &error)),
+    }
+}
+
+/// Fails if a file was rewritten while it was read.
+fn check_read(path: &Path, file: &File, opened: &Stamp) -> Result<(), CopyError> {
     let metadata = file.metadata().map_err(|error| read_error(path, &error))?;
-    if Stamp::of(&metadata).continues(opened) && stored_bytes == opened.size + TRAILER_BYTES {
+    if Stamp::of(&metadata).continues(opened) {
         Ok(())
     } else {
         Err(CopyError::Changed(path.to_owned()))

@@ -114,3 +114,32 @@ fn a_checkpoint_from_an_engine_with_higher_fences_begins_at_its_first_attempt_he
     let attempt = stages.workspaces.attempts.get(Fence(2)).unwrap();
     assert_eq!(attempt.checkpoint.origin(), Some(Fence(2)));
 }
+
+#[test]
+fn a_later_attempt_copies_only_the_pieces_that_differ_or_are_lost() {
+    let dir = TempDir::new().unwrap();
+    let stages = stages(&dir);
+    let store = stages.workspaces.store().unwrap();
+    let full_piece = || {
+        let sizes = store.sizes(&store.list().unwrap());
+        let (piece, _) = *sizes.iter().max_by_key(|(_, size)| *size).unwrap();
+        (piece, store.last_used(piece))
+    };
+    let file = begin(&stages, 1).join("weights");
+    let mut weights = vec![7; stored_form::PIECE_BYTES as usize];
+    let mut save_and_restore = |fence| {
+        weights.push(8);
+        fs::write(&file, &weights).unwrap();
+        stages.workspaces.save_running_checkpoints();
+        stages.workspaces.attempts.release(Fence(fence));
+        begin(&stages, fence + 1);
+        assert!(fs::read(&file).unwrap() == weights);
+    };
+
+    save_and_restore(1);
+    let (piece, copied_at) = full_piece();
+    save_and_restore(2);
+    assert_eq!(full_piece(), (piece, copied_at));
+    store.remove(&[piece]).unwrap();
+    save_and_restore(3);
+}
