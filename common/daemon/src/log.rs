@@ -13,7 +13,8 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Libraries log only warnings and errors, unless DAGMAR_LOG overrides this.
-const LIBRARY_FILTER: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+const LIBRARY_FILTER: &str =
+    "h2=warn,hyper=warn,hyper_util=warn,object_store=warn,tonic=warn,tower=warn";
 
 /// The flags of a daemon's log.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::data::BucketObject;
+use dagmar_common::data::{BucketObject, FileContent};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
@@ -63,6 +63,12 @@ pub trait BlobSource {
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
         read_range(&self.open_blob(blob)?, range)
             .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
+    }
+
+    /// Gives a downloaded blob the new name `to`, which saves a copy. Returns false if the source
+    /// has no file that it can give away.
+    fn give_away(&self, _content: &FileContent, _to: &Path) -> bool {
+        false
     }
 
     /// Announces blobs that will be opened, so that a remote source can fetch them together.

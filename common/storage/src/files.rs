@@ -5,10 +5,12 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::Error;
+use rustix::fs::{AtFlags, CWD, fstat, linkat};
 use tempfile::{NamedTempFile, TempDir};
 use walkdir::WalkDir;
 
@@ -270,6 +272,17 @@ pub fn walk_error(root: &Path, error: walkdir::Error) -> Error {
         .into_io_error()
         .unwrap_or_else(|| io::Error::other("symbolic link loop"));
     Error::storage("read", &path, &cause)
+}
+
+/// Names a temporary file that has no name yet. Fails if `path` exists, or is on another disk.
+pub fn name_temp_file(file: &File, path: &Path) -> io::Result<()> {
+    // With a second name, an edit of one file would change another.
+    if fstat(file)?.st_nlink > 0 {
+        return Err(io::Error::other("the file has a name already"));
+    }
+    let by_descriptor = format!("/proc/self/fd/{}", file.as_raw_fd());
+    linkat(CWD, by_descriptor, CWD, path, AtFlags::SYMLINK_FOLLOW)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -247,7 +247,13 @@ async fn read_body(
     body: HttpResponseBody,
     bytes_max: usize,
 ) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
-    Ok(Limited::new(body, bytes_max).collect().await?.to_bytes())
+    // Copying each frame as it arrives lets the connection reuse its buffer.
+    let mut bytes = Vec::with_capacity(bytes_max.min(body.size_hint().lower() as usize));
+    let mut body = Limited::new(body, bytes_max);
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok(bytes.into())
 }
 
 /// The kind of the result tells `object_store` whether it may repeat the request.

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,17 +20,17 @@ use tokio::time::sleep;
 
 use super::chunk_list::{chunk_count, chunk_range};
 use super::{
-    BlobTransport, Bytes, ChunkList, FileHash, HASHERS, Stored, blocking, for_each_concurrent,
-    hash_of, retry, retry_for,
+    BlobTransport, Bytes, ChunkList, FileHash, Stored, blocking, for_each_concurrent, hash_of,
+    retry, retry_for,
 };
 use crate::BlobStore;
-use crate::blob_source::read_range;
 use crate::blob_store::{HELP_RESUBMIT, HELP_RETRY_STEP};
 use crate::disk_space::{Disk, Footprint};
 
 const CONCURRENT_REQUESTS: usize = 32;
 /// How many pieces [`read`] requests before its caller needs them.
 const READ_AHEAD: usize = 4;
+const HASH_BUFFER_BYTES: u64 = 64 << 10;
 /// For a blob that arrives corrupt, or is not yet visible in an eventually consistent store.
 const ATTEMPTS_MAX: u32 = 5;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
@@ -261,12 +263,10 @@ impl LargeFile {
         while let Some(index) = written.recv().await {
             waiting.insert(index);
             while waiting.remove(&next) {
-                let _hasher = HASHERS.acquire().await;
                 let file = file.clone();
                 let range = chunk_range(self.size, next);
-                let piece = blocking(move || read_range(&file, range)).await?;
-                let piece = piece.map_err(|error| Error::storage("read", path, &error))?;
-                hash.add(piece.into()).await?;
+                let hashed = blocking(move || hash_range(hash, &file, range)).await?;
+                hash = hashed.map_err(|error| Error::storage("read", path, &error))?;
                 next += 1;
             }
         }
@@ -344,6 +344,16 @@ impl VerifyingReader<'_> {
         }
         Ok(piece)
     }
+}
+
+fn hash_range(mut hash: FileHash, file: &File, range: Range<u64>) -> io::Result<FileHash> {
+    let mut buffer = vec![0; HASH_BUFFER_BYTES as usize];
+    for offset in range.clone().step_by(buffer.len()) {
+        let part = &mut buffer[..HASH_BUFFER_BYTES.min(range.end - offset) as usize];
+        file.read_exact_at(part, offset)?;
+        sha2::Digest::update(&mut hash.0, part);
+    }
+    Ok(hash)
 }
 
 async fn write_at(file: Arc<File>, path: &Path, bytes: Bytes, offset: u64) -> Result<(), Error> {

@@ -266,6 +266,10 @@ impl Job<'_> {
             }
             self.check_may_replace(path, location, Obstacle::for_file(&found))?;
         }
+        let is_plain = !content.is_executable && self.options.modified.is_none();
+        if is_plain && self.options.source.give_away(content, location) {
+            return Ok(());
+        }
         self.write_atomically(location, content)
     }
 

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::Seek as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::RunService;
@@ -472,6 +473,18 @@ impl BlobSource for ServiceBlobs<'_> {
         }
         let opened = self.service.open_blobs(&[blob], self.spool_dir)?.pop();
         opened.ok_or_else(|| Error::new(Code::NotFound, format!("blob {blob} not found")))
+    }
+
+    fn give_away(&self, content: &FileContent, to: &Path) -> bool {
+        let prefetched = self.prefetched.borrow();
+        let Some(file) = prefetched.get(&content.hash) else {
+            return false;
+        };
+        // A file inherits its group and permissions from the directory in which it was created.
+        let rights = |dir: &Path| fs::metadata(dir).ok().map(|dir| (dir.gid(), dir.mode()));
+        let has_same_rights = to.parent().and_then(rights) == rights(self.spool_dir);
+        let has_size = file.metadata().is_ok_and(|file| file.len() == content.size);
+        has_same_rights && has_size && files::name_temp_file(file, to).is_ok()
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
