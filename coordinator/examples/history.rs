@@ -57,7 +57,7 @@ fn main() -> anyhow::Result<()> {
     let entries = template.entries().collect::<Result<Vec<_>, _>>()?;
     let output = contents
         .iter()
-        .find(|other| other.run == entry.run && matches!(other.kind, EntryKind::Output(_)));
+        .find(|other| other.run == entry.run && other.kind.block_extent().is_some());
     let output = output.map(|entry| {
         store
             .read(&segment, entry.body.clone())

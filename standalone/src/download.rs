@@ -263,7 +263,7 @@ fn list_archives(segments: &SegmentStore) -> Result<Vec<(StoredSegment, HistoryE
                     let removed = removals.entry(entry.run).or_insert(entry.generation);
                     *removed = entry.generation.max(*removed);
                 }
-                EntryKind::Output(_) | EntryKind::OutputComplete => {}
+                EntryKind::Output(_) | EntryKind::OutputBlock(_) | EntryKind::OutputComplete => {}
             }
         }
     }

@@ -1,6 +1,6 @@
 //! `dagmar.v1.WorkerService`: lease streams for the driver, and output for the log store.
 //!
-//! Workers append the output of steps to segment files, which `StoreLogs` mirrors here. With
+//! Workers append the output of steps to segment files, which `StoreLogs` brings here. With
 //! `GetNextRemoval`, they learn which output and blobs to delete after a run was removed.
 
 use std::pin::Pin;
@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
-use dagmar_daemon::clock::minus_max_skew;
 use dagmar_proto::convert::{digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
@@ -105,10 +104,6 @@ impl WorkerService for WorkerGrpc {
             logs.next_removal(worker, after_sequence)
         })
         .await?;
-        let output_cutoff_time = self
-            .logs
-            .horizon()
-            .map(|time| timestamp(minus_max_skew(time)));
         let removal = match next {
             None => v1::Removal::default(),
             // The worker gets only the number, so that it can skip another namespace's removal.
@@ -125,10 +120,7 @@ impl WorkerService for WorkerGrpc {
                 output_cutoff_time: None,
             },
         };
-        Ok(Response::new(v1::Removal {
-            output_cutoff_time,
-            ..removal
-        }))
+        Ok(Response::new(removal))
     }
 }
 
@@ -145,10 +137,10 @@ fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Stat
     }
 }
 
-/// Stores and acknowledges the output that one worker sends, until it stops. The first message only
-/// identifies the worker. The same stream carries faults of its host, and notices of removed runs.
+/// Answers each message of one worker, until it stops. The first message identifies the worker. The
+/// same stream carries faults of its host, and notices of removed runs.
 async fn receive_logs(
-    logs: &Arc<WorkerLogs>,
+    logs: &WorkerLogs,
     caller: &Caller,
     mut requests: Streaming<v1::StoreLogsRequest>,
     responses: &mpsc::Sender<Result<v1::StoreLogsResponse, Status>>,
@@ -158,58 +150,26 @@ async fn receive_logs(
     };
     let worker = authorized_worker_id(caller, &first.worker_id)?;
     let mut tombstone_changes = logs.tombstones.subscribe();
-    // Start with what is stored already, so that a worker that reconnects sends only the rest.
-    let existing = blocking(logs, move |logs| logs.segment_lengths(worker)).await?;
-    if responses.send(Ok(acknowledgement(existing))).await.is_err() {
-        return Ok(());
-    }
+    let connection = logs.tail.connect(worker.short());
+    let answer = |mut request: v1::StoreLogsRequest| {
+        if let Some(reason) = request.host_error.take() {
+            logs.set_fault(worker, reason);
+        }
+        let response = connection.receive(&request);
+        response.map_err(|error| to_status(&error))
+    };
 
-    loop {
-        let request = tokio::select! {
-            request = requests.message() => request?,
+    let mut response = answer(first)?;
+    while responses.send(Ok(response)).await.is_ok() {
+        response = tokio::select! {
+            request = requests.message() => match request? {
+                Some(request) => answer(request)?,
+                None => break,
+            },
             Ok(()) = tombstone_changes.changed() => {
-                let response = v1::StoreLogsResponse { has_removals: true, ..<_>::default() };
-                if responses.send(Ok(response)).await.is_err() {
-                    return Ok(());
-                }
-                continue;
+                v1::StoreLogsResponse { has_removals: true, ..<_>::default() }
             }
         };
-        let Some(request) = request else {
-            return Ok(());
-        };
-        if let Some(reason) = request.host_error {
-            logs.set_fault(worker, reason);
-            continue;
-        }
-
-        let v1::StoreLogsRequest {
-            segment,
-            offset,
-            data,
-            ..
-        } = request;
-        let length = blocking(logs, move |logs| {
-            logs.append(worker, segment, offset, &data)
-        })
-        .await?;
-        if responses
-            .send(Ok(acknowledgement(vec![(segment, length)])))
-            .await
-            .is_err()
-        {
-            return Ok(());
-        }
     }
-}
-
-/// Tells a worker the stored length of each of these segments.
-fn acknowledgement(segments: Vec<(u32, u64)>) -> v1::StoreLogsResponse {
-    v1::StoreLogsResponse {
-        segments: segments
-            .into_iter()
-            .map(|(segment, length)| v1::StoredSegment { segment, length })
-            .collect(),
-        has_removals: false,
-    }
+    Ok(())
 }

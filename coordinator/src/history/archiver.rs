@@ -4,6 +4,7 @@
 //! next one archives the run again.
 
 use std::io;
+use std::time::Instant;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, RunNo};
@@ -136,6 +137,7 @@ fn write_batch(
     })?;
     // Work on a copy, so that encoding large runs does not block the driver.
     let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
+    let output_deadline = Instant::now() + output::ARRIVAL_WAIT;
     let mut runs = unwritten.into_iter().peekable();
     while runs.peek().is_some() {
         let mut writer = history.writer()?;
@@ -149,7 +151,7 @@ fn write_batch(
                 continue;
             };
             let view = view.with_running(&running_trials);
-            match isolated(|| add_run(history, &mut writer, &view)) {
+            match isolated(|| add_run(history, &mut writer, &view, output_deadline)) {
                 Ok(record) => added.push((run, record)),
                 Err(error) => {
                     tracing::error!(run = %view.run_id(), %error, "cannot archive the run, will retry");
@@ -173,10 +175,16 @@ fn add_run(
     history: &ClusterHistory,
     writer: &mut HistorySegmentWriter,
     view: &RunView<'_>,
+    output_deadline: Instant,
 ) -> Result<RunRecord, Error> {
     let (record, graph) = record_and_graph(view);
     let locations = output::locations(view.node_records().map(Ok))?;
-    let has_all_output = output::add(history, writer, &record, locations)?;
+    let owner = output::RunGeneration {
+        run: record.run_id.clone(),
+        generation: record.generation,
+    };
+    let has_all_output =
+        output::add_to_archive(history, writer, &owner, locations, output_deadline)?;
     let lacks_output = !has_all_output;
     let pipeline = summary(view).pipeline;
     let manifest = writer.add_archive(lacks_output, |put| {

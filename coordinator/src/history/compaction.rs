@@ -5,12 +5,13 @@
 //! its sources are deleted, so a crash leaves duplicates but loses nothing.
 
 use std::collections::{BTreeSet, HashSet};
+use std::mem::{Discriminant, discriminant};
 use std::sync::MutexGuard;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::time::WallTime;
-use dagmar_runs::history::segment::EntryKind;
+use dagmar_runs::history::segment::{BlockExtent, EntryKind, HistoryEntry};
 use dagmar_runs::history::segment_index::StoredSegment;
 
 use super::store::position_of;
@@ -54,18 +55,47 @@ fn take_until_full<'a>(segments: impl Iterator<Item = &'a StoredSegment>) -> Vec
     sources
 }
 
-/// What a rewrite does with the entries that record the removal of a run.
+/// What a rewrite leaves out, besides the archives and output of removed runs.
 #[derive(Clone, Copy)]
-enum RemovalEntries {
-    Keep,
-    ForgetBefore(WallTime),
+enum Forget<'a> {
+    Nothing,
+    /// The entries that record removals from before this time.
+    RemovalsBefore(WallTime),
+    /// The output of a run that was stored before this time.
+    OutputBefore(&'a RunId, WallTime),
 }
 
-impl RemovalEntries {
-    fn forgets(self, kind: &EntryKind) -> bool {
-        match (self, kind) {
-            (RemovalEntries::ForgetBefore(cutoff), EntryKind::Removal(time)) => *time < cutoff,
+impl Forget<'_> {
+    fn covers(self, entry: &HistoryEntry) -> bool {
+        match (self, &entry.kind) {
+            (Forget::RemovalsBefore(cutoff), EntryKind::Removal(time)) => *time < cutoff,
+            (Forget::OutputBefore(run, cutoff), EntryKind::OutputBlock(extent)) => {
+                entry.run == *run && extent.stored_at < cutoff
+            }
             _ => false,
+        }
+    }
+}
+
+/// What duplicate entries have in common.
+#[derive(PartialEq, Eq, Hash)]
+struct EntryIdentity {
+    run: RunId,
+    generation: u32,
+    kind: Discriminant<EntryKind>,
+    checksum: u32,
+    /// A run can have so many blocks of output that two have the same checksum.
+    extent: Option<BlockExtent>,
+}
+
+impl EntryIdentity {
+    fn of(entry: &HistoryEntry) -> EntryIdentity {
+        EntryIdentity {
+            run: entry.run.clone(),
+            generation: entry.generation,
+            kind: discriminant(&entry.kind),
+            checksum: entry.checksum,
+            extent: entry.kind.block_extent().cloned(),
         }
     }
 }
@@ -84,7 +114,7 @@ impl ClusterHistory {
         if sources.is_empty() {
             return Ok(false);
         }
-        rewriter.rewrite(&sources, RemovalEntries::Keep)?;
+        rewriter.rewrite(&sources, Forget::Nothing)?;
         Ok(true)
     }
 
@@ -93,7 +123,7 @@ impl ClusterHistory {
     pub fn erase(&self, removed: &BTreeSet<RunId>) -> Result<(), Error> {
         let mut result = Ok(());
         for run in removed {
-            let erased = self.rewrite_each(RemovalEntries::Keep, || {
+            let erased = self.rewrite_each(Forget::Nothing, || {
                 let of_run = self.index().segments_of(run)?;
                 let stale = self.index().segments_with_removed_runs()?;
                 Ok(of_run.intersection(&stale).cloned().collect())
@@ -109,12 +139,35 @@ impl ClusterHistory {
     /// Forgets the runs that were removed before a time, whose ids are then free.
     pub fn forget_removals(&self, before: WallTime) -> Result<(), Error> {
         // Drop the archives first: without its removal entry, an archived run would reappear.
-        self.rewrite_each(RemovalEntries::Keep, || {
+        self.rewrite_each(Forget::Nothing, || {
             self.index().segments_with_removed_runs()
         })?;
-        self.rewrite_each(RemovalEntries::ForgetBefore(before), || {
+        self.rewrite_each(Forget::RemovalsBefore(before), || {
             self.index().segments_with_removals_before(before)
         })
+    }
+
+    /// Deletes output that was stored before a time, and whose run is neither live nor archived. A
+    /// restore leaves such output behind if a run is newer than the backup.
+    pub fn forget_orphaned_output(&self, before: WallTime) -> Result<(), Error> {
+        for run in self.index().runs_with_only_output(before)? {
+            // Live runs first, so that one that ends in between is found twice rather than missed.
+            let id = run.clone();
+            if self
+                .driver()
+                .read(move |state| state.find_run(&id).is_some())?
+            {
+                continue;
+            }
+            self.refresh()?;
+            // The archive may be in a segment that cannot be read.
+            if self.health_error().is_none() && self.index().generations(&run)?.is_empty() {
+                self.rewrite_each(Forget::OutputBefore(&run, before), || {
+                    self.index().segments_with_output_before(&run, before)
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Rewrites the selected segments, one at a time so that the index can catch up in between.
@@ -123,7 +176,7 @@ impl ClusterHistory {
     /// segments are skipped, and the error of the last one is returned at the end.
     fn rewrite_each(
         &self,
-        removals: RemovalEntries,
+        forget: Forget<'_>,
         select: impl Fn() -> Result<BTreeSet<StoredSegment>, Error>,
     ) -> Result<(), Error> {
         let mut corrupt = BTreeSet::new();
@@ -133,7 +186,7 @@ impl ClusterHistory {
             let Some(segment) = select()?.difference(&corrupt).next().cloned() else {
                 return result;
             };
-            match rewriter.rewrite(std::slice::from_ref(&segment), removals) {
+            match rewriter.rewrite(std::slice::from_ref(&segment), forget) {
                 Err(error) if error.code == Code::Damaged => {
                     corrupt.insert(segment);
                     result = Err(error);
@@ -169,11 +222,7 @@ impl<'a> Rewriter<'a> {
     }
 
     /// Replaces segments by one that has their entries, except those of removed runs.
-    fn rewrite(
-        &mut self,
-        sources: &[StoredSegment],
-        removals: RemovalEntries,
-    ) -> Result<(), Error> {
+    fn rewrite(&mut self, sources: &[StoredSegment], forget: Forget<'_>) -> Result<(), Error> {
         let history = self.history;
         let store = self.history.store();
         let mut writer = history.writer()?;
@@ -182,11 +231,8 @@ impl<'a> Rewriter<'a> {
             let read = store.sequential_reader(source);
             let mut copy = || {
                 for entry in history.index().without_removed(store.contents(source)?)? {
-                    let is_forgotten = removals.forgets(&entry.kind);
-                    let kind = std::mem::discriminant(&entry.kind);
                     // A change of leader or an interrupted merge can leave duplicate entries.
-                    let identity = (entry.run.clone(), entry.generation, kind, entry.checksum);
-                    if !is_forgotten && copied.insert(identity) {
+                    if !forget.covers(&entry) && copied.insert(EntryIdentity::of(&entry)) {
                         writer.copy(entry, &read)?;
                     }
                 }

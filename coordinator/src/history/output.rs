@@ -1,45 +1,55 @@
-//! The output of ended runs in the history.
+//! Writes step output to the history, from the *tail* that a coordinator has in memory.
 //!
-//! An attempt is identified here by its *fence*, the fencing token of its lease. One entry of a
-//! segment has the output of a run's attempts in a range of fences.
+//! The archiver puts the little that a run has in the tail beside its archive, which costs no
+//! request. Everything else is written by `namespaces::output_writer`, while the run is live or
+//! after its end. An attempt is identified by its *fence*, the fencing token of its lease.
 //!
-//! The archiver adds the output that the leader has. Some may be missing, because a worker was late
-//! or has sent it to another coordinator. So every coordinator adds missing output once it has it.
+//! Readers rely on two rules. The chunks that a generation of a run has in a worker's log segment
+//! are stored in order. And a block that has any chunk of an attempt has all of that attempt's
+//! chunks within its range of offsets. A chunk may be stored more than once.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+mod block;
+mod reader;
+mod stored;
+
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, HistoryPosition, RunId, WorkerId};
+use dagmar_common::ids::{Fence, HistoryPosition, RunId};
 use dagmar_common::lease::LogRange;
-use dagmar_common::record::{RunLogEntry, RunRecord, unfold};
+use dagmar_common::record::{RunLogEntry, unfold};
 use dagmar_common::time::Span;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::RunHistory;
 use dagmar_runs::history::segment::{EntryKind, HistorySegmentWriter};
-use dagmar_runs::history::segment_index::{BodyKey, BodyKind};
-use dagmar_runs::logs::{LiveOutput, LogReader};
-use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
-use dagmar_storage::log_segments::{LogText, complete_chunks};
+pub(super) use reader::RunOutputReader;
 
+use self::stored::StoredOutput;
 use super::{ClusterHistory, SEGMENT_BYTES};
+use crate::free_space;
+use crate::worker_logs::tail::{ChunkPosition, OutputChunk};
 
-/// How long after the end of a run its missing output is still accepted. Coordinators and workers
-/// keep their own copies of output for this long.
-pub const OUTPUT_GRACE_PERIOD: Span = Span::from_secs(7 * 86_400);
-/// Entries and chunks are closed when they reach these sizes.
-const ENTRY_BYTES: usize = 8 << 20;
-const CHUNK_BYTES: usize = 64 << 10;
-/// The size of one reader's cache of entries. The oldest is evicted first.
-const READER_CACHE_BYTES_MAX: usize = 64 << 20;
-/// The wait before the next look at a run whose output is incomplete. It doubles each time.
-const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+/// How long after the end of a run its missing output is still accepted.
+pub const OUTPUT_GRACE_PERIOD: Span = Span::from_secs(30 * 86_400);
+/// How long the archiver waits, for a whole batch of runs, for output that outcomes have overtaken.
+pub(super) const ARRIVAL_WAIT: Duration = Duration::from_millis(300);
+/// This much of a log segment is sorted by attempt at a time.
+const WINDOW_BYTES: usize = 4 << 20;
+/// Attempts share a block up to this size. That keeps the index small, and limits what a reader of
+/// one attempt loads in vain.
+const SHARED_BLOCK_BYTES: usize = 256 << 10;
 
 type Locations = BTreeMap<Fence, LogRange>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RunGeneration {
+    pub run: RunId,
+    pub generation: u32,
+}
+
+pub(crate) type OutputByRun = BTreeMap<RunGeneration, Vec<OutputChunk>>;
 
 /// The attempts that have output, or may have some.
 pub(super) fn locations(
@@ -62,301 +72,249 @@ pub(super) fn locations(
     Ok(locations)
 }
 
-/// Adds the output that this coordinator has and the history lacks. Returns whether the output of
-/// the run is then complete.
-pub(super) fn add(
+/// Adds the rest of an ended run's output to the segment with its archive, if it is small and
+/// arrives by `deadline`. Returns whether the output of the run is then complete.
+///
+/// The chunks stay in the tail, because a new leader may not see this segment until it is committed.
+pub(super) fn add_to_archive(
     history: &ClusterHistory,
     writer: &mut HistorySegmentWriter,
-    record: &RunRecord,
-    locations: Locations,
+    owner: &RunGeneration,
+    mut locations: Locations,
+    deadline: Instant,
 ) -> Result<bool, Error> {
     if locations.is_empty() {
         return Ok(true);
     }
-    let stored = history.index().output_of(&record.run_id)?;
-    let mut is_complete = true;
-    let mut pending = PendingEntry::default();
-    for (fence, location) in locations {
-        let is_stored = stored.iter().any(|key| has_fence(key, fence));
-        // An entry claims every attempt in its range of fences, so it ends before a skipped attempt.
-        if is_stored {
-            pending.flush(writer, record)?;
-        } else if append_attempt(history, &location, &mut pending.bytes) {
-            pending.extend_to(fence);
-            if pending.bytes.len() >= ENTRY_BYTES {
-                pending.flush(writer, record)?;
-            }
+    let tail = &history.logs().tail;
+    remove_stored(history, owner, &mut locations)?;
+    // A lost attempt has no known end, so its worker may always come back with more.
+    let has_lost_attempts = locations.values().any(LogRange::is_truncated);
+    locations.retain(|_, location| !location.is_truncated());
+
+    let mut groups = Vec::new();
+    let mut whole_attempts = Vec::new();
+    let mut bytes = 0;
+    for location in locations.values() {
+        if !tail.wait_for_end(location, deadline.saturating_duration_since(Instant::now())) {
+            return Ok(false);
+        }
+        let rest = tail.chunks_of(location, ChunkPosition::range_of(location), WINDOW_BYTES);
+        bytes += rest.iter().map(OutputChunk::memory).sum::<usize>();
+        if bytes > WINDOW_BYTES {
+            return Ok(false);
+        }
+        // An attempt whose beginning is stored already cannot share a block, whose range of offsets
+        // could then include chunks of this attempt that the block lacks.
+        if rest.first().map(|chunk| chunk.start.offset) == Some(location.offset) {
+            whole_attempts.extend(rest);
         } else {
-            is_complete = false;
-            pending.flush(writer, record)?;
+            groups.push(rest);
         }
     }
-    pending.flush(writer, record)?;
-    Ok(is_complete)
-}
-
-/// The output of consecutive attempts, which will become one entry of a segment.
-#[derive(Default)]
-struct PendingEntry {
-    /// None while the entry has no attempt.
-    fences: Option<RangeInclusive<Fence>>,
-    bytes: Vec<u8>,
-}
-
-impl PendingEntry {
-    fn extend_to(&mut self, last: Fence) {
-        let first = self.fences.as_ref().map_or(last, |fences| *fences.start());
-        self.fences = Some(first..=last);
+    groups.push(whole_attempts);
+    // The history may be on this disk, whose last space is for archives and the Raft log.
+    if bytes > 0 && free_space::check_room(history.data_dir(), bytes as u64).is_err() {
+        return Ok(false);
     }
 
-    /// Writes the entry unless it is empty, and starts the next one.
-    fn flush(
-        &mut self,
-        writer: &mut HistorySegmentWriter,
-        record: &RunRecord,
-    ) -> Result<(), Error> {
-        let Some(fences) = self.fences.take() else {
-            return Ok(());
-        };
-        let bytes = std::mem::take(&mut self.bytes);
-        let kind = EntryKind::Output(fences);
-        writer.add(&record.run_id, record.generation, kind, &bytes)
+    let stored = StoredOutput::of(history.index(), &owner.run)?;
+    for group in groups {
+        for window in windows(group, &stored) {
+            add_window(writer, owner, window)?;
+        }
     }
+    Ok(!has_lost_attempts)
 }
 
-/// Appends an attempt's output to `bytes`, as chunks. Returns false and appends nothing if this
-/// coordinator has no intact copy. That is no error, because the run must be archived all the same.
-fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec<u8>) -> bool {
-    let mut body = ChunkBuilder::new(location.fence);
-    let original_length = bytes.len();
-    let read = history.logs().read_if_available(location, &mut |text| {
-        if body.len() >= CHUNK_BYTES {
-            body.seal_into(bytes);
-        }
-        body.push(text);
-    });
-    let is_read = read
-        .inspect_err(|error| tracing::warn!("{error}"))
-        .unwrap_or(false);
-    if is_read {
-        body.seal_into(bytes);
-    } else {
-        bytes.truncate(original_length);
-    }
-    is_read
-}
-
-fn has_fence(key: &BodyKey, fence: Fence) -> bool {
-    matches!(&key.part, BodyKind::Output(fences) if fences.contains(&fence))
-}
-
-/// Adds the output that archives lack, as it arrives.
-#[derive(Default)]
-pub(super) struct OutputCompleter {
-    /// By run and generation.
-    backoffs: HashMap<(RunId, u32), Backoff>,
-}
-
-struct Backoff {
-    /// When to look for the missing output again.
-    due: Instant,
-    /// The wait after that.
-    delay: Duration,
-}
-
-impl OutputCompleter {
-    /// Writes at most one segment.
-    pub fn complete(&mut self, history: &ClusterHistory) -> Result<(), Error> {
-        let lacking = history
-            .index()
-            .lacking_output(clock::wall().minus(OUTPUT_GRACE_PERIOD))?;
-        self.backoffs.retain(|key, _| lacking.contains_key(key));
-        let now = Instant::now();
-        let mut due = Vec::new();
-        for key in lacking.into_keys() {
-            let (run, _) = &key;
-            let is_due = self
-                .backoffs
-                .get(&key)
-                .is_none_or(|backoff| backoff.due <= now);
-            if is_due && !history.driver().is_quarantined(run) {
-                due.push(key);
-            }
-        }
-        if due.is_empty() {
-            return Ok(());
-        }
-
-        let mut writer = history.writer()?;
-        for (run, generation) in due {
-            self.postpone(&run, generation, now);
-            let added = isolated(|| add_missing(history, &mut writer, &run, generation));
-            if let Err(error) = added {
-                tracing::warn!(%run, "cannot archive step logs, will retry: {error}");
-            }
-            if writer.bytes() >= SEGMENT_BYTES {
-                break;
-            }
-        }
-
-        if writer.is_empty() {
-            return Ok(());
-        }
-        // A restore does not need a segment that has only output, so it gets the lowest position.
-        history.append(writer, HistoryPosition::default())
-    }
-
-    /// Schedules the next look at a generation, in case its output stays incomplete.
-    fn postpone(&mut self, run: &RunId, generation: u32, now: Instant) {
-        let key = (run.clone(), generation);
-        let backoff = self.backoffs.entry(key).or_insert(Backoff {
-            due: now,
-            delay: BACKOFF_INITIAL,
-        });
-        backoff.due = now + backoff.delay;
-        backoff.delay = BACKOFF_MAX.min(backoff.delay * 2);
-    }
-}
-
-/// Adds the output that an archived generation lacks, and records if it is complete now.
-fn add_missing(
+/// Leaves only the attempts whose output the history lacks.
+fn remove_stored(
     history: &ClusterHistory,
-    writer: &mut HistorySegmentWriter,
-    run: &RunId,
-    generation: u32,
+    owner: &RunGeneration,
+    locations: &mut Locations,
 ) -> Result<(), Error> {
-    let archive = history.open(run, generation)?;
-    let locations = locations(archive.entries())?;
-    let is_complete = add(history, writer, &archive.manifest.record, locations)?;
-    if is_complete {
-        writer.add(run, generation, EntryKind::OutputComplete, &[])?;
+    if !locations.is_empty() {
+        let stored = StoredOutput::of(history.index(), &owner.run)?;
+        locations.retain(|_, location| !stored.has_all_of(location, owner.generation));
     }
     Ok(())
 }
 
-/// Reads one run's output for one call, from the local disk or else from the history.
-pub(super) struct RunOutputReader {
-    history: ClusterHistory,
-    run: RunId,
-    /// The output entries of the run, looked up at the first use.
-    stored: OnceLock<Result<Vec<BodyKey>, Error>>,
-    cache: Mutex<VecDeque<Arc<OutputEntry>>>,
+/// Consecutive chunks of a run in one log segment, which go into one object.
+struct Window {
+    chunks: Vec<OutputChunk>,
+    /// Where the run's preceding window in that segment ends; 0 if there is none.
+    previous_end: u64,
 }
 
-struct OutputEntry {
-    key: BodyKey,
-    bytes: Vec<u8>,
-    /// Sorted by fence.
-    chunks: Vec<(Fence, Range<usize>)>,
-}
-
-impl LogReader for RunOutputReader {
-    fn read(
-        &self,
-        location: &LogRange,
-        consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Error> {
-        let logs = self.history.logs();
-        let mut wants_more = true;
-        let visit = &mut |text: LogText<&[u8]>| {
-            if wants_more {
-                wants_more = consume(text);
+fn windows(mut chunks: Vec<OutputChunk>, stored: &StoredOutput) -> Vec<Window> {
+    let source = |chunk: &OutputChunk| (chunk.worker, chunk.start.segment);
+    chunks.sort_by_key(|chunk| (chunk.worker, chunk.start));
+    let mut windows = Vec::new();
+    for segment in chunks.chunk_by(|left, right| source(left) == source(right)) {
+        let mut previous_end = stored.end_before(segment[0].worker, segment[0].start);
+        let mut bytes = 0;
+        let is_last_of_window = |chunk: &OutputChunk| {
+            bytes += chunk.memory();
+            let is_full = bytes >= WINDOW_BYTES;
+            if is_full {
+                bytes = 0;
             }
+            is_full
         };
-        if logs.read_if_available(location, visit)? {
+        for part in segment.split_inclusive(is_last_of_window) {
+            windows.push(Window {
+                chunks: part.to_vec(),
+                previous_end,
+            });
+            previous_end = part[part.len() - 1].end().offset;
+        }
+    }
+    windows
+}
+
+/// Adds the blocks of a window. No attempt is split between them.
+fn add_window(
+    writer: &mut HistorySegmentWriter,
+    owner: &RunGeneration,
+    window: Window,
+) -> Result<(), Error> {
+    let Window {
+        mut chunks,
+        previous_end,
+    } = window;
+    chunks.sort_by_key(|chunk| (chunk.fence, chunk.start));
+    let mut block = Vec::new();
+    let mut block_bytes = 0;
+    for attempt in chunks.chunk_by(|left, right| left.fence == right.fence) {
+        let bytes: usize = attempt.iter().map(|chunk| chunk.bytes.len()).sum();
+        if !block.is_empty() && block_bytes + bytes > SHARED_BLOCK_BYTES {
+            add_block(writer, owner, &block, previous_end)?;
+            block.clear();
+            block_bytes = 0;
+        }
+        block.extend_from_slice(attempt);
+        block_bytes += bytes;
+    }
+    add_block(writer, owner, &block, previous_end)
+}
+
+fn add_block(
+    writer: &mut HistorySegmentWriter,
+    owner: &RunGeneration,
+    chunks: &[OutputChunk],
+    previous_end: u64,
+) -> Result<(), Error> {
+    let block = block::encode(chunks, previous_end, clock::wall())
+        .map_err(|error| Error::new(Code::Internal, format!("cannot compress logs: {error}")))?;
+    let kind = EntryKind::OutputBlock(block.extent);
+    writer.add(&owner.run, owner.generation, kind, &block.body)
+}
+
+impl ClusterHistory {
+    /// Makes the index have all committed segments. It sends no request if it has them already.
+    pub(crate) fn index_committed(&self) -> Result<(), Error> {
+        if self.is_current()? {
             return Ok(());
         }
-        let Some(entry) = self.entry_with(location.fence)? else {
-            // The history lacks the output too. Try the slow local read, which may wait for it.
-            return logs.read(location, consume);
-        };
+        self.refresh()
+    }
 
-        let first = entry
-            .chunks
-            .partition_point(|(fence, _)| *fence < location.fence);
-        for (fence, range) in &entry.chunks[first..] {
-            if *fence != location.fence {
-                break;
+    /// Moves chunks from the tail to the store. It also records that the archives of `completed`
+    /// lack no output any more.
+    pub(crate) fn store_output(
+        &self,
+        output: OutputByRun,
+        completed: &[RunGeneration],
+    ) -> Result<(), Error> {
+        self.index_committed()?;
+        let mut writer = self.writer()?;
+        for RunGeneration { run, generation } in completed {
+            writer.add(run, *generation, EntryKind::OutputComplete, &[])?;
+        }
+        let mut added = Vec::new();
+        for (owner, chunks) in output {
+            let stored = StoredOutput::of(self.index(), &owner.run)?;
+            for window in windows(chunks, &stored) {
+                if writer.bytes() >= SEGMENT_BYTES {
+                    self.commit_output(writer, &std::mem::take(&mut added))?;
+                    writer = self.writer()?;
+                }
+                added.extend_from_slice(&window.chunks);
+                add_window(&mut writer, &owner, window)?;
             }
-            let opened = chunk::open_first(&entry.bytes[range.clone()]);
-            let (_, records, _) = opened.map_err(|error| self.report_damage(&entry.key, &error))?;
-            for record in records {
-                visit(record);
+        }
+        self.commit_output(writer, &added)
+    }
+
+    fn commit_output(
+        &self,
+        writer: HistorySegmentWriter,
+        chunks: &[OutputChunk],
+    ) -> Result<(), Error> {
+        // A restore does not need a segment that has only output, so it gets the lowest position.
+        self.append(writer, HistoryPosition::default())?;
+        // The commit makes the next leader index the segment, so the other copies can go after it.
+        self.commit(Vec::new())?;
+        self.logs().tail.release(chunks);
+        Ok(())
+    }
+}
+
+/// The attempts of archived runs whose output the history still lacks. This is a cache, which
+/// saves reading the same archives again and again.
+#[derive(Default)]
+pub(crate) struct AwaitedOutput {
+    by_run: BTreeMap<RunGeneration, Locations>,
+}
+
+impl AwaitedOutput {
+    /// Adds the archives that are new in the index, and drops those that have left it.
+    pub fn update(&mut self, history: &ClusterHistory) -> Result<(), Error> {
+        let since = clock::wall().minus(OUTPUT_GRACE_PERIOD);
+        let lacking = history.index().lacking_output(since)?;
+        self.by_run
+            .retain(|owner, _| lacking.contains(&(owner.run.clone(), owner.generation)));
+
+        for (run, generation) in lacking {
+            let owner = RunGeneration { run, generation };
+            if self.by_run.contains_key(&owner) || history.driver().is_quarantined(&owner.run) {
+                continue;
+            }
+            match isolated(|| locations(history.open(&owner.run, generation)?.entries())) {
+                Ok(mut locations) => {
+                    remove_stored(history, &owner, &mut locations)?;
+                    self.by_run.insert(owner, locations);
+                }
+                // Nobody can read the logs of a corrupt or removed run. Waiting for it would fill
+                // the tail, and stop the logs of all other runs.
+                Err(error) if matches!(error.code, Code::Damaged | Code::NotFound) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    fn read_running(
-        &self,
-        location: &LogRange,
-        visit: &mut dyn FnMut(LogText<&[u8]>),
-    ) -> Result<(), Error> {
-        self.history.logs().read_running(location, visit)
+    /// Drops the attempts of a run that have been stored since its archive was read.
+    pub fn remove_stored(&mut self, history: &ClusterHistory, run: &RunId) -> Result<(), Error> {
+        for (owner, locations) in &mut self.by_run {
+            if owner.run == *run {
+                remove_stored(history, owner, locations)?;
+            }
+        }
+        Ok(())
     }
 
-    fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
-        self.history.logs().live(location, from)
+    /// An attempt that a retry has kept is listed for each generation, the earliest first.
+    pub fn attempts(&self) -> impl Iterator<Item = (&RunGeneration, &LogRange)> {
+        self.by_run
+            .iter()
+            .flat_map(|(owner, locations)| locations.values().map(move |log| (owner, log)))
     }
 
-    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
-        self.history.logs().host_faults()
-    }
-}
-
-impl RunOutputReader {
-    pub fn new(history: ClusterHistory, run: RunId) -> Self {
-        RunOutputReader {
-            history,
-            run,
-            stored: OnceLock::new(),
-            cache: Mutex::default(),
-        }
-    }
-
-    fn entry_with(&self, fence: Fence) -> Result<Option<Arc<OutputEntry>>, Error> {
-        let stored = self
-            .stored
-            .get_or_init(|| self.history.index().output_of(&self.run))
-            .as_ref()
-            .map_err(Error::clone)?;
-        let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else {
-            return Ok(None);
-        };
-
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(entry) = cache.iter().find(|entry| entry.key == *key) {
-            return Ok(Some(entry.clone()));
-        }
-        while cache.iter().map(|entry| entry.bytes.len()).sum::<usize>() > READER_CACHE_BYTES_MAX {
-            cache.pop_front();
-        }
-
-        let Some(bytes) = self.history.read_body(key)? else {
-            return Ok(None);
-        };
-        let chunks = complete_chunks(&bytes).map_err(|error| self.report_damage(key, &error))?;
-        if chunks
-            .last()
-            .is_none_or(|(_, range)| range.end != bytes.len())
-        {
-            return Err(self.report_damage(key, &"is truncated"));
-        }
-
-        cache.push_back(Arc::new(OutputEntry {
-            key: key.clone(),
-            bytes,
-            chunks,
-        }));
-        Ok(cache.back().cloned())
-    }
-
-    /// Has the segment of an entry verified, and returns the error for the reader.
-    fn report_damage(&self, key: &BodyKey, reason: &dyn std::fmt::Display) -> Error {
-        if let Ok(Some(location)) = self.history.index().locate(key) {
-            self.history.0.damaged.suspect(&location.segment);
-        }
-        Error::new(Code::Damaged, "cannot read the log of this step")
-            .with_detail(format!("the archived output of {} {reason}", self.run))
+    /// The archives that lack nothing any more, although the history still says so.
+    pub fn completed(&self) -> Vec<RunGeneration> {
+        let completed = self.by_run.iter().filter(|(_, awaited)| awaited.is_empty());
+        completed.map(|(owner, _)| owner.clone()).collect()
     }
 }

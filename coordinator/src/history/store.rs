@@ -183,24 +183,21 @@ fn key(segment: &StoredSegment) -> String {
     format!("{HISTORY_DIR}/{}", segment.name)
 }
 
-fn concurrently<R: Send>(
-    segments: &[StoredSegment],
-    work: impl Fn(&StoredSegment) -> R + Sync,
-) -> Vec<R> {
+/// Works on each item in a thread of its own, and returns the results in order.
+pub(super) fn concurrently<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     std::thread::scope(|scope| {
         let work = &work;
-        let spawn =
-            |segment| std::thread::Builder::new().spawn_scoped(scope, move || work(segment));
-        let threads = Vec::from_iter(segments.iter().map(spawn));
+        let spawn = |item| std::thread::Builder::new().spawn_scoped(scope, move || work(item));
+        let threads = Vec::from_iter(items.iter().map(spawn));
         let results = threads
             .into_iter()
-            .zip(segments)
-            .map(|(thread, segment)| match thread {
+            .zip(items)
+            .map(|(thread, item)| match thread {
                 Ok(thread) => thread
                     .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
                 // This thread does the work of one that cannot start.
-                Err(_) => work(segment),
+                Err(_) => work(item),
             });
         results.collect()
     })

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, after, bounded, never, select};
 use dagmar_api::RunAccess;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
 use dagmar_common::record::watch::{LogFragment, LogQuery};
@@ -152,7 +152,7 @@ impl LogFollower {
             let PollSummary {
                 has_new_output,
                 is_ending,
-            } = self.send_output()?;
+            } = self.send_output(has_run_ended)?;
             let is_step_finished = self.has_step_ended && self.open.is_empty();
             // Even without `follow`, wait for an ending attempt. Its output cannot be read until its
             // end is recorded.
@@ -316,7 +316,10 @@ impl LogFollower {
     }
 
     /// Sends new output of all open attempts.
-    fn send_output(&mut self) -> Result<PollSummary, StreamEnd> {
+    fn send_output(&mut self, has_run_ended: bool) -> Result<PollSummary, StreamEnd> {
+        // A follower outlasts an outage of the store, as the run does. Metrics have no offset, so a
+        // repeated read would send them twice.
+        let waits_for_store = self.query.follow && !has_run_ended && !self.query.include_metrics;
         let mut has_new_output = false;
         let mut is_ending = false;
         let mut finished = Vec::new();
@@ -334,6 +337,12 @@ impl LogFollower {
         let mut merge = LogMerger::new(&self.fragments);
         for (key, open) in in_order {
             let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.path, open);
+            if let Err(StreamEnd::Error(error)) = &polled
+                && error.code == Code::StoreUnavailable
+                && waits_for_store
+            {
+                continue;
+            }
             if polled.is_err() {
                 // Send the output so far ahead of the error.
                 merge.flush();
@@ -373,8 +382,13 @@ fn poll_attempt(
         bytes_sent,
     } = open;
     let (AttemptStatus::Running, Some(location)) = (&attempt.status, attempt.log) else {
-        let mut send = |fragment| merge.push(fragment);
-        return if logs::send_attempt(&*live.logs, query, path, attempt, *bytes_sent, &mut send)? {
+        let from = *bytes_sent;
+        let mut send = |fragment: LogFragment| {
+            // If the read fails, the next poll continues here.
+            *bytes_sent += fragment.bytes.len() as u64;
+            merge.push(fragment)
+        };
+        return if logs::send_attempt(&*live.logs, query, path, attempt, from, &mut send)? {
             Ok(PollResult::Finished)
         } else {
             Err(StreamEnd::ClientGone)

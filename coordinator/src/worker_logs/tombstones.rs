@@ -65,13 +65,8 @@ impl Tombstones {
         let number = now.max(numbers.last().map_or(0, |last| last + 1));
         let path = self.path(number);
         files::replace_durably(&path, tombstone.encode().as_bytes())?;
-        self.notify_workers();
-        Ok(())
-    }
-
-    /// Prompts all workers to fetch new tombstones.
-    pub fn notify_workers(&self) {
         self.changed.send_replace(());
+        Ok(())
     }
 
     pub fn subscribe(&self) -> watch::Receiver<()> {

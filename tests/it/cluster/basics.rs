@@ -56,12 +56,8 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
 
     Cluster::kill(&mut cluster.worker);
-    // As if the worker had died before the upload.
-    for worker in cluster.project.list("c/output") {
-        std::fs::remove_dir_all(cluster.project.path("c/output").join(worker)).expect("it exists");
-    }
-
     Cluster::kill(&mut cluster.coordinator);
+    cluster.project.remove("c/history");
     cluster.start_coordinator();
     let output = cluster.dagmar(&["logs", "r/one"]);
     assert_eq!(

@@ -39,7 +39,6 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
         cluster.dev(&["kill", name]);
     }
     for name in names {
-        fs::remove_dir_all(cluster.project.path(&format!("d/{name}/output"))).expect("it exists");
         cluster
             .project
             .write(&format!("d/{name}/index"), "this is not a database");

@@ -109,22 +109,13 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
         "a secret of this run\n"
     );
 
-    let has_output = |project: &TestProject| {
-        project
-            .list("c/output")
-            .iter()
-            .map(|worker| format!("c/output/{worker}"))
-            .any(|dir| {
-                let files = std::fs::read_dir(project.path(&dir))
-                    .into_iter()
-                    .flatten()
-                    .flatten();
-                let mut texts = files.filter_map(|file| std::fs::read(file.path()).ok());
-                texts.any(|text| String::from_utf8_lossy(&text).contains("a secret of this run"))
-            })
-    };
-
-    assert!(has_output(&cluster.project));
+    // The output of a live run is stored when its worker leaves.
+    Cluster::kill(&mut cluster.worker);
+    let has_output = |project: &TestProject| project.contains("c/history", "a secret of this run");
+    wait_until("the output is stored", || {
+        has_output(&cluster.project).then_some(())
+    });
+    cluster.start_worker();
     assert!(
         cluster
             .dagmar(&["rm", "bad"])

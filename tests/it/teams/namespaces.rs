@@ -179,7 +179,7 @@ fn pipelines_start_and_trigger_those_of_their_namespace() {
 fn a_submission_reaches_neither_another_namespace_nor_its_logs() {
     let cluster = with_teams(Cluster::with(WRITES));
     ok(&cluster, "ml", "run --run-id r -p word=canary");
-    wait_until_stored(&cluster, "c/output", "canary-text");
+    wait_until_stored(&cluster, "c/namespaces/ml/history", "canary-text");
     dagmar_client::connection::install_crypto_provider();
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
     let connect = || Client::connect(&addresses, &credentials).unwrap();
@@ -290,11 +290,14 @@ fn a_restore_ends_only_the_run_whose_own_history_has_it() {
     Cluster::kill(&mut cluster.coordinator);
     fs::rename(cluster.project.path("c"), cluster.project.path("lost")).unwrap();
     copy_authority(&cluster.project, "lost", "c");
-    assert_success(
-        cluster
-            .project
-            .dagmar(&["coordinator", "restore", "file", "--data", "c"]),
-    );
+    assert_success(cluster.project.dagmar(&[
+        "coordinator",
+        "restore",
+        "--take-over",
+        "file",
+        "--data",
+        "c",
+    ]));
 
     cluster.start_coordinator();
     ok(&cluster, "ml", "wait twin");

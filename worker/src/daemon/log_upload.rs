@@ -1,39 +1,81 @@
 //! Uploads this worker's log segments, so that task output outlives the worker.
 //!
-//! A *segment* is a file that holds the output of many attempts. Each coordinator reports how many
-//! bytes of each segment it has, and the upload resumes there. The same stream carries the host's
-//! fault to the coordinator, and notices of removed runs back.
+//! A *segment* is a file that holds the output of many attempts. Every coordinator keeps the newest
+//! output in memory, and the leader writes it to the store. Responses say how much of each segment
+//! that coordinator has, and how much is stored. The worker keeps a segment until all of it is. The
+//! same stream carries the host's fault to the coordinator, and notices of removed runs back.
+
+mod backlog;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use backlog::DeletableSegments;
+pub use backlog::LogBacklog;
 use crossbeam_channel::Sender;
 use dagmar_client::connection::{self, Address, Connection, FORWARDED_HEADER};
-use dagmar_common::ids::WorkerId;
+use dagmar_common::ids::Fence;
+use dagmar_common::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
-use dagmar_storage::log_segments::{complete_chunks, segment_path, segments_in};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::DaemonEvent;
 use super::lease_stream::{JoinConfig, REFUSAL_DELAY};
 use super::removals::Removals;
+use super::{DaemonEvent, send_event};
 
 /// How often to check for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The size of one upload message. A segment consists of chunks, which are sent only whole, so
-/// this must be larger than any chunk.
-const UPLOAD_MESSAGE_BYTES: usize = 1 << 20;
+/// How often a worker without new output asks how much of the earlier output is stored.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const DELETION_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Deletes segments once they are stored, for as long as the daemon runs.
+pub async fn delete_stored(logs: Arc<LogBacklog>, events: Sender<DaemonEvent>) {
+    let mut waiting = DeletableSegments::new();
+    loop {
+        tokio::time::sleep(DELETION_INTERVAL).await;
+        let events = events.clone();
+        let deleted = blocking(&logs, move |logs| {
+            logs.find_stored(&mut waiting)?;
+            // Ask only now, so that the answer covers every attempt in these segments.
+            if !waiting.is_empty()
+                && let Some(held) = held_attempts(&events)
+            {
+                logs.delete_stored(&mut waiting, &held)?;
+            }
+            Ok(waiting)
+        });
+        waiting = deleted.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot delete step logs that are stored; retrying");
+            DeletableSegments::new()
+        });
+    }
+}
+
+/// None if the daemon is exiting.
+fn held_attempts(events: &Sender<DaemonEvent>) -> Option<BTreeSet<Fence>> {
+    let (reply, answer) = oneshot::channel();
+    send_event(events, DaemonEvent::ListHeld(reply)).ok()?;
+    answer.blocking_recv().ok()
+}
+
+/// Keeps work on files off the threads that also serve the lease stream.
+async fn blocking<T: Send + 'static>(
+    logs: &Arc<LogBacklog>,
+    work: impl FnOnce(&LogBacklog) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let logs = logs.clone();
+    tokio::task::spawn_blocking(move || work(&logs)).await?
+}
 
 /// Uploads to every coordinator, since any of them may become the leader.
 pub async fn upload_to_all(join: JoinConfig, events: Sender<DaemonEvent>) {
@@ -82,7 +124,7 @@ async fn upload(
 ) {
     let address = target.map_or_else(|| "the leader".to_owned(), Address::to_string);
     loop {
-        match Upload::open(&connection, join.worker, target.is_none()).await {
+        match Upload::open(&connection, join, target.is_none()).await {
             Ok(upload) => {
                 if let Err(error) = upload.run(join, &mut removals).await {
                     tracing::warn!(%error, "cannot upload step logs to {address}; retrying");
@@ -101,8 +143,14 @@ async fn upload(
 struct Upload {
     requests: mpsc::Sender<v1::StoreLogsRequest>,
     responses: Streaming<v1::StoreLogsResponse>,
-    /// Bytes of each segment that the coordinator has.
-    stored: BTreeMap<u32, u64>,
+    logs: Arc<LogBacklog>,
+    /// How far the coordinator has each segment. It forgets those that are completely stored.
+    received: BTreeMap<u32, u64>,
+    /// The segments of which the coordinator lacks something.
+    unsent: Vec<u32>,
+    /// Whether the coordinator has no room for output.
+    is_full: bool,
+    last_request_at: Instant,
     /// Whether removals may be pending: initially, and when the coordinator announces some.
     has_removals: bool,
 }
@@ -110,12 +158,12 @@ struct Upload {
 impl Upload {
     async fn open(
         connection: &Connection,
-        worker: WorkerId,
+        join: &JoinConfig,
         is_for_leader: bool,
     ) -> Result<Upload, Status> {
         let (requests, stream) = mpsc::channel(1);
         let hello = v1::StoreLogsRequest {
-            worker_id: worker_id_bytes(worker),
+            worker_id: worker_id_bytes(join.worker),
             ..v1::StoreLogsRequest::default()
         };
 
@@ -133,7 +181,11 @@ impl Upload {
         let mut upload = Upload {
             requests,
             responses,
-            stored: BTreeMap::new(),
+            logs: join.logs.clone(),
+            received: BTreeMap::new(),
+            unsent: Vec::new(),
+            is_full: false,
+            last_request_at: Instant::now(),
             has_removals: true,
         };
         upload
@@ -144,7 +196,6 @@ impl Upload {
     }
 
     async fn run(mut self, join: &JoinConfig, removals: &mut Removals) -> io::Result<()> {
-        let directory = join.segments.directory();
         let mut written_at_last_upload = None;
         let mut reported_fault: Option<String> = None;
         loop {
@@ -158,17 +209,21 @@ impl Upload {
                 reported_fault = Some(fault);
             }
 
-            let written = join.segments.written();
-            if written_at_last_upload != Some(written) {
+            let written = self.logs.segments().written();
+            if written_at_last_upload != Some(written) || !self.unsent.is_empty() {
                 written_at_last_upload = Some(written);
-                for segment in segments_in(&directory)? {
-                    self.upload_segment(&directory, segment).await?;
+                let is_behind = self.send_output().await?;
+                if is_behind {
+                    continue;
                 }
+            }
+            if self.is_progress_due() {
+                self.exchange(v1::StoreLogsRequest::default()).await?;
             }
 
             // Wait for the next poll, or for a notice of removals.
             match timeout(POLL_INTERVAL, self.responses.message()).await {
-                Ok(Ok(Some(response))) => self.apply(&response),
+                Ok(Ok(Some(notice))) => self.has_removals |= notice.has_removals,
                 // The stream has ended or broken. The caller opens a new one.
                 Ok(Ok(None) | Err(_)) => return Ok(()),
                 Err(_elapsed) => {}
@@ -182,59 +237,97 @@ impl Upload {
             host_error: Some(fault),
             ..v1::StoreLogsRequest::default()
         };
-        self.requests.send(request).await.map_err(io::Error::other)
+        self.exchange(request).await
     }
 
-    /// Sends the part of a segment that the coordinator does not have yet.
-    async fn upload_segment(&mut self, directory: &Path, segment: u32) -> io::Result<()> {
-        let path = segment_path(directory, segment);
-        let mut offset = self.stored.get(&segment).copied().unwrap_or(0);
-        if std::fs::metadata(&path)?.len() == offset {
-            return Ok(());
-        }
+    /// Sends one message for each segment that the coordinator lacks a part of. Returns whether it
+    /// has taken a large one, so that more is probably waiting.
+    async fn send_output(&mut self) -> io::Result<bool> {
+        let received = self.received.clone();
+        self.unsent = blocking(&self.logs, move |logs| {
+            logs.segments_beyond(|segment| next_offset(logs, &received, segment))
+        })
+        .await?;
+        // The newest segments go first, so that a backlog does not delay the logs of new steps.
+        self.unsent.reverse();
+        self.unsent.truncate(LOG_UPLOAD_SEGMENTS_MAX);
 
-        let file = File::open(path)?;
-        loop {
-            let mut data = vec![0; UPLOAD_MESSAGE_BYTES];
-            let length = file.read_at(&mut data, offset)?;
-            // The read may end in the middle of a chunk. Leave that chunk for the next message.
-            let chunks = complete_chunks(&data[..length]).map_err(io::Error::other)?;
-            data.truncate(chunks.last().map_or(0, |(_, range)| range.end));
-            if data.is_empty() {
-                return Ok(());
+        let mut is_behind = false;
+        for segment in self.unsent.clone() {
+            if self.is_full {
+                break;
             }
-
+            let offset = next_offset(&self.logs, &self.received, segment);
+            let data = blocking(&self.logs, move |logs| logs.read(segment, offset)).await?;
             let request = v1::StoreLogsRequest {
                 segment,
                 offset,
                 data,
                 ..<_>::default()
             };
-            self.requests
-                .send(request)
-                .await
-                .map_err(io::Error::other)?;
-            self.await_ack().await?;
-            offset = self.stored.get(&segment).copied().unwrap_or(0);
+            self.exchange(request).await?;
+            let reached = next_offset(&self.logs, &self.received, segment);
+            is_behind |= reached >= offset + LOG_UPLOAD_BYTES_MAX as u64 / 2;
         }
+        Ok(is_behind)
+    }
+
+    /// Whether to send a request without output, to learn and pass on what is stored.
+    fn is_progress_due(&self) -> bool {
+        let is_due = self.logs.is_exiting() || self.last_request_at.elapsed() >= PROGRESS_INTERVAL;
+        let waits_for_room = self.is_full && !self.unsent.is_empty();
+        let waits_for_store = is_due && !self.received.is_empty();
+        waits_for_room || waits_for_store
+    }
+
+    /// Adds the progress of this worker to a request, sends it, and applies the response.
+    async fn exchange(&mut self, mut request: v1::StoreLogsRequest) -> io::Result<()> {
+        let mut segments = BTreeSet::from_iter(self.received.keys().copied());
+        if !request.data.is_empty() {
+            segments.insert(request.segment);
+        }
+        for segment in segments {
+            request.stored_segments.push(v1::StoredSegment {
+                segment,
+                stored_length: self.logs.stored_length(segment),
+                ..<_>::default()
+            });
+        }
+        request.unsent_segments.clone_from(&self.unsent);
+        request.is_exiting = self.logs.is_exiting();
+
+        self.last_request_at = Instant::now();
+        self.requests
+            .send(request)
+            .await
+            .map_err(io::Error::other)?;
+        self.await_ack().await
     }
 
     async fn await_ack(&mut self) -> io::Result<()> {
         loop {
             let response = self.responses.message().await.map_err(io::Error::other)?;
             let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
-            self.apply(&response);
             // A notice of removals can arrive at any time, and is never an acknowledgement.
-            if !response.has_removals {
-                return Ok(());
+            if response.has_removals {
+                self.has_removals = true;
+                continue;
             }
-        }
-    }
 
-    fn apply(&mut self, response: &v1::StoreLogsResponse) {
-        self.has_removals |= response.has_removals;
-        for stored in &response.segments {
-            self.stored.insert(stored.segment, stored.length);
+            self.is_full = response.is_full;
+            self.received.clear();
+            for progress in response.segments {
+                self.received.insert(progress.segment, progress.length);
+                self.logs
+                    .set_stored(progress.segment, progress.stored_length);
+            }
+            return Ok(());
         }
     }
+}
+
+/// Where the upload of a segment continues. A coordinator does not need what is stored.
+fn next_offset(logs: &LogBacklog, received: &BTreeMap<u32, u64>, segment: u32) -> u64 {
+    let received = received.get(&segment).copied().unwrap_or(0);
+    received.max(logs.stored_length(segment))
 }

@@ -18,8 +18,8 @@ use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::oneshot;
 
 use super::lease_stream::{JoinConfig, MESSAGE_BYTES_MAX};
+use super::log_upload::LogBacklog;
 use super::{DaemonEvent, send_event};
-use crate::logs::segments::LogStore;
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Removals {
     service: WorkerServiceClient<Connection>,
     worker: WorkerId,
-    segments: Arc<LogStore>,
+    logs: Arc<LogBacklog>,
     events: Sender<DaemonEvent>,
     /// The number of the last removal that this process has applied.
     last_applied: u64,
@@ -59,7 +59,7 @@ impl Removals {
         Removals {
             service,
             worker: join.worker,
-            segments: join.segments.clone(),
+            logs: join.logs.clone(),
             events,
             last_applied: 0,
             failed_at: None,
@@ -96,16 +96,15 @@ impl Removals {
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
             let namespace = Namespace::from_field(&removal.namespace)?;
-            let segments = self.segments.clone();
             let number = removal.sequence;
-            tokio::task::spawn_blocking(move || purge_logs(&segments, &removal))
-                .await
-                .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
-            // The number 0 means that no removal is left. It is checked only now, because that
-            // response can still have a cutoff time for old logs.
+            // The number 0 means that no removal is left.
             if number == 0 {
                 return Ok(true);
             }
+            let logs = self.logs.clone();
+            tokio::task::spawn_blocking(move || purge_logs(&logs, &removal))
+                .await
+                .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if !self.purge_files(number, namespace, blobs).await {
                 return Ok(false);
             }
@@ -146,7 +145,9 @@ impl Removals {
     }
 }
 
-fn purge_logs(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
+fn purge_logs(logs: &LogBacklog, removal: &v1::Removal) -> Result<(), Error> {
+    let _files = logs.lock_files();
+    let segments = logs.segments();
     let to_error = |detail: String| {
         Error::new(Code::Storage, "cannot remove step logs")
             .at(segments.directory().display().to_string())
@@ -157,12 +158,6 @@ fn purge_logs(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
         let attempts = removal.fences.iter().copied().map(Fence).collect();
         segments
             .redact_attempts(&attempts, system_time(since))
-            .map_err(|error| to_error(error.to_string()))?;
-    }
-
-    if let Some(time) = &removal.output_cutoff_time {
-        segments
-            .remove_before(system_time(time))
             .map_err(|error| to_error(error.to_string()))?;
     }
     Ok(())

@@ -119,6 +119,7 @@ impl LogStore {
     /// Opens `directory` for writing. New output goes into new segments.
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
+        dagmar_storage::log_segments::recover(directory)?;
         let last = segments_in(directory)?.last().copied().unwrap_or(0);
         let inner = Inner {
             directory: directory.to_owned(),
@@ -707,7 +708,13 @@ fn open_for_attempt(
             .read(true)
             .write(true)
             .create_new(true)
-            .open(path)?;
+            .open(&path)?;
+        // If a power failure lost the name, the number would be used again for other output.
+        if let Err(error) = dagmar_storage::files::sync_parent(&path) {
+            // The file exists now, so the next try needs another number.
+            *current += 1;
+            return Err(error);
+        }
         let segment = Segment {
             file,
             written: 0,
@@ -739,25 +746,30 @@ impl LogStore {
         Ok(())
     }
 
-    /// Removes segments that were last written before this time.
-    pub fn remove_before(&self, time: SystemTime) -> io::Result<()> {
+    /// Whether attempts are still writing to a segment.
+    pub fn is_in_use(&self, number: u32) -> bool {
+        let inner = lock(&self.inner);
+        inner.open.get(&number).is_some_and(Segment::is_in_use)
+    }
+
+    /// Removes a segment, unless it is in use or has grown beyond `length`.
+    pub fn remove_if_unchanged(&self, number: u32, length: u64) -> io::Result<()> {
         let mut inner = lock(&self.inner);
-        let numbers = segments_in(&inner.directory)?;
-        for &number in &numbers {
-            let path = segment_path(&inner.directory, number);
-            let is_old = fs::metadata(&path)?.modified()? < time;
-            if is_old && !inner.open.get(&number).is_some_and(Segment::is_in_use) {
-                if numbers.last() == Some(&number) {
-                    note_removed(&inner.directory, number)?;
-                }
-                inner.open.remove(&number);
-                // Do not reuse the number. A coordinator remembers the old segment's length, and
-                // the upload would resume from there.
-                inner.current = inner.current.max(number + 1);
-                fs::remove_file(path)?;
-            }
+        let path = segment_path(&inner.directory, number);
+        let is_in_use = inner.open.get(&number).is_some_and(Segment::is_in_use);
+        if is_in_use || fs::metadata(&path)?.len() > length {
+            return Ok(());
         }
-        Ok(())
+        // Do not reuse the number, or new output would count as stored already.
+        let is_newest = segments_in(&inner.directory)?.last() == Some(&number);
+        inner.open.remove(&number);
+        inner.current = inner.current.max(number + 1);
+        if is_newest {
+            // Free the space first, because the note cannot be written to a full disk.
+            File::create(&path)?;
+            note_removed(&inner.directory, number)?;
+        }
+        fs::remove_file(path)
     }
 }
 

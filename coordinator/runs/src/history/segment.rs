@@ -20,7 +20,7 @@ use bincode::{Decode, Encode};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId};
+use dagmar_common::ids::{Fence, RunId, ShortWorkerId};
 use dagmar_common::record::archive_format::{ArchiveDecodeError, ArchiveManifest};
 use dagmar_common::time::WallTime;
 use tempfile::NamedTempFile;
@@ -53,12 +53,41 @@ pub enum EntryKind {
         run: Box<IndexedRun>,
         lacks_output: bool,
     },
-    /// The log chunks of the run's attempts in a range of fences.
+    /// All log chunks of the run's attempts in a range of fences. Only version 0.1.0 wrote these.
     Output(RangeInclusive<Fence>),
     /// The output that the archive lacked has been added.
     OutputComplete,
     /// Removes the run up to this generation. The body says what else hosts must delete.
     Removal(WallTime),
+    /// Compressed log chunks. A run can have these while it is live, and so without an archive.
+    OutputBlock(BlockExtent),
+}
+
+impl EntryKind {
+    pub fn block_extent(&self) -> Option<&BlockExtent> {
+        match self {
+            EntryKind::OutputBlock(extent) => Some(extent),
+            _ => None,
+        }
+    }
+}
+
+/// Which output a block has, so that a reader loads only the blocks that it needs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct BlockExtent {
+    pub worker: ShortWorkerId,
+    /// The number of the worker's log segment from which the chunks come.
+    pub segment: u32,
+    /// Where they are in that segment. Chunks of other attempts lie between them.
+    pub offsets: Range<u64>,
+    /// The end of the run's preceding block from that segment, or 0 if there is none. By this,
+    /// readers notice that the store has lost a part of a log.
+    pub previous_end: u64,
+    pub fences: RangeInclusive<Fence>,
+    /// The size of the block without compression.
+    pub content_bytes: u64,
+    pub has_metrics: bool,
+    pub stored_at: WallTime,
 }
 
 /// Reads a range of an object.

@@ -6,24 +6,27 @@
 //! `runs`, `lacking_output` and `removals` are derived from it. The *position* counts the committed
 //! changes to the history, and a *fence* is the number that identifies the lease of one attempt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::encoding;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Fence, HistoryPosition, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::HistoryLookup;
+use rusqlite::types::Type;
 use rusqlite::{Connection, Row, params};
 
 use super::database::{Database, DatabaseResult, Sharing};
 use super::index::{self, RunIndex, execute, query, run_id};
-use super::segment::{EntryKind, HistoryEntry};
+use super::segment::{BlockExtent, EntryKind, HistoryEntry};
 
-/// `entries.first` and `entries.last` are the range of fences of an output entry. A removal has its
-/// time in `first`. Where they have no meaning, they are 0.
+/// `entries.first` and `entries.last` are the range of fences of an output entry. A removal and a
+/// block of output have their time in `first`. Where they have no meaning, they are 0. `extent` is
+/// the encoded [`BlockExtent`] of a block.
 ///
 /// `dropped` is scratch space within one update: the runs that had entries in the dropped segments.
 const SCHEMA: &str = "
@@ -43,9 +46,10 @@ const SCHEMA: &str = "
         length INTEGER NOT NULL,
         first INTEGER NOT NULL,
         last INTEGER NOT NULL,
+        extent BLOB,
         PRIMARY KEY (segment, number)
     ) WITHOUT ROWID;
-    CREATE INDEX by_run ON entries (run, kind, generation);
+    CREATE INDEX by_run ON entries (run, kind, generation, first);
     CREATE INDEX removals_by_time ON entries (first) WHERE kind = 3;
 
     CREATE TABLE lacking_output (run TEXT, generation INTEGER, PRIMARY KEY (run, generation))
@@ -63,6 +67,7 @@ const ARCHIVE: u8 = 0;
 const OUTPUT: u8 = 1;
 const OUTPUT_COMPLETE: u8 = 2;
 const REMOVAL: u8 = 3;
+const OUTPUT_BLOCK: u8 = 4;
 
 /// An object in the store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,10 +87,11 @@ pub struct BodyKey {
     pub part: BodyKind,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum BodyKind {
     Archive,
     Output(RangeInclusive<Fence>),
+    OutputBlock(BlockExtent),
     Removal,
 }
 
@@ -299,6 +305,15 @@ impl SegmentIndex {
             .max())
     }
 
+    /// The last generation of a run of which the history has anything; 0 if there is none.
+    pub fn last_generation_with_entries(&self, run: &RunId) -> Result<u32, Error> {
+        let sql = "SELECT ifnull(max(generation), 0) FROM entries WHERE run = ?";
+        self.read(|connection| {
+            let mut statement = connection.prepare_cached(sql)?;
+            Ok(statement.query_row([run.as_str()], |row| row.get(0))?)
+        })
+    }
+
     /// Looks up whether the id of a new run is taken, for the state machine, which cannot read the
     /// history. A generated id may be made unique by a suffix, so its highest suffix is found too.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
@@ -327,30 +342,67 @@ impl SegmentIndex {
 
     /// The output that the history has of a run.
     pub fn output_of(&self, run: &RunId) -> Result<Vec<BodyKey>, Error> {
-        let sql = "SELECT DISTINCT generation, first, last FROM entries WHERE run = ? AND kind = ?";
+        let sql = "SELECT DISTINCT generation, first, last, extent FROM entries
+            WHERE run = ? AND kind IN (?, ?)";
         let key = |row: &Row<'_>| {
-            let part = BodyKind::Output(Fence(unsigned(row, 1)?)..=Fence(unsigned(row, 2)?));
+            let part = match extent(row, 3)? {
+                Some(extent) => BodyKind::OutputBlock(extent),
+                None => BodyKind::Output(Fence(unsigned(row, 1)?)..=Fence(unsigned(row, 2)?)),
+            };
             Ok(BodyKey {
                 run: run.clone(),
                 generation: row.get(0)?,
                 part,
             })
         };
-        self.read(|connection| query(connection, sql, params![run.as_str(), OUTPUT], key))
+        let values = params![run.as_str(), OUTPUT, OUTPUT_BLOCK];
+        self.read(|connection| query(connection, sql, values, key))
+    }
+
+    /// The runs that have output from before a time, and no archive.
+    pub fn runs_with_only_output(&self, before: WallTime) -> Result<Vec<RunId>, Error> {
+        let sql = "SELECT DISTINCT run FROM entries
+            WHERE kind = ? AND first < ? AND run NOT IN (SELECT id FROM runs)";
+        let values = params![OUTPUT_BLOCK, before.0];
+        self.read(|connection| query(connection, sql, values, |row| run_id(row, 0)))
+    }
+
+    pub fn segments_with_output_before(
+        &self,
+        run: &RunId,
+        time: WallTime,
+    ) -> Result<BTreeSet<StoredSegment>, Error> {
+        let sql = "SELECT name, bytes FROM segments
+            WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind = ? AND first < ?)";
+        let values = params![run.as_str(), OUTPUT_BLOCK, time.0];
+        self.read(|connection| query(connection, sql, values, segment))
     }
 
     /// Finds a body. Of several copies, the same one is chosen for as long as it exists.
     pub fn locate(&self, key: &BodyKey) -> Result<Option<BodyLocation>, Error> {
+        // A removal is found whatever its time is, so `first` is compared with a range.
         let sql = "SELECT name, bytes, start, length FROM entries JOIN segments ON id = segment
-            WHERE run = ?1 AND kind = ?2 AND generation = ?3 AND length > 0
-            AND (?4 IS NULL OR (first = ?4 AND last = ?5)) ORDER BY segment LIMIT 1";
-        let (kind, fences) = match &key.part {
-            BodyKind::Archive => (ARCHIVE, None),
-            BodyKind::Output(fences) => (OUTPUT, Some(signed_fences(fences))),
-            BodyKind::Removal => (REMOVAL, None),
+            WHERE run = ? AND kind = ? AND generation = ? AND first BETWEEN ? AND ?
+            AND last = ? AND extent IS ? AND length > 0 ORDER BY segment LIMIT 1";
+        let mut first = i64::MIN..=i64::MAX;
+        let mut last = 0;
+        let mut encoded_extent = None;
+        let kind = match &key.part {
+            BodyKind::Archive => ARCHIVE,
+            BodyKind::Removal => REMOVAL,
+            BodyKind::Output(fences) => {
+                let (first_fence, last_fence) = signed_fences(fences);
+                first = first_fence..=first_fence;
+                last = last_fence;
+                OUTPUT
+            }
+            BodyKind::OutputBlock(extent) => {
+                first = extent.stored_at.0..=extent.stored_at.0;
+                encoded_extent = Some(encode_extent(extent));
+                OUTPUT_BLOCK
+            }
         };
 
-        let (first, last) = fences.unzip();
         let location = |row: &Row<'_>| {
             let start = unsigned(row, 2)?;
             let length = unsigned(row, 3)?;
@@ -360,21 +412,26 @@ impl SegmentIndex {
             })
         };
 
-        let values = params![key.run.as_str(), kind, key.generation, first, last];
+        let run = key.run.as_str();
+        let values = params![
+            run,
+            kind,
+            key.generation,
+            first.start(),
+            first.end(),
+            last,
+            encoded_extent
+        ];
         Ok(self
             .read(|connection| query::<_, Vec<_>>(connection, sql, values, location))?
             .pop())
     }
 
-    /// The generations whose output is incomplete, of the runs that ended since a time, with the
-    /// submission times of the runs.
-    pub fn lacking_output(
-        &self,
-        since: WallTime,
-    ) -> Result<BTreeMap<(RunId, u32), WallTime>, Error> {
-        let sql = "SELECT run, lacking.generation, submitted
+    /// The generations whose output is incomplete, of the runs that ended since a time.
+    pub fn lacking_output(&self, since: WallTime) -> Result<BTreeSet<(RunId, u32)>, Error> {
+        let sql = "SELECT run, lacking.generation
             FROM lacking_output AS lacking CROSS JOIN runs ON id = run WHERE ended >= ?";
-        let read = |row: &Row<'_>| Ok(((run_id(row, 0)?, row.get(1)?), WallTime(row.get(2)?)));
+        let read = |row: &Row<'_>| Ok((run_id(row, 0)?, row.get(1)?));
         self.read(|connection| query(connection, sql, [since.0], read))
     }
 
@@ -418,15 +475,18 @@ fn highest_suffix(connection: &Connection, run: &RunId) -> DatabaseResult<u64> {
     Ok(statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?)
 }
 
-/// The kinds and generations of the entries of one run.
+/// The kinds and generations of the entries of one run, except its many blocks of output.
 struct RunEntries(BTreeSet<(u8, u32)>);
 
 impl RunEntries {
     fn of(connection: &Connection, run: &RunId) -> DatabaseResult<RunEntries> {
-        let sql = "SELECT kind, generation FROM entries WHERE run = ?";
-        query(connection, sql, [run.as_str()], |row| {
-            Ok((row.get(0)?, row.get(1)?))
-        })
+        let sql = "SELECT kind, generation FROM entries WHERE run = ? AND kind < ?";
+        query(
+            connection,
+            sql,
+            params![run.as_str(), OUTPUT_BLOCK],
+            |row| Ok((row.get(0)?, row.get(1)?)),
+        )
         .map(RunEntries)
     }
 
@@ -448,7 +508,7 @@ impl RunEntries {
 fn needs_second_pass(entry: &HistoryEntry) -> bool {
     match entry.kind {
         EntryKind::Archive { lacks_output, .. } => entry.generation > 0 || lacks_output,
-        EntryKind::Output(_) => false,
+        EntryKind::Output(_) | EntryKind::OutputBlock(_) => false,
         EntryKind::OutputComplete | EntryKind::Removal(_) => true,
     }
 }
@@ -510,6 +570,7 @@ fn add_segment(
         let (kind, (first, last)) = match &entry.kind {
             EntryKind::Archive { .. } => (ARCHIVE, (0, 0)),
             EntryKind::Output(fences) => (OUTPUT, signed_fences(fences)),
+            EntryKind::OutputBlock(extent) => (OUTPUT_BLOCK, (extent.stored_at.0, 0)),
             EntryKind::OutputComplete => (OUTPUT_COMPLETE, (0, 0)),
             EntryKind::Removal(time) => (REMOVAL, (time.0, 0)),
         };
@@ -520,7 +581,7 @@ fn add_segment(
         let start = start.cast_signed();
         execute(
             connection,
-            "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             params![
                 id,
                 number,
@@ -530,7 +591,8 @@ fn add_segment(
                 start,
                 length,
                 first,
-                last
+                last,
+                entry.kind.block_extent().map(encode_extent)
             ],
         )?;
         derive(entry)?;
@@ -569,7 +631,7 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
             }
             Ok(())
         }
-        EntryKind::Output(_) => Ok(()),
+        EntryKind::Output(_) | EntryKind::OutputBlock(_) => Ok(()),
         EntryKind::OutputComplete => {
             change("DELETE FROM lacking_output WHERE run = ? AND generation = ?")
         }
@@ -634,6 +696,21 @@ fn segment(row: &Row<'_>) -> rusqlite::Result<StoredSegment> {
     Ok(StoredSegment {
         name: row.get(0)?,
         bytes: unsigned(row, 1)?,
+    })
+}
+
+fn encode_extent(extent: &BlockExtent) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encoding::encode_into(extent, &mut bytes);
+    bytes
+}
+
+fn extent(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<BlockExtent>> {
+    let Some(bytes) = row.get::<_, Option<Vec<u8>>>(column)? else {
+        return Ok(None);
+    };
+    encoding::decode(&bytes).map(Some).map_err(|error| {
+        rusqlite::Error::FromSqlConversionFailure(column, Type::Blob, error.into())
     })
 }
 
@@ -809,7 +886,7 @@ mod tests {
                 [stored("1")].into()
             );
 
-            let lacking = Vec::from_iter(index.lacking_output(WallTime(0)).unwrap().into_keys());
+            let lacking = Vec::from_iter(index.lacking_output(WallTime(0)).unwrap());
             assert_eq!(lacking, ["a", "c"].map(|run| (RunId::new(run), 1)));
             assert_eq!(index.pending_removals(9).unwrap().len(), 2);
         }

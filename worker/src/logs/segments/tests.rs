@@ -1,6 +1,6 @@
 //! Tests of segments: many attempts at once, read back complete, live, truncated and corrupted.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use dagmar_common::time::WallTime;
 use dagmar_storage::log_segments::{LogStream, locate, read, search};
@@ -387,8 +387,7 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     assert_eq!(ended.each_ref().map(out), [b"".to_vec(), b"other".to_vec()]);
 
     write_line(3, b"goes on");
-    let later = SystemTime::now() + Duration::from_secs(60);
-    segments.remove_before(later).unwrap();
+    segments.remove_if_unchanged(1, u64::MAX).unwrap();
     assert_eq!(
         segments_in(directory.path()).unwrap(),
         [1],
@@ -396,7 +395,9 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     );
 
     segments.finish(Fence(3), 0, false);
-    segments.remove_before(later).unwrap();
+    segments.remove_if_unchanged(1, 0).unwrap();
+    assert_eq!(segments_in(directory.path()).unwrap(), [1], "it has grown");
+    segments.remove_if_unchanged(1, u64::MAX).unwrap();
     assert!(segments_in(directory.path()).unwrap().is_empty());
 
     write_line(4, b"new");
@@ -434,7 +435,6 @@ fn metrics_are_not_output() {
 #[test]
 fn the_next_daemon_does_not_reuse_the_numbers_of_removed_segments() {
     let directory = TempDir::new().unwrap();
-    let later = SystemTime::now() + Duration::from_secs(60);
     for number in 1..=3 {
         let segments = LogStore::open(directory.path()).unwrap();
         segments.start(Fence(1));
@@ -442,6 +442,6 @@ fn the_next_daemon_does_not_reuse_the_numbers_of_removed_segments() {
         segments.finish(Fence(1), 0, false);
         segments.flush();
         assert_eq!(segments_in(directory.path()).unwrap(), [number]);
-        segments.remove_before(later).unwrap();
+        segments.remove_if_unchanged(number, u64::MAX).unwrap();
     }
 }

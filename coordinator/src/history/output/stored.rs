@@ -1,0 +1,127 @@
+//! Which entries of the history may have the output of an attempt, according to the index.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Fence, RunId, ShortWorkerId};
+use dagmar_common::lease::LogRange;
+use dagmar_runs::history::segment::BlockExtent;
+use dagmar_runs::history::segment_index::{BodyKey, BodyKind, SegmentIndex};
+
+use crate::worker_logs::tail::ChunkPosition;
+
+/// The output entries of one run, in all of its generations.
+#[derive(Default)]
+pub struct StoredOutput {
+    /// By worker and log segment, and sorted by their first offset.
+    blocks: BTreeMap<(ShortWorkerId, u32), Vec<StoredBlock>>,
+    /// The ends of blocks that other blocks follow, and that are not in the store any more.
+    gaps: BTreeSet<(ShortWorkerId, ChunkPosition)>,
+    /// Entries of version 0.1.0.
+    whole_attempts: Vec<BodyKey>,
+}
+
+pub struct StoredBlock {
+    pub key: BodyKey,
+    pub extent: BlockExtent,
+}
+
+impl StoredOutput {
+    pub fn of(index: &SegmentIndex, run: &RunId) -> Result<StoredOutput, Error> {
+        let mut stored = StoredOutput::default();
+        for key in index.output_of(run)? {
+            let BodyKind::OutputBlock(extent) = key.part.clone() else {
+                stored.whole_attempts.push(key);
+                continue;
+            };
+            let source = (extent.worker, extent.segment);
+            let blocks = stored.blocks.entry(source).or_default();
+            blocks.push(StoredBlock { key, extent });
+        }
+        for (&(worker, segment), blocks) in &mut stored.blocks {
+            blocks.sort_by_key(|block| block.extent.offsets.start);
+            let ends = BTreeSet::from_iter(blocks.iter().map(|block| block.extent.offsets.end));
+            for block in blocks {
+                let offset = block.extent.previous_end;
+                if offset > 0 && !ends.contains(&offset) {
+                    stored
+                        .gaps
+                        .insert((worker, ChunkPosition { segment, offset }));
+                }
+            }
+        }
+        Ok(stored)
+    }
+
+    /// The blocks that may have chunks of an attempt within `range`, in the order for reading.
+    pub fn blocks_of(
+        &self,
+        location: LogRange,
+        range: Range<ChunkPosition>,
+    ) -> impl Iterator<Item = &StoredBlock> {
+        let sources = (location.worker, range.start.segment)..=(location.worker, range.end.segment);
+        let blocks = self.blocks.range(sources).flat_map(|(_, blocks)| blocks);
+        blocks.filter(move |block| {
+            let covered = positions(&block.extent);
+            block.extent.fences.contains(&location.fence)
+                && covered.start < range.end
+                && range.start < covered.end
+        })
+    }
+
+    /// The end of the last block that lies before a position in the same log segment, or 0.
+    pub fn end_before(&self, worker: ShortWorkerId, position: ChunkPosition) -> u64 {
+        let blocks = self.blocks.get(&(worker, position.segment));
+        let ends = blocks
+            .into_iter()
+            .flatten()
+            .map(|block| block.extent.offsets.end);
+        ends.filter(|end| *end <= position.offset)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Whether the store has lost output of the run between a position and a block.
+    pub fn has_gap_before(&self, extent: &BlockExtent, position: ChunkPosition) -> bool {
+        let block_start = positions(extent).start;
+        let segment_start = ChunkPosition {
+            offset: 0,
+            ..block_start
+        };
+        self.gaps
+            .range((extent.worker, segment_start)..=(extent.worker, block_start))
+            .any(|(_, gap_end)| *gap_end > position)
+    }
+
+    /// The entry of version 0.1.0 that has all output of an attempt.
+    pub fn whole_attempt(&self, fence: Fence) -> Option<&BodyKey> {
+        self.whole_attempts
+            .iter()
+            .find(|key| matches!(&key.part, BodyKind::Output(fences) if fences.contains(&fence)))
+    }
+
+    /// Whether the output of an attempt in the archive of `generation` is stored to its end. That
+    /// is never known of a lost attempt.
+    ///
+    /// The chunks that a generation has in a log segment are stored in order. So a block that
+    /// reaches the attempt's end proves it, unless the block is from a later generation.
+    pub fn has_all_of(&self, location: &LogRange, generation: u32) -> bool {
+        let range = ChunkPosition::range_of(location);
+        let end = range.end;
+        let reaches_end = |block: &StoredBlock| {
+            block.key.generation <= generation && positions(&block.extent).end >= end
+        };
+        self.whole_attempt(location.fence).is_some()
+            || self.blocks_of(*location, range).any(reaches_end)
+    }
+}
+
+/// From the start of the first chunk of a block to the end of its last.
+pub fn positions(extent: &BlockExtent) -> Range<ChunkPosition> {
+    let at = |offset| ChunkPosition {
+        segment: extent.segment,
+        offset,
+    };
+    at(extent.offsets.start)..at(extent.offsets.end)
+}

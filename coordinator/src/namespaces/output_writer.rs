@@ -1,0 +1,194 @@
+//! The leader's thread that moves step output from memory to the histories of the namespaces.
+//!
+//! A worker sends the output of all namespaces mixed, in chunks that name only the *fence* (the
+//! lease number) of their attempt. This thread finds the run of each chunk: in the replicated state,
+//! or else among the archived runs that still lack output. A chunk without a run is dropped. It is
+//! stored already, or its run was removed, or the worker never had that lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::Error;
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::query::{OutputOwner, WorkerAttempt};
+use dagmar_daemon::panics::isolated;
+
+use super::{ClusterResources, NamespaceRegistry};
+use crate::free_space;
+use crate::history::output::{AwaitedOutput, OutputByRun, RunGeneration};
+use crate::raft::peers::is_leader;
+use crate::worker_logs::tail::OutputChunk;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How often the thread checks whether output that an archive lacks has arrived.
+const LATE_OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
+
+type Owners = BTreeMap<WorkerAttempt, OutputOwner>;
+
+struct OutputWriter {
+    awaited: BTreeMap<Namespace, AwaitedOutput>,
+    next_late_check: Instant,
+}
+
+/// Serves until the registry is dropped.
+pub(super) fn serve(registry: &Weak<NamespaceRegistry>) {
+    let mut writer = OutputWriter {
+        awaited: BTreeMap::new(),
+        next_late_check: Instant::now(),
+    };
+    // The closure drops the registry, so that the sleep does not keep it alive.
+    let mut poll = |registry: Arc<NamespaceRegistry>| writer.poll(&registry);
+    while let Some(delay) = registry.upgrade().map(&mut poll) {
+        std::thread::sleep(delay);
+    }
+}
+
+impl OutputWriter {
+    /// Stores the tail if that is due, and returns the time until the next call.
+    fn poll(&mut self, registry: &NamespaceRegistry) -> Duration {
+        let tail = registry.output_tail();
+        let is_leader = is_leader(registry.resources.roster.clone())();
+        let now = Instant::now();
+        tail.forget_disconnected(now, is_leader);
+        if !is_leader || tail.bytes() == 0 {
+            tail.set_store_error(None);
+            return POLL_INTERVAL;
+        }
+        let was_failing = tail.store_error().is_some();
+        if !was_failing && !tail.is_due(now) && !self.has_late_output(registry, now) {
+            return POLL_INTERVAL;
+        }
+
+        let result = isolated(|| self.store_tail(registry));
+        tail.set_store_error(result.clone().err());
+        let Err(error) = result else {
+            return POLL_INTERVAL.saturating_sub(now.elapsed());
+        };
+        if !was_failing {
+            tracing::warn!("cannot store step logs, will retry: {error}");
+        }
+        RETRY_DELAY
+    }
+
+    /// Whether the tail has the end of an attempt whose run is archived already.
+    fn has_late_output(&mut self, registry: &NamespaceRegistry, now: Instant) -> bool {
+        if now < self.next_late_check {
+            return false;
+        }
+        self.next_late_check = now + LATE_OUTPUT_INTERVAL;
+
+        let opened = registry.opened();
+        self.awaited.retain(|name, _| opened.contains_key(name));
+        for (namespace, services) in opened {
+            let awaited = self.awaited.entry(namespace).or_default();
+            // A failure only delays the output until the tail is due, and is reported then.
+            let _ = awaited.update(&services.history);
+        }
+        let mut attempts = self.awaited.values().flat_map(AwaitedOutput::attempts);
+        attempts.any(|(_, location)| registry.output_tail().has_end_of(location))
+    }
+
+    /// A namespace that fails does not hold up the others. The first error is returned at the end.
+    fn store_tail(&mut self, registry: &NamespaceRegistry) -> Result<(), Error> {
+        let tail = registry.output_tail();
+        let _storing = tail.lock_for_storing();
+        let chunks = tail.all_chunks();
+        let sources: BTreeSet<WorkerAttempt> = chunks.iter().map(source_of).collect();
+
+        // Live runs first, so that one that is archived in between is found twice, not missed.
+        let wanted = sources.clone();
+        let mut owners = registry
+            .driver()
+            .read(move |state| state.output_owners(wanted))?;
+        let mut result = Ok(());
+        if owners.len() < sources.len() {
+            for namespace in registry.existing()? {
+                result = result.and(self.add_archived_owners(registry, &namespace, &mut owners));
+            }
+        }
+
+        let mut by_namespace = BTreeMap::<&Namespace, OutputByRun>::new();
+        let mut unowned = Vec::new();
+        for chunk in chunks {
+            let Some(owner) = owners.get(&source_of(&chunk)) else {
+                unowned.push(chunk);
+                continue;
+            };
+            let run = RunGeneration {
+                run: owner.run.clone(),
+                generation: owner.generation,
+            };
+            let by_run = by_namespace.entry(&owner.namespace).or_default();
+            by_run.entry(run).or_default().push(chunk);
+        }
+
+        // If a history could not be read, these chunks may belong to one of its runs.
+        if result.is_ok() {
+            tail.release(&unowned);
+        }
+        for (namespace, output) in by_namespace {
+            result = result.and(self.store(registry, namespace, output));
+        }
+        result
+    }
+
+    fn add_archived_owners(
+        &mut self,
+        registry: &NamespaceRegistry,
+        namespace: &Namespace,
+        owners: &mut Owners,
+    ) -> Result<(), Error> {
+        let history = &registry.open(namespace)?.history;
+        history.index_committed()?;
+        let awaited = self.awaited.entry(namespace.clone()).or_default();
+        awaited.update(history)?;
+        for (owner, location) in awaited.attempts() {
+            let source = WorkerAttempt {
+                worker: location.worker,
+                fence: location.fence,
+            };
+            owners.entry(source).or_insert_with(|| OutputOwner {
+                namespace: namespace.clone(),
+                run: owner.run.clone(),
+                generation: owner.generation,
+            });
+        }
+        Ok(())
+    }
+
+    fn store(
+        &mut self,
+        registry: &NamespaceRegistry,
+        namespace: &Namespace,
+        output: OutputByRun,
+    ) -> Result<(), Error> {
+        // Without a durable store, the history shares the disk with the Raft log.
+        let ClusterResources {
+            store, data_dir, ..
+        } = &registry.resources;
+        if store.as_ref().is_none_or(|named| named.store.is_private()) {
+            let bytes: usize = output.values().flatten().map(OutputChunk::memory).sum();
+            free_space::check_room(data_dir, bytes as u64)?;
+        }
+
+        let history = &registry.open(namespace)?.history;
+        let awaited = self.awaited.entry(namespace.clone()).or_default();
+        awaited.update(history)?;
+        let runs = Vec::from_iter(output.keys().map(|owner| owner.run.clone()));
+        // The archives that this write completes are marked by the next one, to save a request.
+        history.store_output(output, &awaited.completed())?;
+        for run in runs {
+            awaited.remove_stored(history, &run)?;
+        }
+        Ok(())
+    }
+}
+
+fn source_of(chunk: &OutputChunk) -> WorkerAttempt {
+    WorkerAttempt {
+        worker: chunk.worker,
+        fence: chunk.fence,
+    }
+}
