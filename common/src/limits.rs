@@ -246,6 +246,10 @@ pub const IDLE_RESIDENT_GROUPS_MAX: usize = 8;
 /// Output kept from the start of each stream of an attempt. If there is more, about the last
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
+/// The output in one message from a worker. It is larger than any log chunk, which is sent whole.
+pub const LOG_UPLOAD_BYTES_MAX: usize = 1 << 20;
+/// The log segments that a worker uploads at a time. Further ones wait.
+pub const LOG_UPLOAD_SEGMENTS_MAX: usize = 1_024;
 
 /// The metrics of one attempt. Beyond it, only the last value of each metric is kept.
 pub const METRICS_BYTES_MAX: u64 = 128 << 20;
