@@ -1,137 +1,207 @@
 //! Disaster recovery: creates a new cluster from a backup, or from a surviving coordinator's log.
 //!
 //! The old cluster may have done more than the restored state knows. So the state is adjusted
-//! before it becomes the first snapshot of a new log: leases end, runs that the store shows as
-//! finished are marked so, and runs that might repeat a non-idempotent step are paused.
+//! before it becomes the first snapshot of a new log: leases end, the [`Evidence`] in the store is
+//! applied, and runs that might repeat a non-idempotent step are paused (decision 0131).
 
-use std::collections::BTreeMap;
+mod evidence;
+mod inventory;
+mod revocations;
+
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{ClusterId, Digest, HistoryPosition, LogIndex, RequestId, RunId};
+use dagmar_common::ids::{ClusterId, LogIndex, RequestId, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::ApplyOutput;
-use dagmar_coordinator_core::query::NamespaceView;
-use dagmar_coordinator_core::stored::RestoreError;
+use dagmar_coordinator_core::{LostRun, State};
 use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, PersistRequest, SnapshotMeta, WriteToken};
-use dagmar_runs::history::segment::EntryKind;
-use dagmar_storage::{files, prerelease};
+use dagmar_storage::files;
 
-use crate::history::store::{SegmentStore, position_of};
+pub use self::evidence::Evidence;
+pub use self::inventory::{BlobLocation, Depth, Inventory};
 use crate::raft::driver::snapshot_writer;
 use crate::raft::open::{random_u128, read_only};
 use crate::raft::peers::{replica_id_of, storage_id};
-use crate::raft::replay::{self, RestoreFailure};
+use crate::raft::replay;
 use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may have run";
 
-/// How far the history of finished runs had advanced in each namespace.
-pub type HistoryPositions = BTreeMap<Namespace, HistoryPosition>;
-
-/// Where to find the runs that the old cluster has finished or removed after its backup.
-#[derive(Default)]
-pub struct FinishedRuns {
-    pub store: Option<SegmentStore>,
-    /// Where to start reading each namespace's history; by default, at the position in the state.
-    /// A restore advances that position, so a second pass over a restored state must be given
-    /// the [`RestoreSummary::history_positions`] of the first.
-    pub since: HistoryPositions,
+/// The first state of a new cluster. It exists only in memory until it is written as a log.
+pub struct RestoredCluster {
+    pub state: State,
+    pub summary: RestoreSummary,
+    cluster: ClusterId,
+    position: LogPosition,
 }
 
-struct FinishedRun {
-    namespace: Namespace,
-    run: RunId,
-    generation: u32,
-    status: RunStatus,
-    /// None if the run was removed.
-    ended_at: Option<WallTime>,
-}
-
-/// A deployed pipeline, with the template of its current version.
-pub struct RestoredPipeline {
-    pub namespace: Namespace,
-    pub name: String,
-    pub template: Digest,
-}
-
-/// A summary of the restored state.
 pub struct RestoreSummary {
     pub live_runs: usize,
-    pub pipelines: Vec<RestoredPipeline>,
-    /// The positions that the state had before it was restored.
-    pub history_positions: HistoryPositions,
     /// Paused runs, each with the steps that may have run and must not run twice.
     pub paused: Vec<(Namespace, RunId, Vec<String>)>,
+    pub lost_runs: Vec<LostRun>,
+    /// Describes the objects of the store that could not be read.
+    pub damage: Vec<String>,
     /// The last entry of the old log that is known.
     pub last_index: LogIndex,
-    /// The time of that entry, if the log has it.
+}
+
+/// What the log of a surviving coordinator holds.
+pub struct Survivor {
+    pub state: State,
+    /// The time of the last entry, if the log has it.
     pub last_time: Option<WallTime>,
 }
 
-/// Creates the log of a new cluster in `log_dir` from a backup.
-pub fn from_backup(
-    file: &Path,
-    log_dir: &Path,
-    finished: &FinishedRuns,
-) -> Result<RestoreSummary, Error> {
-    if prerelease::is_prerelease_file(file) {
-        return Err(prerelease::error(&format!("the backup {}", file.display())));
+impl Survivor {
+    /// Also applies the entries that are not known to be committed, since the other coordinators
+    /// may have acknowledged them.
+    pub fn read(log_dir: &Path) -> Result<Survivor, Error> {
+        refuse_interrupted(log_dir)?;
+        let (recovered, mut state) = read_only(log_dir).map_err(|error| {
+            error
+                .upgrade_error()
+                .unwrap_or_else(|| restore_error(&error))
+        })?;
+        let mut last_time = None;
+        let mut applied = ApplyOutput::default();
+        for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
+            let batch = batch.map_err(|error| restore_error(&error))?;
+            last_time = Some(batch.wall);
+            state.apply(position, batch, &mut applied);
+        }
+        Ok(Survivor { state, last_time })
     }
-    let state = replay::restore_file(file)
-        .map_err(|failure| backup_error(&failure).at(file.display().to_string()))?;
-    let finished = finished.unknown_to(&state)?;
-    create_log(state, None, log_dir, finished)
 }
 
-/// Turns a survivor's log into a new single-member cluster. Entries not known to be committed are
-/// applied too, since others may have acknowledged them. The old log moves to `old_log_dir`,
-/// and the new one takes its place in `log_dir`.
-pub fn from_survivor(
-    log_dir: &Path,
-    old_log_dir: &Path,
-    finished: &FinishedRuns,
-) -> Result<RestoreSummary, Error> {
-    refuse_interrupted(log_dir)?;
-    let (recovered, mut state) = read_only(log_dir).map_err(|error| {
-        error
-            .upgrade_error()
-            .unwrap_or_else(|| restore_error(&error))
-    })?;
-    let mut last_time = None;
-    let mut applied = ApplyOutput::default();
-    for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
-        let batch = batch.map_err(|error| restore_error(&error))?;
-        last_time = Some(batch.wall);
-        state.apply(position, batch, &mut applied);
-    }
-
-    // Read the store before moving the log, so that an unreachable store changes nothing.
-    let finished = finished.unknown_to(&state)?;
-
-    // The old log stays in place until the new one is durable.
-    let staged = staging_dir(log_dir);
-    if staged.exists() {
-        fs::remove_dir_all(&staged).map_err(|error| Error::storage("remove", &staged, &error))?;
-    }
-    let restored = create_log(state, last_time, &staged, finished)?;
-
-    // Not every file system can exchange two directories, so `refuse_interrupted` guards the gap.
-    rename_durably(log_dir, old_log_dir)?;
-    rename_durably(&staged, log_dir)?;
-    Ok(restored)
+pub fn new_cluster_id() -> Result<ClusterId, Error> {
+    random_u128()
+        .map(ClusterId)
+        .map_err(|error| restore_error(&error))
 }
 
-/// Fails if [`from_survivor`] stopped between its renames. The directory then has no log, and would
-/// pass for that of a new coordinator.
+impl RestoredCluster {
+    pub fn new(mut state: State, cluster: ClusterId, evidence: Evidence) -> Result<Self, Error> {
+        let last_index = state.last_applied();
+        // Compare the clusters now, because the state is about to get a new one.
+        let successor = evidence
+            .later_state
+            .as_ref()
+            .filter(|later| later.is_same_cluster(&state));
+        // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
+        let drained = draining_workers(&state);
+        // This ends all leases, since the old cluster may still be running somewhere.
+        apply(&mut state, vec![Command::Restored { cluster }]);
+
+        // The old cluster may have issued more fencing tokens and history positions than this state
+        // knows. Jump ahead of both, so that none is used twice.
+        state.skip_fences_until(clock::wall());
+        state.skip_history_until(clock::wall());
+
+        end_finished_runs(&mut state, &evidence);
+        if let Some(successor) = successor {
+            state.drop_removed(successor);
+        }
+        // This comes after the runs have ended, because their successes are events too.
+        let lost_runs = skip_handled_events(&mut state, &evidence);
+        if let Some(later) = &evidence.later_state {
+            state.restrict_members(later.members());
+        }
+        state.restrict_members(&evidence.audited_members);
+
+        // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot
+        // tell whether they did: a worker forgets a trial once its outcome has been recorded.
+        let paused = state.pending_non_idempotent_steps();
+        let mut commands = drain_commands(&state, drained);
+        for (namespace, run, _steps) in &paused {
+            commands.push(pause_command(namespace, run)?);
+        }
+        let position = apply(&mut state, commands);
+
+        let live = state
+            .runs()
+            .filter(|run| run.status() == RunStatus::Running);
+        let summary = RestoreSummary {
+            live_runs: live.count(),
+            paused,
+            lost_runs,
+            damage: evidence.damage,
+            last_index,
+        };
+        Ok(RestoredCluster {
+            state,
+            summary,
+            cluster,
+            position,
+        })
+    }
+
+    /// Writes the state as the base of a log with a single member.
+    pub fn create_log(&mut self, log_dir: &Path) -> Result<(), Error> {
+        let storage = storage_id(log_dir)?;
+        let owner = LogOwner {
+            cluster: self.cluster,
+            replica: replica_id_of(storage),
+            storage,
+        };
+        write_log(&mut self.state, self.position, owner, log_dir)
+    }
+
+    /// Like [`create_log`](Self::create_log), but moves an existing log to `old_log_dir`.
+    pub fn replace_log(&mut self, log_dir: &Path, old_log_dir: &Path) -> Result<(), Error> {
+        // The old log stays in place until the new one is durable.
+        let staged = staging_dir(log_dir);
+        if staged.exists() {
+            fs::remove_dir_all(&staged)
+                .map_err(|error| Error::storage("remove", &staged, &error))?;
+        }
+        self.create_log(&staged)?;
+
+        // Not every file system can exchange two directories, so `refuse_interrupted` guards the gap.
+        rename_durably(log_dir, old_log_dir)?;
+        rename_durably(&staged, log_dir)
+    }
+}
+
+fn end_finished_runs(state: &mut State, evidence: &Evidence) {
+    for run in &evidence.finished_runs {
+        state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
+        match run.ended_at {
+            Some(ended_at) => state.doubt_deliveries(&run.namespace, ended_at),
+            None => state.dismiss_deliveries(&run.namespace, &run.run),
+        }
+    }
+}
+
+/// Keeps triggers and idempotency keys from starting a run twice. Returns the runs that are lost.
+fn skip_handled_events(state: &mut State, evidence: &Evidence) -> Vec<LostRun> {
+    let mut runs = Vec::from_iter(&evidence.finished_runs);
+    // A pipeline keeps only its latest keys, so they must arrive in order.
+    runs.sort_by_key(|run| run.event.as_ref().map(|event| event.submitted));
+    for run in &runs {
+        if let Some(event) = &run.event {
+            state.mark_handled(&run.namespace, event);
+        }
+    }
+
+    let Some(later) = &evidence.later_state else {
+        return Vec::new();
+    };
+    let finished: BTreeSet<_> = runs.iter().map(|run| (&run.namespace, &run.run)).collect();
+    state.adopt_handled(later, |namespace, run| finished.contains(&(namespace, run)))
+}
+
+/// Fails if [`RestoredCluster::replace_log`] stopped between its renames. The directory then has no
+/// log, and would pass for that of a new coordinator.
 pub fn refuse_interrupted(log_dir: &Path) -> Result<(), Error> {
     if staging_dir(log_dir).exists() && LocalLogStore::is_uninitialized(log_dir) {
         return Err(Error::new(Code::Damaged, "a recovery was interrupted")
@@ -146,75 +216,10 @@ fn staging_dir(log_dir: &Path) -> PathBuf {
     log_dir.with_extension("new")
 }
 
-fn rename_durably(from: &Path, to: &Path) -> Result<(), Error> {
+pub fn rename_durably(from: &Path, to: &Path) -> Result<(), Error> {
     fs::rename(from, to)
         .and_then(|()| files::sync_parent(to))
         .map_err(|error| Error::storage("rename", from, &error))
-}
-
-/// Adapts the state to a new cluster, and writes it as the base of a single-member log.
-fn create_log(
-    mut state: State,
-    last_time: Option<WallTime>,
-    log_dir: &Path,
-    finished: Vec<FinishedRun>,
-) -> Result<RestoreSummary, Error> {
-    let storage = storage_id(log_dir)?;
-    let cluster = ClusterId(random_u128().map_err(|error| restore_error(&error))?);
-    let owner = LogOwner {
-        cluster,
-        replica: replica_id_of(storage),
-        storage,
-    };
-
-    let last_index = state.last_applied();
-    // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
-    let drained = draining_workers(&state);
-    // This ends all leases, since the old cluster may still be running somewhere.
-    apply(&mut state, vec![Command::Restored { cluster }]);
-
-    let history_positions = history_positions_of(&state);
-    // The old cluster may have issued more fencing tokens and history positions than this state
-    // knows. Jump ahead of both, so that none is used twice.
-    state.skip_fences_until(clock::wall());
-    state.skip_history_until(clock::wall());
-    for run in finished {
-        state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
-        match run.ended_at {
-            Some(ended_at) => state.doubt_deliveries(&run.namespace, ended_at),
-            None => state.dismiss_deliveries(&run.namespace, &run.run),
-        }
-    }
-
-    // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot tell
-    // whether they did: a worker forgets a trial once the old cluster has recorded its outcome.
-    let paused = state.pending_non_idempotent_steps();
-    let mut commands = drain_commands(&state, drained);
-    for (namespace, run, _steps) in &paused {
-        commands.push(pause_command(namespace, run)?);
-    }
-    let position = apply(&mut state, commands);
-
-    let live = state
-        .runs()
-        .filter(|run| run.status() == RunStatus::Running);
-    let restored = RestoreSummary {
-        live_runs: live.count(),
-        pipelines: deployed_pipelines(&state),
-        history_positions,
-        paused,
-        last_index,
-        last_time,
-    };
-    write_log(&mut state, position, owner, log_dir)?;
-    Ok(restored)
-}
-
-fn history_positions_of(state: &State) -> HistoryPositions {
-    let names = state.namespaces().names();
-    names
-        .map(|name| (name.clone(), state.within(name).history_position()))
-        .collect()
 }
 
 fn pause_command(namespace: &Namespace, run: &RunId) -> Result<Command, Error> {
@@ -310,95 +315,8 @@ fn draining_workers(state: &State) -> Vec<WorkerHello> {
     hellos.collect()
 }
 
-impl FinishedRuns {
-    fn unknown_to(&self, state: &State) -> Result<Vec<FinishedRun>, Error> {
-        let mut finished = Vec::new();
-        for namespace in state.namespaces().names() {
-            finished.extend(self.in_namespace(state.within(namespace))?);
-        }
-        Ok(finished)
-    }
-
-    /// Reads only the segments that are newer than the backup, however long the history is.
-    fn in_namespace(&self, state: NamespaceView<'_>) -> Result<Vec<FinishedRun>, Error> {
-        let Some(store) = &self.store else {
-            return Ok(Vec::new());
-        };
-        let store = store.for_namespace(state.name());
-        let mut finished = Vec::new();
-        let since = self
-            .since
-            .get(state.name())
-            .copied()
-            .unwrap_or(state.history_position());
-        for segment in &store.list()? {
-            if position_of(segment).is_none_or(|position| position < since) {
-                continue;
-            }
-            let entries = match store.contents(segment) {
-                Err(error) if error.code == Code::Damaged => {
-                    tracing::warn!("some finished runs may run again: {error}");
-                    continue;
-                }
-                entries => entries?,
-            };
-            for entry in entries {
-                // A merged segment also has runs that were archived before the backup.
-                let known = state.find_summary(&entry.run);
-                let known_since = known.map(|known| known.submitted);
-                let summary = match entry.kind {
-                    EntryKind::Archive { run, .. }
-                        if Some(run.summary.submitted_at) <= known_since =>
-                    {
-                        continue;
-                    }
-                    EntryKind::Archive { run, .. } => Some(run.summary),
-                    EntryKind::Removal(_) => None,
-                    EntryKind::Output(_) | EntryKind::OutputComplete => continue,
-                };
-                finished.push(FinishedRun {
-                    namespace: state.name().clone(),
-                    run: entry.run,
-                    generation: entry.generation,
-                    // The status of a removed run is no longer known.
-                    status: summary
-                        .as_ref()
-                        .map_or(RunStatus::Cancelled, |run| run.status),
-                    ended_at: summary.and_then(|run| run.ended_at),
-                });
-            }
-        }
-        Ok(finished)
-    }
-}
-
-fn deployed_pipelines(state: &State) -> Vec<RestoredPipeline> {
-    let mut pipelines = Vec::new();
-    for namespace in state.namespaces().names() {
-        for (name, pipeline) in state.within(namespace).deployments().iter() {
-            pipelines.push(RestoredPipeline {
-                namespace: namespace.clone(),
-                name: name.to_string(),
-                template: pipeline.current_version().template,
-            });
-        }
-    }
-    pipelines
-}
-
 fn restore_error(error: &dyn std::fmt::Display) -> Error {
     Error::new(Code::Storage, "cannot recreate the log").with_detail(error.to_string())
-}
-
-fn backup_error(failure: &RestoreFailure) -> Error {
-    match failure {
-        RestoreFailure::State(RestoreError::RetiredRuns) => {
-            Error::new(Code::Older, "this backup of Dagmar 0.1.0 has live runs")
-                .with_detail("this version cannot continue them; nothing was changed")
-                .with_help("with 0.1.0, let them end or cancel them, and take another backup")
-        }
-        _ => Error::new(Code::Damaged, "cannot read the backup").with_detail(failure.to_string()),
-    }
 }
 
 #[cfg(test)]
@@ -410,12 +328,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let old = dir.path().join("log-old");
-        let finished = FinishedRuns::default();
+        let mut restored =
+            RestoredCluster::new(State::new(), ClusterId(1), Evidence::default()).unwrap();
         refuse_interrupted(&log).unwrap();
-        create_log(State::new(), None, &log, Vec::new()).unwrap();
+        restored.create_log(&log).unwrap();
 
         // Fails at the first rename, by when the replacement must be complete.
-        assert!(from_survivor(&log, &old.join("absent"), &finished).is_err());
+        assert!(restored.replace_log(&log, &old.join("absent")).is_err());
         assert!(read_only(&staging_dir(&log)).is_ok());
         refuse_interrupted(&log).unwrap();
 
@@ -423,7 +342,7 @@ mod tests {
         assert_eq!(refuse_interrupted(&log).unwrap_err().code, Code::Damaged);
 
         fs::rename(&old, &log).unwrap();
-        from_survivor(&log, &old, &finished).unwrap();
+        restored.replace_log(&log, &old).unwrap();
         assert!(read_only(&log).is_ok());
         assert!(!staging_dir(&log).exists());
     }

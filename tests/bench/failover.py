@@ -168,7 +168,7 @@ def disks(load):
                 os.remove(entry)
     before = dict(load.accepted)
     store = f"file://{os.path.realpath('cluster/store')}"
-    restored = load.dagmar("coordinator", "restore", store, "--data", f"cluster/{names[0]}")
+    restored = load.dagmar("coordinator", "restore", store, "--take-over", "--data", f"cluster/{names[0]}")
     print((restored.stdout + restored.stderr).strip())
     # It prints `only changes made after TIME are lost`.
     since = seconds(restored.stdout.split("changes made after ")[1].split()[0])

@@ -117,7 +117,8 @@ def measure_restore(cluster):
             if not os.path.basename(path).startswith(("authority.", "token")):
                 (shutil.rmtree if os.path.isdir(path) else os.remove)(path)
     started = time.time()
-    restore = [DAGMAR, "coordinator", "restore", cluster.store, "--data", f"{cluster.data}/coordinator-1"]
+    data = f"{cluster.data}/coordinator-1"
+    restore = [DAGMAR, "coordinator", "restore", cluster.store, "--take-over", "--data", data]
     subprocess.run(restore, check=True, stdout=subprocess.DEVNULL)
     cluster.start_all()
     wait_until(lambda: cluster.dagmar("approve", live) or True)

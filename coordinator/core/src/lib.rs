@@ -23,6 +23,7 @@ pub mod ruleset;
 mod state;
 pub mod stored;
 
+pub use apply::restore::LostRun;
 pub use state::State;
 pub use state::archived::ArchivedRunSummary;
 

@@ -76,9 +76,9 @@ pub struct CoordinatorArguments {
     /// memory:
     #[arg(long, value_name = "URL", global = true)]
     pub store: Option<String>,
-    /// Disk space for cached files of --store, such as 200GB [default: 20GB]
+    /// Disk space for everything cached from --store [default: 20GB, or 25% of a small disk]
     ///
-    /// Each namespace has a cache of this size.
+    /// All namespaces share it.
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
     #[arg(value_parser = dagmar_daemon::config::parse_size)]
     pub cache_size: Option<u64>,
@@ -185,12 +185,23 @@ pub enum CoordinatorAction {
         /// Store of the old cluster, such as s3://BUCKET/PREFIX, or a backup file
         #[arg(value_name = "FROM")]
         from: String,
+        /// Only verify the backup and the files that it needs, and write nothing
+        ///
+        /// The files of a backup file are looked up in --store, or else in --data.
+        #[arg(long, conflicts_with = "take_over")]
+        check: bool,
+        /// Take the store from the old cluster, which stops permanently if it still runs
+        #[arg(long)]
+        take_over: bool,
     },
     /// Create a new cluster from this coordinator's data after the permanent loss of a majority
     Recover {
         /// Perform the recovery; without this flag, only report what may be lost
         #[arg(long)]
         force: bool,
+        /// Take the store from the other coordinators, which stop permanently if they still run
+        #[arg(long)]
+        take_over: bool,
     },
 }
 

@@ -10,6 +10,7 @@ use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_daemon::clock;
 use dagmar_storage::SharedStore;
+use dagmar_storage::epochs::StoreLease;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tonic::service::Routes;
@@ -31,6 +32,8 @@ use crate::{InitialLog, PeerConfig};
 
 /// How long a stopping leader waits for its successor.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a starting coordinator waits to learn whether its cluster still owns the store.
+const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The parts of a daemon that deal with its peers.
@@ -51,7 +54,6 @@ impl ClusterMember {
         driver: &DriverHandle,
         runtime: &Runtime,
     ) -> Result<(Option<ClusterMember>, InitialLog), Error> {
-        recovery::reconcile_with_store(store.as_ref(), data_dir, runtime)?;
         if !arguments.members.is_empty() {
             let (member, initial_log) =
                 ClusterMember::open(data_dir, arguments, store, authority, driver, runtime)?;
@@ -209,20 +211,53 @@ fn report_log_failure(network: &PeerNetwork, peers: &[Address], log_dir: &Path, 
     network.report_failure(peers, replica, cause);
 }
 
+/// Ties the store to the cluster of this coordinator. Fails if another cluster owns it.
+pub fn lease_store(
+    store: SharedStore,
+    initial_log: &InitialLog,
+    runtime: &Runtime,
+) -> Result<Arc<StoreLease>, Error> {
+    let log = match initial_log {
+        InitialLog::Open(log) => log,
+        InitialLog::Joining(joining) => {
+            let roster = joining.roster.clone();
+            return Ok(StoreLease::new(store, move || {
+                roster.cluster().map(recovery::claim_for)
+            }));
+        }
+    };
+    let cluster = log.owner.cluster;
+    let lease = StoreLease::new(store, move || Some(recovery::claim_for(cluster)));
+    // A new log is not on disk yet. If this start failed after claiming the store, the next start
+    // would be another cluster.
+    if log.starts_with_command {
+        return Ok(lease);
+    }
+
+    // A superseded cluster must not hand out steps, but an outage must not prevent a start.
+    let check = async { tokio::time::timeout(OWNERSHIP_TIMEOUT, lease.check_for_loss()).await };
+    match runtime.block_on(check) {
+        Ok(Some(loss)) => Err(loss),
+        Ok(None) | Err(_) => Ok(lease),
+    }
+}
+
 /// Stores backups while this coordinator leads.
 /// Without a roster it is the only one, and always leads.
 pub fn start_backups(
-    store: &SharedStore,
+    lease: &Arc<StoreLease>,
     data_dir: &Path,
     driver: &DriverHandle,
     runtime: &Runtime,
     roster: Option<Arc<Roster>>,
 ) -> Result<Arc<Backups>, Error> {
     let backups = Arc::new(Backups {
-        store: store.clone(),
+        lease: lease.clone(),
+        store: lease.store(),
         driver: driver.clone(),
         runtime: runtime.handle().clone(),
-        staging_dir: data_dir.join("backup").into(),
+        staging_dir: data_dir.join("backup"),
+        last_known: Default::default(),
         is_leader: is_leader(roster),
         covered_until: Default::default(),
     });

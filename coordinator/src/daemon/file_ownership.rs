@@ -56,7 +56,7 @@ impl DataOwner {
             .unwrap_or(&data_dir);
         let is_new = match &arguments.action {
             Some(CoordinatorAction::Init) => is_unused(&data_dir, None),
-            Some(CoordinatorAction::Restore { from }) => {
+            Some(CoordinatorAction::Restore { from, .. }) => {
                 is_unused(&data_dir, Path::new(from).file_name())
             }
             _ => false,

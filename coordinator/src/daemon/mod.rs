@@ -5,12 +5,13 @@
 
 mod addresses;
 mod arguments;
+mod backup_check;
 mod cluster_member;
 mod data_dir;
 mod file_ownership;
 mod host_memory;
-mod outdated_pipelines;
 mod recovery;
+mod restore_report;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,11 +24,10 @@ pub use arguments::{CoordinatorAction, CoordinatorArguments};
 use cluster_member::ClusterMember;
 use dagmar_client::connection::{Address, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
 use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_storage::{SharedStore, files, prerelease};
+use dagmar_storage::{Presigner, SharedStore, files, prerelease};
 use data_dir::prepare_data_dir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,6 +47,8 @@ use crate::authorize::leased_namespaces::restrict_workers;
 use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::background::spawn_error;
 use crate::blobs::NamedStore;
+use crate::disk_budget::DiskBudget;
+use crate::free_space::DiskSpace;
 use crate::grpc::access::AccessGrpc;
 use crate::grpc::audit::AuditGrpc;
 use crate::grpc::cluster::ClusterGrpc;
@@ -63,11 +65,12 @@ use crate::monitoring::{self, Monitor, Subjects};
 use crate::namespaces::{ClusterResources, NamespaceRegistry, Sweeper};
 use crate::quarantine::Quarantine;
 use crate::raft::backup::Backups;
+use crate::raft::backup_files::BackupFiles;
 use crate::raft::handle::DriverHandle;
 use crate::raft::leader_queues::TaskQueue;
 use crate::raft::open::{OpenError, OpenLog};
 use crate::raft::peers::{PeerAccess, Roster, is_leader};
-use crate::raft::store::LocalLogStore;
+use crate::raft::store::{LOG_FILE_NAME, LocalLogStore};
 use crate::worker_logs::WorkerLogs;
 use crate::{Coordinator, CoordinatorConfig, InitialLog, web};
 
@@ -93,6 +96,13 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     arguments.log.init();
     dagmar_daemon::raise_open_file_limit();
     install_crypto_provider();
+    // A check comes before everything that creates a directory or a file.
+    if let Some(CoordinatorAction::Restore {
+        from, check: true, ..
+    }) = &arguments.action
+    {
+        return backup_check::check(from, arguments);
+    }
     let arguments = &cluster_member::resolve_member_list(arguments)?;
     // Refuse the data of a pre-release build, which the log's watermark file reveals.
     let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
@@ -119,8 +129,12 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
             tracing::info!(cluster, %data, "certificate authority is ready");
             Ok(())
         }
-        Some(CoordinatorAction::Restore { from }) => recovery::restore(from, data),
-        Some(CoordinatorAction::Recover { force }) => recovery::recover(*force, data),
+        Some(CoordinatorAction::Restore {
+            from, take_over, ..
+        }) => recovery::restore(from, *take_over, data),
+        Some(CoordinatorAction::Recover { force, take_over }) => {
+            recovery::recover(*force, *take_over, data)
+        }
         Some(CoordinatorAction::Join { .. }) | None => run_daemon(arguments, data, authority),
     }
 }
@@ -144,11 +158,18 @@ fn run_daemon(
     let _lock = recovery::exclude_restores(data_dir)?;
     let public_certificate = arguments.public_certificate()?;
     let identity_providers = arguments.identity_providers()?;
+    let runtime = leaked_runtime()?;
+
+    // A takeover takes a while. With the port open, clients would wait instead of trying another.
+    if recovery::is_pending(data_dir)? {
+        let named = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
+        let store = named.map(|named| named.store);
+        recovery::finish_pending(store.as_ref(), data_dir, runtime.handle())?;
+    }
     let (address, listeners) = listen(arguments.listen)?;
 
     // Early, since workers that start at the same time look for the token.
     let local_token = PublishedToken::open(data_dir, address.port())?;
-    let runtime = leaked_runtime()?;
     let (driver, inputs) =
         DriverHandle::with_quarantine(Quarantine::with_warnings(&arguments.quarantine));
     let (daemon, initial_log) =
@@ -188,8 +209,15 @@ fn run_daemon(
     let served = runtime.block_on(async {
         let accepted = connections::accept(listeners, &tls, driver.access())
             .map_err(|error| listen_error(address, &error))?;
-        serve(routes, accepted, &coordinator, cluster_member).await
+        tokio::select! {
+            served = serve(routes, accepted, &coordinator, cluster_member) => served,
+            loss = hold_store(daemon.backups.as_deref()) => Err(loss),
+        }
     });
+    let is_clean_stop = served.is_ok() && !coordinator.has_ended();
+    if is_clean_stop && let Some(backups) = daemon.backups.clone() {
+        backups.write_last();
+    }
     shut_down(coordinator)?;
     served
 }
@@ -205,9 +233,11 @@ struct Daemon<'a> {
     store: Option<NamedStore>,
     /// None for a coordinator without peers.
     cluster_member: Option<ClusterMember>,
+    disk: DiskBudget,
     recorder: Recorder,
     output: Arc<WorkerLogs>,
     backups: Option<Arc<Backups>>,
+    backup_files: BackupFiles,
     audit_segments: AuditSegments,
 }
 
@@ -230,32 +260,39 @@ impl<'a> Daemon<'a> {
         driver: &'a DriverHandle,
         runtime: &'a Runtime,
     ) -> Result<(Self, InitialLog), Error> {
-        let store = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
+        let mut store = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
         let shared = store.as_ref().map(|named| named.store.clone());
         let (cluster_member, initial_log) =
             ClusterMember::start(data_dir, arguments, shared, authority, driver, runtime)?;
+        let mut lease = None;
+        if let Some(named) = store.as_mut().filter(|named| !named.store.is_private()) {
+            let leased = cluster_member::lease_store(named.store.clone(), &initial_log, runtime)?;
+            // From here on, nothing in this process can write to the store without the lease.
+            named.store = leased.store();
+            lease = Some(leased);
+        }
         files::replace(
             &data_dir.join(ADDRESS_FILE),
             format!("{address}\n").as_bytes(),
         )?;
         let recorder = Recorder::install()?;
-        let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
+        let disk = DiskBudget::new(data_dir, arguments.cache_size);
+        disk.start_upkeep(data_dir.join("log").join(LOG_FILE_NAME))?;
+        let output = Arc::new(WorkerLogs::open(data_dir)?);
 
         let roster = cluster_member.as_ref().map(|member| member.roster.clone());
         let durable = store.as_ref().filter(|named| !named.store.is_private());
-        let backups = durable
-            .map(|named| {
-                cluster_member::start_backups(
-                    &named.store,
-                    data_dir,
-                    driver,
-                    runtime,
-                    roster.clone(),
-                )
+        let backups = lease
+            .map(|lease| {
+                cluster_member::start_backups(&lease, data_dir, driver, runtime, roster.clone())
             })
             .transpose()?;
         let audit_segments =
             start_audit_archiver(arguments, data_dir, durable, driver, roster, runtime)?;
+        let backup_files = BackupFiles {
+            store: audit_segments.0.clone(),
+            runtime: runtime.handle().clone(),
+        };
 
         let daemon = Daemon {
             arguments,
@@ -266,9 +303,11 @@ impl<'a> Daemon<'a> {
             runtime,
             store,
             cluster_member,
+            disk,
             recorder,
             output,
             backups,
+            backup_files,
             audit_segments,
         };
         Ok((daemon, initial_log))
@@ -304,6 +343,7 @@ impl<'a> Daemon<'a> {
             state_limit: arguments
                 .state_limit
                 .unwrap_or_else(host_memory::default_state_limit),
+            log_bytes_max: DiskSpace::of(self.data_dir).map(DiskSpace::log_bytes_max),
             tasks,
             run_sinks,
         }
@@ -311,6 +351,7 @@ impl<'a> Daemon<'a> {
 
     fn cluster_resources(&self, live: LiveRuns, run_sinks: RunSinks) -> ClusterResources {
         ClusterResources {
+            disk: self.disk.clone(),
             data_dir: self.data_dir.to_owned(),
             store: self.store.clone(),
             runtime: self.runtime.handle().clone(),
@@ -318,6 +359,7 @@ impl<'a> Daemon<'a> {
             roster: self.roster(),
             output: self.output.clone(),
             backups: self.backups.clone(),
+            backup_files: self.backup_files.clone(),
             run_sinks,
             allowed_inputs: self.arguments.allow_input.clone(),
             allows_any_input: self.arguments.allow_any_input,
@@ -365,8 +407,14 @@ impl<'a> Daemon<'a> {
         let audit = Outbox::start(driver.clone(), peers.clone(), self.runtime.handle());
 
         let cluster = self.authority.cluster();
-        let cluster_service =
-            ClusterGrpc::server(driver, cluster, self.data_dir, peers, monitor.clone());
+        let cluster_service = ClusterGrpc::server(
+            driver,
+            cluster,
+            self.data_dir,
+            peers,
+            monitor.clone(),
+            self.backup_files.clone(),
+        );
         let advertised = arguments.advertise.as_ref();
         let external = external_address(advertised, self.address);
         let ui_source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
@@ -497,6 +545,14 @@ async fn serve(
     }
 }
 
+/// Returns only when another cluster has taken over the shared store.
+async fn hold_store(backups: Option<&Backups>) -> Error {
+    match backups {
+        Some(backups) => backups.lease.hold().await,
+        None => std::future::pending().await,
+    }
+}
+
 fn driver_failure_error(reason: String) -> Error {
     Error::new(Code::Storage, "the coordinator stopped after a fatal error")
         .with_detail(reason)
@@ -535,11 +591,11 @@ async fn open_store(
     };
 
     tracing::info!(store = url, "using shared store");
-    let cache_bytes_max = arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT);
+    let presigner = Arc::new(Presigner::new(&store)?);
     Ok(Some(NamedStore {
+        presigner,
         store,
         id,
-        cache_bytes_max,
     }))
 }
 

@@ -1,37 +1,35 @@
 //! Offline commands on a coordinator's data: restore and recover.
 //!
 //! Both create a new cluster from a state that may be outdated: `restore` from a backup, and
-//! `recover` from the log of the last surviving coordinator. Runs that are live in that state may
-//! have finished since. To keep them from running again, the state is *reconciled* with the history
-//! in the store, either at once or at the first start.
+//! `recover` from the log of the last surviving coordinator. The new cluster must take over the
+//! store, and reconcile the state with what the store knows. The restore of a store does both at
+//! once. The other commands leave that to the first start, which has the store's credentials.
 
 use std::fs::{File, TryLockError};
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::HistoryPosition;
-use dagmar_common::namespace::Namespace;
-use dagmar_common::record::display::format_count;
+use dagmar_common::ids::ClusterId;
 use dagmar_common::time::WallTime;
-use dagmar_daemon::clock;
+use dagmar_coordinator_core::State;
+use dagmar_daemon::{clock, host_name};
+use dagmar_storage::epochs::EpochClaim;
 use dagmar_storage::{SharedStore, files};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 
-use super::outdated_pipelines::Versions;
+use super::restore_report::{print_summary, warnings};
+use super::{STORE_FILE, leaked_runtime};
 use crate::auth::authority::CertificateAuthority;
-use crate::background::spawn_error;
-use crate::history::store::SegmentStore;
-use crate::raft::backup;
+use crate::raft::backup::{self, StoredBackup};
 use crate::raft::store::LocalLogStore;
-use crate::restore::{self, FinishedRuns, HistoryPositions, RestoreSummary};
+use crate::restore::{self, BlobLocation, Depth, Evidence, Inventory, RestoredCluster, Survivor};
 
-/// The temporary name of a downloaded backup in the data directory.
-const DOWNLOADED_BACKUP_FILE: &str = "backup";
-/// Exists while a restored log has yet to be reconciled. It records how far the history of each
-/// namespace had got in the restored state, as lines of `NAMESPACE POSITION`.
-const RECONCILE_MARKER_FILE: &str = "restored";
+/// Exists until the first start. It is a backup of the state as it was before the restore, from
+/// which that start repeats the restore, this time with the store.
+const PENDING_FILE: &str = "restored.backup";
+/// Exists beside [`PENDING_FILE`] if the operator has allowed the first start to take over.
+const TAKEOVER_FILE: &str = "restored.take-over";
 const LOCK_ATTEMPTS_MAX: u32 = 100;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -80,10 +78,13 @@ fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
     .with_help("stop all coordinators, and run the command again"))
 }
 
+pub fn is_url(source: &str) -> bool {
+    source.contains("://")
+}
+
 /// Creates a new cluster from a backup in a file or a store.
-pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
-    let log_dir = data_dir.join("log");
-    if !LocalLogStore::is_uninitialized(&log_dir) {
+pub fn restore(source: &str, may_take_over: bool, data_dir: &Path) -> Result<(), Error> {
+    if !LocalLogStore::is_uninitialized(&data_dir.join("log")) {
         return Err(
             Error::new(Code::Usage, "this coordinator already has a log")
                 .at(data_dir.display().to_string())
@@ -92,125 +93,213 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     }
 
     let _lock = exclude_daemons(data_dir)?;
-    if source.contains("://") {
-        restore_from_store(source, data_dir, &log_dir)
+    let runtime = leaked_runtime()?.handle();
+    if is_url(source) {
+        restore_from_store(source, may_take_over, data_dir, runtime)
     } else {
-        restore_from_file(Path::new(source), data_dir, &log_dir)
+        restore_from_file(Path::new(source), may_take_over, data_dir, runtime)
     }
 }
 
-/// Restores the newest backup of a store, and reconciles it with that store's history at once.
-fn restore_from_store(url: &str, data_dir: &Path, log_dir: &Path) -> Result<(), Error> {
-    let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
-    let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;
-    let store = SharedStore::open(url)?;
-    let created_at = runtime.block_on(download_newest_backup(&store, url, &file))?;
-    // No positions are needed, because the state in the backup has its own.
-    let finished = finished_runs(&store, &runtime, HistoryPositions::default());
-    let restored = restore::from_backup(&file, log_dir, &finished)?;
-
-    // The new log has the contents, so a leftover file only wastes space.
-    let _ = std::fs::remove_file(&file);
-    Versions::Store(&store, &runtime).warn_about_outdated(&restored.pipelines);
-    let lost = format!("only changes made {} are lost", format_after(created_at));
-    print_summary(&restored, &lost)
-}
-
-fn restore_from_file(file: &Path, data_dir: &Path, log_dir: &Path) -> Result<(), Error> {
-    let restored = restore::from_backup(file, log_dir, &FinishedRuns::default())?;
-    defer_reconciliation(data_dir, &restored)?;
-    Versions::DataDir(data_dir).warn_about_outdated(&restored.pipelines);
-    let lost = "only changes made after the backup was taken are lost";
-    print_summary(&restored, lost)
-}
-
-/// Returns the time at which the backup was taken.
-async fn download_newest_backup(
-    store: &SharedStore,
+fn restore_from_store(
     url: &str,
+    may_take_over: bool,
+    data_dir: &Path,
+    runtime: &Handle,
+) -> Result<(), Error> {
+    let store = SharedStore::open(url)?;
+    // A takeover cannot be undone, so first make sure that there is something to restore.
+    newest_backup(&runtime.block_on(store.read_only())?, runtime)?;
+    if !may_take_over {
+        return Err(takeover_error(url)
+            .with_help("--check    verifies the backup, and writes nothing")
+            .with_help("--take-over    if the old cluster is lost, or may be stopped"));
+    }
+    let cluster = restore::new_cluster_id()?;
+    take_over(&store, cluster, runtime)?;
+
+    // Read the backup again, because the old cluster may have written another before it stopped.
+    let store = runtime.block_on(store.read_only())?;
+    let newest = newest_backup(&store, runtime)?;
+    let evidence = Evidence::after_newest(&newest, &store, runtime)?;
+    let mut restored = RestoredCluster::new(newest.state, cluster, evidence)?;
+    clear_pending(data_dir)?;
+    restored.create_log(&data_dir.join("log"))?;
+
+    let problems = missing_files(&mut restored, BlobLocation::Store(&store), runtime);
+    let lost = format!("only changes made {} are lost", format_after(newest.time));
+    print_summary(&restored.summary, &lost, &problems)
+}
+
+fn restore_from_file(
     file: &Path,
-) -> Result<WallTime, Error> {
-    backup::check_format(store).await?;
-    let (name, created_at) = backup::newest(store)
-        .await?
-        .ok_or_else(|| no_backup_error(url))?;
-    store.get_file(&name, file).await?;
-    Ok(created_at)
+    may_take_over: bool,
+    data_dir: &Path,
+    runtime: &Handle,
+) -> Result<(), Error> {
+    let location = BlobLocation::DataDir(data_dir);
+    let state = backup::load_file(file)?;
+    let evidence = evidence_in(location, &state, runtime)?;
+    let mut restored = RestoredCluster::new(state, restore::new_cluster_id()?, evidence)?;
+
+    // The log comes last, so that it can never start without being reconciled.
+    let bytes = std::fs::read(file).map_err(|error| Error::storage("read", file, &error))?;
+    set_takeover(data_dir, may_take_over)?;
+    files::replace_durably(&data_dir.join(PENDING_FILE), &bytes)?;
+    restored.create_log(&data_dir.join("log"))?;
+
+    let problems = missing_local_files(&mut restored, may_take_over, data_dir, runtime);
+    let lost = "only changes made after the backup was taken are lost";
+    print_summary(&restored.summary, lost, &problems)
 }
 
-fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions) -> FinishedRuns {
-    FinishedRuns {
-        store: Some(SegmentStore::new(store.clone(), runtime.handle().clone())),
-        since,
+pub fn newest_backup(store: &SharedStore, runtime: &Handle) -> Result<StoredBackup, Error> {
+    backup::load_newest(store, runtime)?.ok_or_else(|| no_backup_error(store.url()))
+}
+
+/// What a store, or the data directory of a coordinator without one, knows beyond `state`.
+pub fn evidence_in(
+    location: BlobLocation<'_>,
+    state: &State,
+    runtime: &Handle,
+) -> Result<Evidence, Error> {
+    match location {
+        BlobLocation::Store(store) => Evidence::after(state, store, runtime),
+        BlobLocation::DataDir(data_dir) if !data_dir.exists() => Ok(Evidence::default()),
+        BlobLocation::DataDir(data_dir) => {
+            let path = data_dir
+                .canonicalize()
+                .map_err(|error| Error::storage("open", data_dir, &error))?;
+            let store = SharedStore::open(&format!("file://{}", path.display()))?;
+            Evidence::after(state, &store, runtime)
+        }
     }
 }
 
-/// Defers reconciliation to the first start, which has the store's URL and credentials.
-fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
-    let mut positions = restored.history_positions.clone();
-    // An earlier restore may still await reconciliation, so start from the older position.
-    for (namespace, earlier) in deferred_positions(data_dir)?.unwrap_or_default() {
-        positions
-            .entry(namespace)
-            .and_modify(|position| *position = earlier.min(*position));
+pub fn claim_for(cluster: ClusterId) -> EpochClaim {
+    EpochClaim {
+        cluster,
+        host: host_name(),
+        time: clock::wall(),
     }
-    let lines = positions
-        .iter()
-        .map(|(namespace, position)| format!("{namespace} {position}"));
-    let text = Vec::from_iter(lines).join("\n");
-    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), text.as_bytes())
 }
 
-/// `None` if no reconciliation is pending.
-fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error> {
-    let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
-    Ok(bytes.map(|bytes| {
-        String::from_utf8_lossy(&bytes)
-            .lines()
-            .filter_map(parse_position)
-            .collect()
-    }))
+fn take_over(store: &SharedStore, cluster: ClusterId, runtime: &Handle) -> Result<(), Error> {
+    let seconds = store.takeover_delay().as_secs();
+    tracing::info!(
+        "taking over {}; waiting {seconds} seconds for its old cluster to stop",
+        store.url()
+    );
+    runtime.block_on(store.take_over(&claim_for(cluster)))
 }
 
-fn parse_position(line: &str) -> Option<(Namespace, HistoryPosition)> {
-    let (namespace, position) = line.split_once(' ')?;
-    Some((
-        namespace.parse().ok()?,
-        HistoryPosition(position.parse().unwrap_or_default()),
-    ))
+fn takeover_error(url: &str) -> Error {
+    Error::new(Code::Usage, format!("{url} belongs to another cluster"))
+        .with_detail("a restored cluster is a new one, and only one cluster may write to a store")
+        .with_detail("taking over the store stops the old cluster permanently, if it still runs")
 }
 
-/// Performs the reconciliation that `restore` or `recover` has deferred, if any: ends the runs that
-/// the store's history shows to have ended.
-pub fn reconcile_with_store(
+/// Describes the files that the new cluster lacks. The rest of it works, so this is never an error.
+fn missing_files(
+    restored: &mut RestoredCluster,
+    location: BlobLocation<'_>,
+    runtime: &Handle,
+) -> Vec<String> {
+    match Inventory::take(&mut restored.state, location, Depth::Existence, runtime) {
+        Ok(inventory) => inventory.problems,
+        Err(error) => vec![format!("cannot check for missing files: {error}")],
+    }
+}
+
+fn missing_local_files(
+    restored: &mut RestoredCluster,
+    has_store: bool,
+    data_dir: &Path,
+    runtime: &Handle,
+) -> Vec<String> {
+    if has_store {
+        return vec!["the first start takes over the store, and logs any missing files".to_owned()];
+    }
+    missing_files(restored, BlobLocation::DataDir(data_dir), runtime)
+}
+
+fn set_takeover(data_dir: &Path, is_allowed: bool) -> Result<(), Error> {
+    let path = data_dir.join(TAKEOVER_FILE);
+    if is_allowed {
+        return files::replace_durably(&path, &[]);
+    }
+    files::remove_if_exists(&path)?;
+    files::sync(data_dir)
+}
+
+fn clear_pending(data_dir: &Path) -> Result<(), Error> {
+    files::remove_if_exists(&data_dir.join(PENDING_FILE))?;
+    set_takeover(data_dir, false)
+}
+
+pub fn is_pending(data_dir: &Path) -> Result<bool, Error> {
+    restore::refuse_interrupted(&data_dir.join("log"))?;
+    Ok(data_dir.join(PENDING_FILE).exists())
+}
+
+/// Completes the `restore` or `recover` that has prepared this data directory. It can be
+/// repeated after a crash, because the new cluster serves nobody until it has returned.
+pub fn finish_pending(
     store: Option<&SharedStore>,
     data_dir: &Path,
-    runtime: &Runtime,
+    runtime: &Handle,
 ) -> Result<(), Error> {
-    let marker = data_dir.join(RECONCILE_MARKER_FILE);
+    let pending = data_dir.join(PENDING_FILE);
     let log_dir = data_dir.join("log");
-    restore::refuse_interrupted(&log_dir)?;
-    let Some(since) = deferred_positions(data_dir)? else {
-        return Ok(());
-    };
-
-    if let Some(store) = store
-        && !LocalLogStore::is_uninitialized(&log_dir)
-    {
-        // Rewrite the log in the same way as `recover`, this time with the finished runs.
-        let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
-        let restored =
-            restore::from_survivor(&log_dir, &old_log, &finished_runs(store, runtime, since))?;
-        tracing::info!(
-            live_runs = restored.live_runs,
-            "reconciled the backup with the archived runs in the store"
-        );
-        Versions::Store(store, runtime).warn_about_outdated(&restored.pipelines);
-        // The new log has the contents, so a leftover directory only wastes space.
-        let _ = std::fs::remove_dir_all(old_log);
+    if LocalLogStore::is_uninitialized(&log_dir) {
+        return Err(Error::new(Code::Damaged, "a restore was interrupted")
+            .at(data_dir.display().to_string())
+            .with_help("repeat the restore")
+            .with_help(format!("rm {}    abandons it", pending.display())));
     }
-    std::fs::remove_file(&marker).map_err(|error| Error::storage("remove", &marker, &error))?;
-    files::sync(data_dir)
+
+    let state = backup::load_file(&pending)?;
+    let cluster = restore::new_cluster_id()?;
+    // A store that has never had an owner is about to get the contents of the data directory.
+    let inherited = match store {
+        Some(store) if runtime.block_on(store.has_owner())? => {
+            require_takeover(store, data_dir)?;
+            take_over(store, cluster, runtime)?;
+            Some(runtime.block_on(store.read_only())?)
+        }
+        _ => None,
+    };
+    let location = inherited
+        .as_ref()
+        .map_or(BlobLocation::DataDir(data_dir), BlobLocation::Store);
+    let evidence = evidence_in(location, &state, runtime)?;
+    let mut restored = RestoredCluster::new(state, cluster, evidence)?;
+
+    let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
+    restored.replace_log(&log_dir, &old_log)?;
+    // The new log has the contents, so a leftover directory only wastes space.
+    let _ = std::fs::remove_dir_all(old_log);
+    clear_pending(data_dir)?;
+
+    tracing::info!(
+        live_runs = restored.summary.live_runs,
+        "completed the restore"
+    );
+    let problems = missing_files(&mut restored, location, runtime);
+    for warning in warnings(&restored.summary).iter().chain(&problems) {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
+fn require_takeover(store: &SharedStore, data_dir: &Path) -> Result<(), Error> {
+    if data_dir.join(TAKEOVER_FILE).exists() {
+        return Ok(());
+    }
+    Err(takeover_error(store.url()).with_help(format!(
+        "dagmar coordinator recover --force --take-over --data {}    then start again",
+        data_dir.display()
+    )))
 }
 
 /// Refuses to start a single coordinator with an empty log while its store has something to
@@ -237,7 +326,7 @@ fn no_backup_error(store: &str) -> Error {
 }
 
 /// Creates a new cluster from the log of a surviving coordinator.
-pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
+pub fn recover(force: bool, may_take_over: bool, data_dir: &Path) -> Result<(), Error> {
     let log_dir = data_dir.join("log");
     if !force {
         return Err(Error::new(
@@ -245,61 +334,47 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
             "recovery permanently abandons the other coordinators",
         )
         .with_detail("changes that were not yet replicated to this coordinator will be lost")
-        .with_detail("if the others restart with their old --data, there will be two clusters")
-        .with_help("dagmar coordinator recover --force    if the others are permanently lost")
+        .with_help("dagmar coordinator recover --force --take-over    if the others are lost")
         .with_help("restart the others if you can: two of three are enough, and nothing is lost"));
     }
 
-    let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
-    let restored = restore::from_survivor(&log_dir, &old_log, &FinishedRuns::default())?;
-    defer_reconciliation(data_dir, &restored)?;
-    let since = restored
-        .last_time
-        .map_or("after its last entry".to_owned(), format_after);
+    let _lock = exclude_daemons(data_dir)?;
+    let Survivor {
+        mut state,
+        last_time,
+    } = Survivor::read(&log_dir)?;
+    let used_store = std::fs::read_to_string(data_dir.join(STORE_FILE)).unwrap_or_default();
+    if !may_take_over && let Some(url) = used_store.lines().next().filter(|url| is_url(url)) {
+        return Err(takeover_error(url).with_help("--take-over    if the others are lost"));
+    }
+
+    // The log comes last, so that it can never start without being reconciled.
+    set_takeover(data_dir, may_take_over)?;
+    let pending = data_dir.join(PENDING_FILE);
+    // If an earlier restore is still pending, its backup is the state from before both.
+    if !pending.exists() {
+        let file = backup::write_backup(state.freeze(), &data_dir.join("backup"))?;
+        restore::rename_durably(&file, &pending)?;
+    }
+    let mut restored =
+        RestoredCluster::new(state, restore::new_cluster_id()?, Evidence::default())?;
+    let old_log = data_dir.join(format!("log-until-{}", clock::wall().0));
+    restored.replace_log(&log_dir, &old_log)?;
+
+    let problems = missing_local_files(
+        &mut restored,
+        may_take_over,
+        data_dir,
+        leaked_runtime()?.handle(),
+    );
+    let since = last_time.map_or("after its last entry".to_owned(), format_after);
     let lost = format!(
         "changes made by the other coordinators {since} may be lost; the old log is in {}",
         old_log.display()
     );
-    print_summary(&restored, &lost)
+    print_summary(&restored.summary, &lost, &problems)
 }
 
 fn format_after(time: WallTime) -> String {
     format!("after {}", time.rfc3339())
-}
-
-fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
-    write_summary(&mut std::io::stdout().lock(), restored, lost)
-        .map_err(|error| Error::new(Code::Storage, error.to_string()))
-}
-
-fn write_summary(
-    out: &mut impl Write,
-    restored: &RestoreSummary,
-    lost: &str,
-) -> std::io::Result<()> {
-    let runs = format_count(restored.live_runs as u64, "live run");
-    writeln!(
-        out,
-        "created a new cluster at entry {}, with {runs}",
-        restored.last_index
-    )?;
-    writeln!(out, "{lost}")?;
-    for (namespace, run, steps) in &restored.paused {
-        let flag = if namespace.is_default() {
-            String::new()
-        } else {
-            format!(" --namespace {namespace}")
-        };
-        writeln!(
-            out,
-            "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
-             run: dagmar resume {run}{flag}",
-            steps.join(", ")
-        )?;
-    }
-    writeln!(out, "if access was revoked since then, revoke it again")?;
-    writeln!(
-        out,
-        "start this coordinator, then start the others with an empty --data"
-    )
 }

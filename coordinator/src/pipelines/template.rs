@@ -3,7 +3,6 @@
 //! The replicated state holds only their digests. The graph is a blob of its own, so versions share
 //! it and garbage collection need not read it.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use dagmar_common::record::{RunRecord, Submission};
 use dagmar_common::value::Value;
 use dagmar_runs::blobs::follow_snapshots;
 use dagmar_storage::references::References;
-use dagmar_storage::{BlobSource as _, regular_file};
+use dagmar_storage::{BlobSource, regular_file};
 
 use crate::blobs::ClusterBlobs;
 use crate::raft::handle::NamespaceHandle;
@@ -53,9 +52,9 @@ impl Template {
     }
 }
 
-/// The blob with the graph of a stored template.
-pub fn graph_of(template: &[u8]) -> Result<Digest, Error> {
-    Ok(Template::decode(template)?.graph)
+/// The encoded graph of a stored template.
+pub fn graph_of(blobs: &dyn BlobSource, template: Digest) -> Result<Vec<u8>, Error> {
+    read(blobs, Template::decode(&read(blobs, template)?)?.graph)
 }
 
 /// Stores a submission durably as a template, and returns the digest of the template.
@@ -121,36 +120,26 @@ pub(super) fn load(
     })
 }
 
-fn read(blobs: &ClusterBlobs, blob: Digest) -> Result<Vec<u8>, Error> {
+fn read(blobs: &dyn BlobSource, blob: Digest) -> Result<Vec<u8>, Error> {
     regular_file::read(blobs.open_for_loading(blob)?, u32::MAX.into())
         .map_err(|error| Error::storage("read", Path::new(&blob.to_string()), &error))
 }
 
-/// Adds to `references` every blob that a kept version of a pipeline needs, so that garbage
-/// collection spares it.
-pub fn follow_all(
-    driver: &NamespaceHandle,
-    blobs: &ClusterBlobs,
+/// Adds to `references` every blob that one version of a pipeline needs.
+pub fn follow(
+    blobs: &dyn BlobSource,
+    digest: Digest,
     references: &mut References<'_>,
 ) -> Result<(), Error> {
-    let templates: BTreeSet<Digest> = driver.read(|state| {
-        let versions = state
-            .deployments()
-            .iter()
-            .flat_map(|(_, pipeline)| pipeline.versions.values());
-        versions.map(|version| version.template).collect()
-    })?;
-    for digest in templates {
-        references.blob(digest);
-        let template = match read(blobs, digest) {
-            Err(error) if error.code == Code::NotFound => continue,
-            bytes => Template::decode(&bytes?)?,
-        };
-        references.blob(template.graph);
-        references.values(&template.parameters)?;
-        follow_snapshots(references, &template.context)?;
-    }
-    Ok(())
+    references.blob(digest);
+    let template = match read(blobs, digest) {
+        // A lost template keeps no other blob alive.
+        Err(error) if error.code == Code::NotFound => return Ok(()),
+        bytes => Template::decode(&bytes?)?,
+    };
+    references.blob(template.graph);
+    references.values(&template.parameters)?;
+    follow_snapshots(references, &template.context)
 }
 
 /// The current version of a run's pipeline, with the run's own arguments and logical time.

@@ -3,27 +3,32 @@
 //! The leader writes one every few seconds if the state has changed. They are for the loss of all
 //! coordinators' disks, after which `dagmar coordinator restore` starts from the newest.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{ClusterId, LogIndex};
+use dagmar_common::ids::{ClusterId, Digest, LogIndex};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{BootTime, Span, WallTime};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::deployment::Templates;
+use dagmar_coordinator_core::stored::{FrozenState, RestoreError};
 use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
+use dagmar_storage::epochs::{BACKUPS_DIR, StoreLease};
 use dagmar_storage::{SharedStore, files, prerelease};
 use tokio::runtime::Handle;
 
 use crate::raft::driver::snapshot_writer;
 use crate::raft::handle::DriverHandle;
+use crate::raft::replay::{self, RestoreFailure};
 use crate::raft::store::LocalSnapshots;
 
-/// The directory of backups in the store.
-const BACKUPS_DIR: &str = "backups";
 /// The backup interval, which bounds the work lost if all disks fail.
 const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a backup, as a multiple of its duration, so a large state is written less often.
@@ -31,10 +36,11 @@ const IDLE_TO_WORK_RATIO: u32 = 20;
 /// Caps that pause: an upload that hangs for a minute would otherwise cause one of twenty minutes.
 const BACKUP_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const RETAINED_BACKUPS: usize = 10;
+/// How long a stopping coordinator waits for its last backup.
+const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes a copy of the state, as it is now, to a file in `directory`.
-pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
-    let frozen = driver.freeze()?;
+/// Writes a state to a file in `directory`.
+pub fn write_backup(frozen: FrozenState, directory: &Path) -> Result<PathBuf, Error> {
     // A restored state starts a new log, so the term and the members do not matter.
     let index = frozen.last_applied();
     let (_, term) = BOOTSTRAP;
@@ -49,21 +55,31 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     snapshot_writer::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
         Error::new(Code::Storage, "cannot write the backup").with_detail(error.to_string())
     })?;
-    Ok((index, path))
+    Ok(path)
 }
 
 /// Keeps backups of a cluster in its shared store.
 pub struct Backups {
+    pub lease: Arc<StoreLease>,
+    /// The handle that `lease` has issued.
     pub store: SharedStore,
     pub driver: DriverHandle,
     pub runtime: Handle,
-    /// The staging directory for uploads, locked by one backup at a time.
-    pub staging_dir: Mutex<PathBuf>,
+    pub staging_dir: PathBuf,
+    /// Locked during each upload.
+    pub last_known: Mutex<KnownBackup>,
     /// Whether this coordinator leads.
     pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// The [`BootTime`] up to which all changes are in a backup. It also advances while another
     /// coordinator leads, since backups are then that one's duty.
     pub covered_until: AtomicU64,
+}
+
+/// The backup that this coordinator has last written or read.
+#[derive(Default)]
+pub struct KnownBackup {
+    name: String,
+    templates: Templates,
 }
 
 impl Backups {
@@ -135,53 +151,199 @@ impl Backups {
                     .with_help("try again"),
             );
         }
-        self.upload_and_prune(1).map(drop)
+        self.upload_and_prune(1)?;
+        self.runtime.block_on(self.lease.remove_ignored_backups())
+    }
+
+    /// Stores the changes that no backup has yet, when the process is about to exit.
+    ///
+    /// Followers do this too, and without asking their peers. When a whole cluster is stopped, its
+    /// leader may be the last to go, and has lost its quorum by then.
+    pub fn write_last(self: Arc<Self>) {
+        let runtime = self.runtime.clone();
+        let upload = runtime.spawn_blocking(move || self.upload_if_newer());
+        match runtime.block_on(async { tokio::time::timeout(LAST_BACKUP_TIMEOUT, upload).await }) {
+            Ok(Ok(Ok(()))) => tracing::info!("all changes on this coordinator are backed up"),
+            Ok(Ok(Err(error))) => tracing::warn!("cannot write a last backup: {error}"),
+            _ => tracing::warn!("cannot write a last backup in time"),
+        }
+    }
+
+    /// The templates of a namespace's pipelines in the backup that a restore would use. It can be
+    /// behind the state, so garbage collection must spare them too.
+    pub fn templates(&self, namespace: &Namespace) -> Result<BTreeSet<Digest>, Error> {
+        let mut known = self.lock();
+        if let Some(name) = self.list()?.pop()
+            && name != known.name
+            && let Some(mut newest) = load_newest(&self.store, &self.runtime)?
+        {
+            let templates = newest.state.freeze().templates();
+            *known = KnownBackup { name, templates };
+        }
+        Ok(known.templates.get(namespace).cloned().unwrap_or_default())
+    }
+
+    fn upload_if_newer(&self) -> Result<(), Error> {
+        let mut known = self.lock();
+        let names = self.list()?;
+        let frozen = self.driver.monotonic().freeze()?;
+        // A coordinator that has just joined has an empty state. After a takeover, that would
+        // still sort after all backups of the previous epoch.
+        let (bootstrap_index, _) = BOOTSTRAP;
+        if frozen.last_applied() <= bootstrap_index {
+            return Ok(());
+        }
+        let position = self.position_of(&frozen)?;
+        if names.last().is_none_or(|newest| *newest < position) {
+            *known = self.upload(frozen, &position)?;
+        }
+        Ok(())
     }
 
     /// Uploads a backup, and removes all but the newest `retained` backups. Returns the last log
     /// entry that the new backup covers.
     fn upload_and_prune(&self, retained: usize) -> Result<LogIndex, Error> {
-        let staging_dir = self
-            .staging_dir
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let (index, path) = write_backup(&self.driver, &staging_dir)?;
-        let now = clock::wall();
-        let stored = self.runtime.block_on(async {
-            // Listings are sorted by name, which `backup_name` makes the order of creation.
-            let last = self.store.list_after(BACKUPS_DIR, "").await?.pop();
-            let name = format!("{BACKUPS_DIR}/{}", backup_name(last.as_deref(), index, now));
-            self.store.put_files(&[(name, path)]).await?;
-            let names = self.store.list_after(BACKUPS_DIR, "").await?;
-            for old in names.iter().take(names.len().saturating_sub(retained)) {
-                self.store
-                    .remove_file(&format!("{BACKUPS_DIR}/{old}"))
-                    .await?;
-            }
-            Ok(index)
-        });
+        let mut known = self.lock();
+        // The state is read after the listing, so none of the listed backups can be newer.
+        let older = self.list()?;
+        let frozen = self.driver.freeze()?;
+        let index = frozen.last_applied();
+        let position = self.position_of(&frozen)?;
+        if let Some(newest) = older.last()
+            && *newest > position
+            && !newest.starts_with(&position)
+        {
+            return Err(Error::new(
+                Code::Damaged,
+                "the store has a backup that is ahead of this cluster",
+            )
+            .with_detail("an old copy of a data directory needs `dagmar coordinator recover`"));
+        }
 
+        *known = self.upload(frozen, &position)?;
+        for name in older.iter().rev().skip(retained - 1) {
+            self.runtime
+                .block_on(self.store.remove_file(&format!("{BACKUPS_DIR}/{name}")))?;
+        }
+        Ok(index)
+    }
+
+    fn upload(&self, frozen: FrozenState, position: &str) -> Result<KnownBackup, Error> {
+        let name = format!("{position}-{}", clock::wall().0);
+        let templates = frozen.templates();
+        let stored = write_backup(frozen, &self.staging_dir).and_then(|path| {
+            let key = format!("{BACKUPS_DIR}/{name}");
+            self.runtime.block_on(self.store.put_files(&[(key, path)]))
+        });
         // A leftover only wastes space until the next backup removes it.
-        let _ = fs::remove_dir_all(&*staging_dir);
-        stored
+        let _ = fs::remove_dir_all(&self.staging_dir);
+        stored?;
+        Ok(KnownBackup { name, templates })
+    }
+
+    fn position_of(&self, frozen: &FrozenState) -> Result<String, Error> {
+        let epoch = self.runtime.block_on(self.lease.epoch())?;
+        Ok(position_in_name(epoch, frozen.last_applied()))
+    }
+
+    /// Oldest first.
+    fn list(&self) -> Result<Vec<String>, Error> {
+        self.runtime
+            .block_on(self.store.list_after(BACKUPS_DIR, ""))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, KnownBackup> {
+        self.last_known
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The name of a backup: `ORDER-ENTRY-TIME`. The order is the time, raised if a clock went back, so
-/// that each backup sorts after the previous one.
-fn backup_name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
-    let last = last.and_then(|name| name.split('-').next()?.parse().ok());
-    let order = last.map_or(now.0, |last: i64| now.0.max(last.saturating_add(1)));
-    format!("{order:020}-{index}-{}", now.0)
+/// The start of a backup's name, which is `eEPOCH-ENTRY-TIME`. So the latest state sorts last,
+/// whatever the clocks say and however late an upload arrives. The names of 0.1.0 start with a
+/// digit, and sort before all of these.
+fn position_in_name(epoch: u64, index: LogIndex) -> String {
+    format!("e{epoch:010}-{:020}", index.0)
 }
 
-/// The last part of `ORDER-ENTRY-TIME`.
+/// A name from a handle without a lease may also end with a dot and its epoch.
 fn time_in_name(name: &str) -> Option<WallTime> {
-    name.split('-').nth(2)?.parse().ok().map(WallTime)
+    name.split(['-', '.']).nth(2)?.parse().ok().map(WallTime)
+}
+
+pub struct StoredBackup {
+    pub state: State,
+    pub time: WallTime,
+    /// Describes each newer backup that is corrupt.
+    pub skipped: Vec<String>,
+}
+
+/// Reads the newest intact backup of a store. Call it outside the async runtime.
+pub fn load_newest(store: &SharedStore, runtime: &Handle) -> Result<Option<StoredBackup>, Error> {
+    let mut skipped = Vec::new();
+    for name in runtime
+        .block_on(store.list_after(BACKUPS_DIR, ""))?
+        .iter()
+        .rev()
+    {
+        let key = format!("{BACKUPS_DIR}/{name}");
+        let directory = files::private_temp_dir()?;
+        let path = directory.path().join("backup");
+        runtime.block_on(store.get_file(&key, &path))?;
+
+        let description = format!("{key} of {}", store.url());
+        match load(&path, &description) {
+            Ok(state) => {
+                let time = time_in_name(name).unwrap_or_default();
+                return Ok(Some(StoredBackup {
+                    state,
+                    time,
+                    skipped,
+                }));
+            }
+            Err(error) if error.code == Code::Damaged => {
+                skipped.push(format!(
+                    "{description} is corrupt: {}",
+                    error.details.join("; ")
+                ));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    if skipped.is_empty() {
+        return Ok(None);
+    }
+    let error = Error::new(
+        Code::Damaged,
+        format!("no backup in {} can be read", store.url()),
+    );
+    Err(skipped.into_iter().fold(error, Error::with_detail))
+}
+
+pub fn load_file(file: &Path) -> Result<State, Error> {
+    load(file, &file.display().to_string())
+}
+
+fn load(file: &Path, description: &str) -> Result<State, Error> {
+    if prerelease::is_prerelease_file(file) {
+        return Err(prerelease::error(&format!("the backup {description}")));
+    }
+    replay::restore_file(file).map_err(|failure| load_error(&failure).at(description))
+}
+
+fn load_error(failure: &RestoreFailure) -> Error {
+    match failure {
+        RestoreFailure::State(RestoreError::RetiredRuns) => {
+            Error::new(Code::Older, "this backup of Dagmar 0.1.0 has live runs")
+                .with_detail("this version cannot continue them; nothing was changed")
+                .with_help("with 0.1.0, let them end or cancel them, and take another backup")
+        }
+        _ => Error::new(Code::Damaged, "cannot read the backup").with_detail(failure.to_string()),
+    }
 }
 
 /// The name and the time of the newest backup in a store.
-pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
+async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
     let newest = store.list_after(BACKUPS_DIR, "").await?.pop();
     Ok(newest.map(|name| {
         let time = time_in_name(&name).unwrap_or(WallTime(0));
@@ -202,8 +364,8 @@ pub async fn unrestored(store: &SharedStore) -> Result<Option<Error>, Error> {
     let error = Error::new(Code::Usage, message)
         .with_detail("this coordinator has no log, and a new cluster would overwrite that backup")
         .with_help(format!(
-            "dagmar coordinator restore {url} --data DIR    on one host, with the original \
-             certificate authority"
+            "dagmar coordinator restore {url} --take-over --data DIR    on one host, with the \
+             original certificate authority"
         ))
         .with_help("--store URL    with another location, for a new cluster");
     Ok(Some(error))
@@ -235,25 +397,20 @@ mod tests {
 
     #[test]
     fn the_newest_backup_sorts_last_even_if_the_clock_went_back() {
-        let hour = 3_600_000_000;
-        let mut names = Vec::<String>::new();
-        for (index, time) in [
-            (1, 5 * hour),
-            (2, 7 * hour),
-            (3, 5 * hour + 1),
-            (4, 5 * hour + 2),
-        ] {
-            let name = backup_name(
-                names.last().map(|last| &**last),
-                LogIndex(index),
-                WallTime(time),
-            );
-            assert!(names.last().is_none_or(|last| *last < name), "{name}");
-            assert_eq!(
-                name.split('-').skip(1).collect::<Vec<_>>(),
-                [index.to_string(), time.to_string()]
-            );
-            names.push(name);
-        }
+        let name = |epoch, index, time: i64| {
+            format!("{}-{time}", position_in_name(epoch, LogIndex(index)))
+        };
+        let of_first_release = "00001798000000000000-70-9".to_owned();
+        let names = [
+            of_first_release,
+            name(1, 9, 8),
+            name(1, 10, 7),
+            name(2, 3, 6),
+        ];
+        assert!(names.is_sorted());
+        assert_eq!(
+            names.map(|name| time_in_name(&name).unwrap().0),
+            [9, 8, 7, 6]
+        );
     }
 }

@@ -3,6 +3,7 @@
 pub mod access_view;
 pub(crate) mod audit_scope;
 pub mod backup;
+pub(crate) mod backup_files;
 pub mod disk;
 pub mod driver;
 pub mod handle;

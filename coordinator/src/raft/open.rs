@@ -63,7 +63,7 @@ impl OpenError {
         .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
         .with_help(format!("mv {log} {kept}    on every coordinator"))
         .with_help(format!(
-            "dagmar coordinator restore FILE --data {data}    on one of them"
+            "dagmar coordinator restore FILE --take-over --data {data}    on one of them"
         ));
         Some(error)
     }

@@ -77,7 +77,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
         "{output:?}"
     );
 
-    let output = project.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
+    let output = project.dagmar(&["coordinator", "restore", "--take-over", &url, "--data", "c"]);
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.start_coordinator();
     cluster.start_worker();

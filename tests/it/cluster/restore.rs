@@ -64,9 +64,14 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     }
 
     let restore = |data| {
-        cluster
-            .project
-            .dagmar(&["coordinator", "restore", "file", "--data", data])
+        cluster.project.dagmar(&[
+            "coordinator",
+            "restore",
+            "--take-over",
+            "file",
+            "--data",
+            data,
+        ])
     };
 
     let refused = restore("d/new");
@@ -184,6 +189,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     let restore = [
         "coordinator",
         "restore",
+        "--take-over",
         &store,
         "--data",
         "d/coordinator-1",
@@ -261,7 +267,7 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
 
     let output = cluster
         .project
-        .dagmar(&[&recover[..], &["--force"]].concat());
+        .dagmar(&[&recover[..], &["--force", "--take-over"]].concat());
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
 
     cluster.project.write("go", "");

@@ -14,7 +14,7 @@ fn cluster() -> (Cluster, tempfile::TempDir) {
 }
 
 /// The file appears at once, and is old enough to count as complete.
-fn put(inbox: &tempfile::TempDir, name: &str) {
+pub fn put(inbox: &tempfile::TempDir, name: &str) {
     let partial = inbox.path().join(".partial");
     let path = inbox.path().join(name);
     let modified = std::time::SystemTime::now() - std::time::Duration::from_secs(5);
@@ -32,7 +32,7 @@ fn json(cluster: &Cluster, arguments: &[&str]) -> Json {
 }
 
 /// Waits until that many runs have succeeded, and returns the run logs of all runs, oldest first.
-fn wait_for_runs(cluster: &Cluster, count: usize) -> Vec<Json> {
+pub fn wait_for_runs(cluster: &Cluster, count: usize) -> Vec<Json> {
     let ids = |arguments: &[&str]| {
         cluster
             .dagmar(arguments)

@@ -199,7 +199,14 @@ fn a_restored_cluster_also_delivers_the_runs_that_its_backup_lacks() {
     let project = &cluster.project;
     fs::rename(project.path("c"), project.path("lost")).expect("it exists");
     copy_authority(project, "lost", "c");
-    let output = project.dagmar(&["coordinator", "restore", "saved", "--data", "c"]);
+    let output = project.dagmar(&[
+        "coordinator",
+        "restore",
+        "--take-over",
+        "saved",
+        "--data",
+        "c",
+    ]);
     assert_eq!(output.code, Some(0), "{output:?}");
 
     end_outage(project);

@@ -181,6 +181,7 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
     let restore = [
         "coordinator",
         "restore",
+        "--take-over",
         "file",
         "--data",
         "d/coordinator-1",

@@ -49,6 +49,7 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
     let restore = [
         "coordinator",
         "restore",
+        "--take-over",
         "file",
         "--data",
         "d/coordinator-1",

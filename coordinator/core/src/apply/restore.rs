@@ -1,12 +1,18 @@
 //! Adjusts a restored state, before its log starts, for what the old cluster may have done since
 //! the backup.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
+use crate::deployment::HandledEvent;
+use crate::members::MemberTable;
+use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
@@ -14,7 +20,117 @@ use crate::state::{RunLocation, State};
 /// An upper bound on the average number of leases that a cluster grants per second.
 const FENCES_PER_SECOND: u64 = 1 << 16;
 
+/// The name in `paused by …`.
+const PIPELINE_PAUSED_BY: &str = "a restore, because a run with `idempotent: false` was lost";
+
+/// A run that only a later backup has.
+pub struct LostRun {
+    pub namespace: Namespace,
+    pub run: RunId,
+    /// Its pipeline, if that was paused because it might start the run again.
+    pub paused_pipeline: Option<String>,
+}
+
 impl State {
+    /// Whether both states come from one log, so that their indexes tell which is later.
+    pub fn is_same_cluster(&self, other: &State) -> bool {
+        self.cluster == other.cluster
+    }
+
+    /// Takes away the access that a later table of members no longer gives. Only for a state that
+    /// is not replicated yet.
+    pub fn restrict_members(&mut self, later: &MemberTable) {
+        Arc::make_mut(&mut self.members).restrict_to(later);
+    }
+
+    /// Drops the members and runs that a later state of the same cluster no longer has. The history
+    /// cannot tell, because it forgets a removed run in the end. Only for a state that is not
+    /// replicated yet and whose leases `Restored` has just ended.
+    pub fn drop_removed(&mut self, later: &State) {
+        Arc::make_mut(&mut self.members).drop_removed(&later.members);
+        let removed = self
+            .runs
+            .unarchived()
+            .filter(|(_, run)| later.runs.slot(run.number).is_none());
+        for slot in Vec::from_iter(removed.map(|(slot, _)| slot)) {
+            let run = self.runs.get_mut(slot);
+            run.status = RunStatus::Cancelled;
+            self.deliveries[&run.namespace].dismiss(&run.id);
+            self.abandon(slot);
+        }
+    }
+
+    /// Keeps the event of a finished run from starting another. Only for a state that is not
+    /// replicated yet.
+    pub fn mark_handled(&mut self, namespace: &Namespace, event: &HandledEvent) {
+        let kept_keys = self.ruleset.idempotency_keys as usize;
+        self.deployments[namespace].change(&event.deployment.pipeline, |pipeline, _| {
+            pipeline.mark_handled(event, kept_keys);
+        });
+    }
+
+    /// Adopts the events that a later state has handled, and returns the runs that only it has.
+    /// The event of such a run may start it again, unless that could repeat a non-idempotent step.
+    /// Only for a state that is not replicated yet.
+    pub fn adopt_handled(
+        &mut self,
+        later: &State,
+        is_finished: impl Fn(&Namespace, &RunId) -> bool,
+    ) -> Vec<LostRun> {
+        let mut lost_runs = Vec::new();
+        let mut repeated = BTreeMap::<&Namespace, Vec<HandledEvent>>::new();
+        for (_, run) in later.runs.unarchived() {
+            let namespace = &run.namespace;
+            if self.within(namespace).find_run(&run.id).is_some() || is_finished(namespace, &run.id)
+            {
+                continue;
+            }
+            let mut paused_pipeline = None;
+            if run.generation == 0
+                && let Some(view) = later.run(run.number)
+                && let Some(event) = HandledEvent::of(&view.record())
+            {
+                if has_non_idempotent_step(run) {
+                    paused_pipeline = self.prevent_repetition(run, &event);
+                } else {
+                    repeated.entry(namespace).or_default().push(event);
+                }
+            }
+            lost_runs.push(LostRun {
+                namespace: namespace.clone(),
+                run: run.id.clone(),
+                paused_pipeline,
+            });
+        }
+
+        let kept_keys = self.ruleset.idempotency_keys as usize;
+        for (namespace, deployments) in self.deployments.iter_mut() {
+            let repeated = repeated.remove(namespace).unwrap_or_default();
+            for (name, later_pipeline) in later.deployments[namespace].iter() {
+                deployments.change(name, |pipeline, _| {
+                    pipeline.adopt_handled(later_pipeline, &repeated, kept_keys);
+                });
+            }
+        }
+        lost_runs
+    }
+
+    /// Returns the pipeline of the lost run if it had to be paused.
+    fn prevent_repetition(&mut self, lost: &RunRow, event: &HandledEvent) -> Option<String> {
+        let name = event.deployment.pipeline.clone();
+        self.within(&lost.namespace).deployments().get(&name)?;
+        // A schedule or a backfill is only a position, so it cannot skip a single run.
+        let must_pause = lost.context.fields.scheduled_time.is_some() || event.partition.is_some();
+        if !must_pause {
+            self.mark_handled(&lost.namespace, event);
+            return None;
+        }
+        self.deployments[&lost.namespace].change(&name, |pipeline, _| {
+            pipeline.paused_by = Some(PIPELINE_PAUSED_BY.to_owned());
+        });
+        Some(name)
+    }
+
     /// Advances the fence counter in proportion to the wall time. Two restores of one backup would
     /// otherwise grant the same fences; this way, the later one starts above all that the earlier
     /// one can have granted. Only for a state that is not replicated yet.
@@ -122,6 +238,13 @@ impl State {
         }
         pending
     }
+}
+
+fn has_non_idempotent_step(run: &RunRow) -> bool {
+    let section = run.section(0);
+    section
+        .nodes()
+        .any(|no| may_be_non_idempotent(&run.graph.graph, section.kind(no)))
 }
 
 fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {

@@ -11,6 +11,7 @@ mod change;
 mod objects;
 mod pipeline;
 mod planner;
+mod restore;
 mod table;
 
 pub use backfill::{Backfill, BackfillFilter, BackfillPlan, BackfillState};
@@ -20,9 +21,10 @@ pub use change::{
 pub use objects::{NewObject, ObjectBatch, ObjectId, ObjectPattern, ObjectWatch};
 pub(crate) use pipeline::{AdmittedRun, TriggerEvent};
 pub use pipeline::{
-    Condition, DeployedPipeline, DueRun, LatestResults, LatestSuccess, MetConditions, PartitionRow,
-    PipelineRun, PipelineVersion, UnassignedSuccess,
+    Condition, DeployedPipeline, DueRun, LatestResults, LatestSuccess, MetConditions, MetObject,
+    PartitionRow, PipelineRun, PipelineVersion, UnassignedSuccess,
 };
 pub use planner::{Launch, ON_TIME, TriggerWork};
+pub use restore::HandledEvent;
 pub(crate) use table::DeploymentRows;
-pub use table::Deployments;
+pub use table::{Deployments, Templates};

@@ -4,6 +4,7 @@
 //! leader may report any listing, however old, and each object is still one event.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use bincode::{Decode, Encode};
 use dagmar_common::error::Error;
@@ -74,6 +75,10 @@ impl ObjectId {
         ObjectId(Self::first_at(modified).0 | hash)
     }
 
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        u128::from_str_radix(text, 16).ok().map(ObjectId)
+    }
+
     /// The lowest id of an object that was modified in the same second as `time`.
     fn first_at(time: WallTime) -> Self {
         let seconds = (time.0 / 1_000_000).clamp(0, (1 << (u128::BITS - HASH_BITS)) - 1);
@@ -81,8 +86,14 @@ impl ObjectId {
     }
 
     /// The modification time, rounded down to a second.
-    fn modified(self) -> WallTime {
+    pub(super) fn modified(self) -> WallTime {
         WallTime((self.0 >> HASH_BITS) as i64 * 1_000_000)
+    }
+}
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
     }
 }
 
@@ -111,7 +122,7 @@ impl ObjectWatch {
         id >= ObjectId::first_at(self.since) && !self.seen.contains(&id)
     }
 
-    fn forget_before(&mut self, time: WallTime) {
+    pub(super) fn forget_before(&mut self, time: WallTime) {
         self.since = self.since.max(time);
         self.seen = self.seen.split_off(&ObjectId::first_at(self.since));
     }
@@ -238,6 +249,10 @@ fn watched_url(settings: &PipelineSettings) -> Option<&str> {
 }
 
 impl DeployedPipeline {
+    pub(super) fn watches_same_objects(&self, other: &DeployedPipeline) -> bool {
+        watched_url(&self.settings) == watched_url(&other.settings)
+    }
+
     /// Prepares for a version with these settings. An unchanged URL keeps its watch, so that no
     /// object is lost between the last poll and a deploy.
     pub(crate) fn watch_objects(
@@ -283,7 +298,7 @@ impl DeployedPipeline {
             }
             room -= 1;
             watch.seen.insert(id);
-            self.on_event(TriggerEvent::Object(url), partition, last_ticket);
+            self.on_event(TriggerEvent::Object { url, id }, partition, last_ticket);
         }
 
         // Advance `since` only after a complete batch. Objects that found no room could otherwise
@@ -369,7 +384,7 @@ mod tests {
         pipeline
             .due
             .drain(..)
-            .map(|due| due.met.object.unwrap())
+            .map(|due| due.met.object.url().unwrap().to_owned())
             .collect()
     }
 

@@ -15,7 +15,7 @@ use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 
-use super::{Backfill, BackfillState, ObjectWatch};
+use super::{Backfill, BackfillState, ObjectId, ObjectWatch};
 use crate::alerts::OpenFailures;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -128,7 +128,36 @@ pub struct PartitionRow {
 pub struct MetConditions {
     pub scheduled_time: Option<WallTime>,
     pub successes: BTreeMap<String, RunId>,
-    pub object: Option<String>,
+    pub object: MetObject,
+}
+
+/// The object that has fulfilled `on.objects`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub enum MetObject {
+    #[default]
+    None,
+    /// Comes from a backup of 0.1.0, whose `Option<String>` is encoded like the first two variants.
+    Url(String),
+    Version {
+        url: String,
+        id: ObjectId,
+    },
+}
+
+impl MetObject {
+    pub fn url(&self) -> Option<&str> {
+        match self {
+            MetObject::None => None,
+            MetObject::Url(url) | MetObject::Version { url, .. } => Some(url),
+        }
+    }
+
+    pub fn id(&self) -> Option<ObjectId> {
+        match self {
+            MetObject::None | MetObject::Url(_) => None,
+            MetObject::Version { id, .. } => Some(*id),
+        }
+    }
 }
 
 /// A condition under `on`.
@@ -143,7 +172,7 @@ pub enum Condition<'a> {
 pub(crate) enum TriggerEvent {
     Time(WallTime),
     Success { upstream: String, run: RunId },
-    Object(String),
+    Object { url: String, id: ObjectId },
 }
 
 /// The success of a pipeline without partitions, for a pipeline with them. Only a calendar can tell
@@ -189,8 +218,10 @@ impl MetConditions {
                 self.successes.insert(upstream, run);
                 TriggerKind::Success
             }
-            TriggerEvent::Object(url) => {
-                self.object.get_or_insert(url);
+            TriggerEvent::Object { url, id } => {
+                if self.object == MetObject::None {
+                    self.object = MetObject::Version { url, id };
+                }
                 TriggerKind::Object
             }
         }
@@ -208,7 +239,7 @@ impl MetConditions {
                 unmet.push(Condition::Success(upstream));
             }
         }
-        if triggers.objects.is_some() && self.object.is_none() {
+        if triggers.objects.is_some() && self.object == MetObject::None {
             unmet.push(Condition::Objects);
         }
         unmet

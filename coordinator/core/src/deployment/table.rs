@@ -9,10 +9,15 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::graph::ObjectTrigger;
+use dagmar_common::ids::Digest;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 
 use super::DeployedPipeline;
 use crate::ruleset::Ruleset;
+
+/// The blobs from which the runs of deployed pipelines start, in each namespace.
+pub type Templates = BTreeMap<Namespace, BTreeSet<Digest>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deployments {
@@ -101,6 +106,14 @@ impl Deployments {
 
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
         self.rows.pipelines.iter()
+    }
+
+    /// The templates of all kept versions.
+    pub fn templates(&self) -> BTreeSet<Digest> {
+        let versions = self
+            .iter()
+            .flat_map(|(_, pipeline)| pipeline.versions.values());
+        versions.map(|version| version.template).collect()
     }
 
     /// The pipelines that have `upstream` under `on.success`.

@@ -6,6 +6,7 @@
 
 mod access;
 mod change;
+mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

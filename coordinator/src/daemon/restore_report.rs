@@ -1,0 +1,69 @@
+//! What `restore`, `restore --check` and `recover` tell the operator.
+
+use std::io::Write;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::record::display::format_count;
+
+use crate::restore::RestoreSummary;
+
+/// `lost` says which changes the new cluster lacks.
+pub fn print_summary(
+    summary: &RestoreSummary,
+    lost: &str,
+    problems: &[String],
+) -> Result<(), Error> {
+    print_line(&format!("created a new cluster {}", contents(summary)))?;
+    print_line(lost)?;
+    for line in warnings(summary).iter().chain(problems) {
+        print_line(line)?;
+    }
+    print_line("start this coordinator, then start the others with an empty --data")
+}
+
+pub fn contents(summary: &RestoreSummary) -> String {
+    let runs = format_count(summary.live_runs as u64, "live run");
+    format!("at entry {}, with {runs}", summary.last_index)
+}
+
+/// One line for each run or object that the operator has to look at.
+pub fn warnings(summary: &RestoreSummary) -> Vec<String> {
+    let mut lines = summary.damage.clone();
+    for (namespace, run, steps) in &summary.paused {
+        lines.push(format!(
+            "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
+             run: dagmar resume {run}{}",
+            steps.join(", "),
+            namespace_flag(namespace)
+        ));
+    }
+    for lost in &summary.lost_runs {
+        let run = &lost.run;
+        let namespace = &lost.namespace;
+        lines.push(format!(
+            "{run} in namespace {namespace} is lost: it started after this backup"
+        ));
+        if let Some(pipeline) = &lost.paused_pipeline {
+            lines.push(format!(
+                "pipeline {pipeline} is paused, because it could repeat a step of {run} with \
+                 `idempotent: false`. Check that step, then run: dagmar pipeline resume {pipeline}{}",
+                namespace_flag(namespace)
+            ));
+        }
+    }
+    lines
+}
+
+pub fn print_line(line: &str) -> Result<(), Error> {
+    writeln!(std::io::stdout(), "{line}")
+        .map_err(|error| Error::new(Code::Storage, error.to_string()))
+}
+
+fn namespace_flag(namespace: &Namespace) -> String {
+    if namespace.is_default() {
+        String::new()
+    } else {
+        format!(" --namespace {namespace}")
+    }
+}
