@@ -11,7 +11,7 @@
 //! | services of a namespace | `backend`, `pipelines`, `submit_yaml`, `background`, `live_runs` |
 //! | storage | `history`, `worker_logs`, `blobs` |
 //! | consensus | `raft` |
-//! | shared | `allowance`, `free_space`, `quarantine`, `refusals`, `run_records` |
+//! | shared | `allowance`, `disk_budget`, `free_space`, `quarantine`, `refusals`, `run_records` |
 //!
 //! A module that must call upwards takes a closure, or defines a trait, as `raft::leader_queues` does.
 
@@ -24,6 +24,7 @@ pub mod background;
 pub mod blobs;
 mod coordinator;
 pub mod daemon;
+pub mod disk_budget;
 mod free_space;
 pub mod grpc;
 pub mod history;

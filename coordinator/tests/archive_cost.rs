@@ -75,8 +75,8 @@ fn coordinator(
     let history = ClusterHistory::start(HistoryConfig {
         data_dir,
         store: SegmentStore::local(data_dir, runtime.handle().clone())?,
-        cache_bytes: 0,
-        logs: Arc::new(WorkerLogs::open(&data_dir.join("output"))?),
+        disk: None,
+        logs: Arc::new(WorkerLogs::open(data_dir)?),
         driver: handle.within(&Namespace::DEFAULT),
         is_leader: Box::new(|| false),
     })?;
@@ -93,6 +93,7 @@ fn coordinator(
         election_timeout: None,
         lost_after: None,
         state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
+        log_bytes_max: None,
         tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone())?),
         run_sinks,
     };

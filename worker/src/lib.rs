@@ -5,8 +5,8 @@
 //! 1. The host: `limits`, `error_text`, `resources`, `parent_processes`, `pool_locks`,
 //!    `confinement`, `run_as`, `untrusted_files`, `remove_dir`.
 //! 2. Processes: `supervisor`, `step_socket`, `tracer_check`, `trial_records`, `cgroups`.
-//! 3. What a task is given and leaves: `python_packages`, `virtual_environment`, `task`,
-//!    `host_environment`, `logs`, `path_locks`, `container`.
+//! 3. What a task is given and leaves: `python_packages`, `python_bytecode`,
+//!    `virtual_environment`, `task`, `host_environment`, `logs`, `path_locks`, `container`.
 //! 4. The course of a trial: `stages`, `executor`, `container_broker`, `preemption`.
 //! 5. The program: `driver`, `daemon`, `reexec`.
 
@@ -27,6 +27,7 @@ pub mod parent_processes;
 pub mod path_locks;
 pub mod pool_locks;
 pub mod preemption;
+mod python_bytecode;
 mod python_packages;
 pub mod reexec;
 pub mod remove_dir;

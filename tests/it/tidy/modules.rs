@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "backend pipelines submit_yaml background live_runs",
             "history worker_logs blobs",
             "raft",
-            "allowance free_space quarantine refusals run_records",
+            "allowance disk_budget free_space quarantine refusals run_records",
         ],
     ),
     (
@@ -28,7 +28,8 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "reexec daemon driver",
             "preemption container_broker executor stages",
-            "container path_locks logs host_environment task virtual_environment python_packages",
+            "container path_locks logs host_environment task virtual_environment",
+            "python_bytecode python_packages",
             "cgroups trial_records tracer_check step_socket supervisor",
             "remove_dir untrusted_files run_as confinement pool_locks parent_processes",
             "resources error_text limits",

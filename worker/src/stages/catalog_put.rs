@@ -451,7 +451,7 @@ impl<'a> PreviousTree<'a> {
 
     fn replace(&self, root: Digest) {
         let _ = files::create_dir_all(self.pointer.parent().unwrap_or(&self.pointer))
-            .and_then(|()| files::replace(&self.pointer, root.to_string().as_bytes()));
+            .and_then(|()| files::replace_unsynced(&self.pointer, root.to_string().as_bytes()));
     }
 }
 

@@ -27,6 +27,7 @@ mod model;
 mod ownership;
 mod placement;
 mod pools;
+mod power_loss;
 pub mod quotas;
 mod random;
 mod reacquire;

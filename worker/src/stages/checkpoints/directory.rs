@@ -107,7 +107,7 @@ impl CheckpointDir {
     pub(super) fn note_stored(&self) -> Result<(), Error> {
         if !self.may_be_stored() {
             let origin = self.origin().map(|fence| fence.to_string());
-            files::replace(&self.note_path(), origin.unwrap_or_default().as_bytes())?;
+            files::replace_unsynced(&self.note_path(), origin.unwrap_or_default().as_bytes())?;
             self.may_be_stored.store(true, Ordering::SeqCst);
         }
         Ok(())

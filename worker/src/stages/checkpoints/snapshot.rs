@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_storage::BlobSource;
@@ -251,12 +251,7 @@ impl Copier<'_> {
             read_bytes += length;
 
             bytes.extend(self.label.slot.tag().0);
-            let piece = FileContent {
-                hash: Digest::of(&bytes),
-                size: bytes.len() as u64,
-                is_executable: false,
-                location: FileLocation::Blob,
-            };
+            let piece = describe_piece(&bytes);
             if !self.saved_blobs.contains(&piece.hash) {
                 writer.blobs()?.put_bytes(piece.hash, bytes)?;
             }
@@ -307,6 +302,31 @@ impl Copier<'_> {
         } else {
             Err(CopyError::Changed(path.to_owned()))
         }
+    }
+}
+
+/// Each piece is a blob of its own. A tree keeps small files only in packs, so a small piece is
+/// described as a pack of one file.
+fn describe_piece(bytes: &[u8]) -> FileContent {
+    let hash = Digest::of(bytes);
+    let size = bytes.len() as u64;
+    let location = if size > PACKED_FILE_BYTES_MAX {
+        FileLocation::Blob
+    } else {
+        let pack = Pack {
+            blob: hash,
+            size: size as u32,
+        };
+        FileLocation::Packed {
+            pack: pack.into(),
+            offset: 0,
+        }
+    };
+    FileContent {
+        hash,
+        size,
+        is_executable: false,
+        location,
     }
 }
 
