@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use dagmar_api::{Cancellation, RunAccess, RunService};
+use dagmar_common::context::RunDeployment;
 use dagmar_common::error::Code;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, Session, StreamNo};
@@ -380,6 +381,17 @@ fn a_generated_id_does_not_wait_for_a_rebuild() {
         let run = cluster.service.submit(generated.into()).unwrap().run;
         let suffix: i64 = run.as_str().strip_prefix("new-").unwrap().parse().unwrap();
         assert!(suffix > 1_700_000_000_000, "{run}");
+
+        // The exception is a scheduled run, which would be dropped if its id seemed to be taken.
+        let mut scheduled = submission("nightly", 2, waiting());
+        scheduled.is_id_generated = true;
+        scheduled.context.scheduled_time = Some(dagmar_daemon::clock::wall());
+        scheduled.context.deployment = Some(RunDeployment {
+            ticket: Some(1),
+            ..RunDeployment::default()
+        });
+        let refusal = cluster.history.lookup(&scheduled).unwrap_err();
+        assert_eq!(refusal.code, Code::Busy);
         None
     });
 
@@ -543,7 +555,7 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     let is_taken = || {
         cluster
             .history
-            .lookup(&RunId::new("old"), false)
+            .lookup(&submission("old", 1, waiting()))
             .unwrap()
             .run
             .is_some()

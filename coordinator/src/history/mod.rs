@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
-use dagmar_common::record::RunStatus;
+use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::{Command, HistoryLookup};
 use dagmar_coordinator_core::effect::Reply;
@@ -203,10 +203,24 @@ impl ClusterHistory {
         Ok(first_run.transpose()?.is_none())
     }
 
-    /// Looks up whether a finished run has this id. A submission carries the answer, because
-    /// `apply` cannot read the index. The state refuses an answer that is too old.
-    pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
-        if is_generated && self.rebuild_error().is_some() {
+    /// Looks up whether a finished run has the id of a submission. The command carries the answer,
+    /// because `apply` cannot read the index. The state refuses an answer that is too old.
+    pub fn lookup(&self, submission: &Submission) -> Result<HistoryLookup, Error> {
+        let run = &submission.run;
+        let is_generated = submission.is_id_generated;
+        if is_generated && let Some(error) = self.rebuild_error() {
+            // A scheduled time or a partition counts as done if the id of its run is taken. A guess
+            // would skip that run or repeat it, so it stays due until the rebuild has ended.
+            let context = &submission.context;
+            let ticket = context
+                .deployment
+                .as_ref()
+                .and_then(|deployment| deployment.ticket);
+            if ticket.is_some() && (context.scheduled_time.is_some() || context.partition.is_some())
+            {
+                return Err(error);
+            }
+
             // Do not wait for the rebuild. Pretend that the id is taken by an arbitrary run, so that
             // the state names the new run `ID-N`, with an `N` above `last_suffix`. No earlier run
             // has a suffix as high as the current time.

@@ -192,6 +192,7 @@ fn rebuilding_error(percent: u64) -> Error {
         format!("the index of finished runs is being rebuilt: {percent}% done"),
     )
     .with_detail("live runs continue, and new ones can start unless they have a --run-id")
+    .with_detail("schedules, backfills and triggers of partitions wait for the rebuild")
     .with_help("try again in a few minutes")
 }
 

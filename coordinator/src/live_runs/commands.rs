@@ -170,8 +170,7 @@ impl LiveRuns {
                 continue;
             };
 
-            let lookup =
-                history.map(|history| history.lookup(&submission.run, submission.is_id_generated));
+            let lookup = history.map(|history| history.lookup(submission));
             let submit = SubmitRun {
                 request: submission.request,
                 run: submission.run.clone(),

@@ -83,7 +83,7 @@ impl Evidence {
             Ok(None) => {}
             // An unusable backup in the store is a common reason to restore a file.
             Err(error) if matches!(error.code, Code::Damaged | Code::Older) => {
-                evidence.damage.push(error.message)
+                evidence.damage.push(error.message);
             }
             Err(error) => return Err(error),
         }

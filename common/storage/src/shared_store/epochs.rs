@@ -131,13 +131,22 @@ impl SharedStore {
     /// The caller must read the claim to learn whose it is. If the response to a PUT is lost, its
     /// repetition is refused although the claim is the caller's own.
     async fn claim_if_absent(&self, epoch: u64, claim: &EpochClaim) -> Result<(), Error> {
-        let key = self.file_key(&claim_name(epoch));
+        let name = claim_name(epoch);
+        let key = self.file_key(&name);
         let bytes = encode(EnvelopeKind::EpochClaim, claim);
         let put = self
             .store
-            .put_opts(&key, bytes.into(), PutMode::Create.into());
+            .put_opts(&key, bytes.clone().into(), PutMode::Create.into());
         match put.await {
             Ok(_) | Err(StoreError::AlreadyExists { .. }) => Ok(()),
+            // The user has set `AWS_CONDITIONAL_PUT=disabled` for a server without conditions. Two
+            // claims can then replace each other, which the loser learns at its next renewal.
+            Err(StoreError::NotImplemented { .. }) => {
+                if self.get_bytes_if_exists(&name).await?.is_none() {
+                    self.put_bytes(&name, bytes).await?;
+                }
+                Ok(())
+            }
             Err(error) => Err(self.error("writing", &error)),
         }
     }

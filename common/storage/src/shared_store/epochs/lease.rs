@@ -228,6 +228,10 @@ impl StoreLease {
         })?;
         if !store.has_owner().await? {
             store.claim_if_absent(0, &own).await?;
+            // S3 also refuses a claim while that of a peer is still being written. The claim is
+            // then missing for a moment, which must fail only this attempt and not stop the process.
+            self.verify_claim(0).await?;
+            return Ok(0);
         }
 
         let Some(epoch) = store.latest_epochs().await?.claimed else {
