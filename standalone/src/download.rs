@@ -338,6 +338,13 @@ fn with_local_locations(entries: RunLogEntries, mut output: OutputCopier) -> Run
                 };
             }
         }
+        // The cluster reports an error after all output. If its store is unavailable, nothing is
+        // lost, so the download fails instead of leaving a copy with gaps.
+        if let Some(Err(error)) = output.fragments.peek()
+            && error.code == Code::StoreUnavailable
+        {
+            return Err(error.clone());
+        }
         Ok(entry)
     }))
 }

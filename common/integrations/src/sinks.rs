@@ -24,7 +24,10 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
-use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_common::record::watch::LogText;
+use dagmar_common::record::{
+    AttemptRecord, CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold,
+};
 use dagmar_common::step_metrics::{self, MetricSource, MetricValue, ReadAttemptLog};
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::portable_name::NameRules;
@@ -125,6 +128,26 @@ impl EndedRun<'_> {
         Ok(())
     }
 
+    /// Runs `read`, which takes a log that it cannot read for a lost one. Fails if the store was the
+    /// cause, so that the delivery is repeated instead of ending with a gap in a series.
+    pub(crate) fn with_available_logs<T>(
+        &self,
+        read: impl FnOnce(&ReadAttemptLog<'_>) -> T,
+    ) -> Result<T, Error> {
+        let outage = RefCell::new(None);
+        let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+            let result = (self.read_log)(attempt, visit);
+            if let Err(error) = &result
+                && matches!(error.code, Code::StoreUnavailable | Code::Busy)
+            {
+                *outage.borrow_mut() = Some(error.clone());
+            }
+            result
+        };
+        let value = read(&read_log);
+        outage.take().map_or(Ok(value), Err)
+    }
+
     /// Visits the metrics of an attempt, until `visit` fails.
     pub fn for_each_metric(
         &self,
@@ -132,16 +155,18 @@ impl EndedRun<'_> {
         mut visit: impl FnMut(MetricValue<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut visited = Ok(());
-        let read = source.for_each_value(&*self.read_log, &mut |value| {
-            if visited.is_ok() {
-                visited = visit(value);
-            }
-        });
+        let read = self.with_available_logs(|read_log| {
+            source.for_each_value(read_log, &mut |value| {
+                if visited.is_ok() {
+                    visited = visit(value);
+                }
+            })
+        })?;
         let has_series = source.summary.as_ref().is_some_and(|summary| {
             summary.is_partial || summary.metrics.values().any(|last| last.count > 1)
         });
         match read {
-            // The log may still be on its way from the worker, or its store be down.
+            // The log may still be on its way from the worker.
             Err(error) if has_series && error.code.is_transient() => Err(error),
             // A log that is lost must not keep the rest of the run from its sink.
             _ => visited,

@@ -101,7 +101,7 @@ impl Attempts {
             if is_current(node, run.record) {
                 valid.extend(node.attempts.last());
                 if let Some(latest) = MetricSource::all_of(node).pop() {
-                    valid.extend(latest.continued(&*run.read_log));
+                    valid.extend(run.with_available_logs(|read_log| latest.continued(read_log))?);
                 }
             }
             let is_own_hit = matches!(

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId, WorkerId};
+use dagmar_common::ids::{Fence, RunId, ShortWorkerId, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_runs::history::segment::BlockExtent;
 use dagmar_runs::history::segment_index::{BodyKey, BodyKind};
@@ -45,11 +45,15 @@ pub struct RunOutputReader {
     listing: Mutex<Option<Listing>>,
     cache: Mutex<EntryCache>,
     followed: Mutex<HashMap<Fence, FollowedAttempt>>,
+    /// The log segments for which this reader has waited in vain, by worker and number. A lost
+    /// worker may have had thousands of attempts, which must not each cost another wait.
+    given_up: Mutex<HashSet<(ShortWorkerId, u32)>>,
 }
 
 /// What the history had of the run at some [`OutputTail::store_version`].
 struct Listing {
-    store_version: u64,
+    /// None if the index may have been behind.
+    store_version: Option<u64>,
     stored: Arc<StoredOutput>,
 }
 
@@ -76,9 +80,15 @@ impl LogReader for RunOutputReader {
         visit: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
         lock(&self.followed).remove(&location.fence);
-        if !self.tail().has_end_of(location)
-            && let Some(key) = self.stored()?.whole_attempt(location.fence)
-        {
+        // Output in the tail must stay readable while the store is unavailable.
+        let stored = if self.tail().has_end_of(location) {
+            self.stored_without_waiting()?
+        } else {
+            self.stored()?
+        };
+        // An entry of version 0.1.0 comes first. An upgraded worker sends that output again, and the
+        // tail may drop any part of it without storing it.
+        if let Some(key) = stored.whole_attempt(location.fence) {
             visit_records(chunks_with(&self.load(key)?, location.fence), visit)?;
             return Ok(());
         }
@@ -151,6 +161,7 @@ impl RunOutputReader {
             listing: Mutex::default(),
             cache: Mutex::default(),
             followed: Mutex::default(),
+            given_up: Mutex::default(),
         }
     }
 
@@ -182,6 +193,8 @@ impl RunOutputReader {
 
     /// Like [`next_page`](Self::next_page), but waits for the worker, so the page is never empty.
     fn await_page(&self, cursor: &mut Cursor) -> Result<Vec<OutputChunk>, Error> {
+        let segment = (cursor.location.worker, cursor.location.segment);
+        let has_given_up = lock(&self.given_up).contains(&segment);
         let started_at = Instant::now();
         let mut deadline = started_at + ARRIVAL_TIMEOUT;
         loop {
@@ -193,10 +206,13 @@ impl RunOutputReader {
             }
             match self.tail().prospect_of(&cursor.location) {
                 Prospect::Blocked => return Err(blocked_error()),
-                Prospect::OnItsWay if now < started_at + BACKLOG_TIMEOUT => {
+                Prospect::OnItsWay if !has_given_up && now < started_at + BACKLOG_TIMEOUT => {
                     deadline = now + ARRIVAL_TIMEOUT;
                 }
-                _ if now >= deadline => return Err(missing_error(cursor)),
+                _ if has_given_up || now >= deadline => {
+                    lock(&self.given_up).insert(segment);
+                    return Err(missing_error(cursor));
+                }
                 _ => {}
             }
             std::thread::sleep(ARRIVAL_POLL_INTERVAL);
@@ -248,7 +264,7 @@ impl RunOutputReader {
 
     /// The run's entries, including all output that has left the tail by now.
     fn stored(&self) -> Result<Arc<StoredOutput>, Error> {
-        let store_version = self.tail().store_version();
+        let store_version = Some(self.tail().store_version());
         let mut listing = lock(&self.listing);
         if let Some(listing) = &*listing
             && listing.store_version == store_version
@@ -259,6 +275,20 @@ impl RunOutputReader {
         let stored = Arc::new(StoredOutput::of(self.history.index(), &self.run)?);
         *listing = Some(Listing {
             store_version,
+            stored: stored.clone(),
+        });
+        Ok(stored)
+    }
+
+    /// Like [`stored`](Self::stored), but it never asks the store, so recent entries may be missing.
+    fn stored_without_waiting(&self) -> Result<Arc<StoredOutput>, Error> {
+        let mut listing = lock(&self.listing);
+        if let Some(listing) = &*listing {
+            return Ok(listing.stored.clone());
+        }
+        let stored = Arc::new(StoredOutput::of(self.history.index(), &self.run)?);
+        *listing = Some(Listing {
+            store_version: None,
             stored: stored.clone(),
         });
         Ok(stored)
