@@ -109,6 +109,25 @@ def cut_local_run(machine: Machine, program: Path, scratch: Path, rng: random.Ra
     return len(commands)
 
 
+def test_resume_does_not_overwrite_an_edit(machine, program, scratch):
+    started = scratch / "started"
+    steps = {
+        "write": {"command": "echo data > out"},
+        "wait": {"needs": ["write"], "command": f"if mkdir {started}; then sleep 600; fi"},
+    }
+    project = create_project(machine, {"steps": steps})
+    owner = machine.start(program, "run", "pipeline.yaml", "--run-id", "r", cwd=project)
+    wait_closely(owner, started.exists)
+    machine.commit_journal()
+    machine.cut_power()
+    owner.kill()
+
+    assert "interrupted" in machine.run(program, "ls", "--all", cwd=project)
+    (project / "out").write_text("mine\n")
+    machine.attempt(program, "resume", "r", cwd=project)
+    assert (project / "out").read_text() == "mine\n"
+
+
 def test_a_cache_hit_does_not_trust_a_hash_from_before_the_cut(machine, program):
     # Space that is allocated first keeps its size in a power cut, and reads as zeros.
     write = "fallocate -l 4M out; yes | dd of=out bs=1M count=4 iflag=fullblock conv=notrunc"

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, BufReader, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ use crate::overwrite_checks::modified_at;
 use crate::{Project, StandaloneBackend};
 
 const EDITS_DIR: &str = "edits";
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// The limit for the copies of one `resume`.
 const COPIED_BYTES_MAX: u64 = 1 << 30;
 /// The kernel takes the times of files from a clock that lags by up to this many microseconds.
@@ -78,6 +80,8 @@ pub(super) fn protect(
         let is_edited_output = match outputs.get(file.path.as_path()) {
             // A cache hit, or the `get` of a later step, writes a file after the end of its step.
             Some(written) if *written == hash_of(&project.root().join(&file.path)) => continue,
+            // It was moved here, or only its owner or mode has changed. A copy covers both cases.
+            Some(_) if modified_at(&file.metadata) <= timeline.last_end => false,
             // If the clocks cannot tell who has changed a known output, the user decides.
             Some(_) => is_edit || timeline.stopped_by.is_none(),
             None => is_edit && timeline.was_created_by_repeated_step(&file),
@@ -118,7 +122,7 @@ impl Timeline {
             Ok(())
         })?;
 
-        let booted_at = WallTime(clock::wall().0.saturating_sub_unsigned(clock::boot().0));
+        let booted_at = boot_time();
         let stopped_by = if had_active_steps {
             // The boot is the earlier of the two if the disk was moved to a host that was up.
             (booted_at > last_end).then_some(booted_at)
@@ -147,7 +151,26 @@ impl Timeline {
     }
 }
 
-/// The files of the project that were modified after `time`, and have content to lose.
+/// When this machine got its boot ID.
+fn boot_time() -> WallTime {
+    // A system container can reboot while the kernel stays up. Its manager then mounts an ordinary
+    // file with a new ID over that of the kernel, whose size is always reported as 0.
+    if let Ok(metadata) = fs::metadata(BOOT_ID_FILE)
+        && metadata.size() > 0
+    {
+        return modified_at(&metadata);
+    }
+    WallTime(clock::wall().0.saturating_sub_unsigned(clock::boot().0))
+}
+
+/// Unlike the modification time, this also advances when `mv` or `cp -p` replaces a file.
+fn changed_at(metadata: &Metadata) -> WallTime {
+    let whole_seconds = metadata.ctime().saturating_mul(1_000_000);
+    let status_changed_at = WallTime(whole_seconds.saturating_add(metadata.ctime_nsec() / 1_000));
+    status_changed_at.max(modified_at(metadata))
+}
+
+/// The files of the project that have changed after `time`, and have content to lose.
 fn changed_files(project: &Project, time: WallTime) -> Vec<ChangedFile> {
     let root = project.root();
     let entries = WalkDir::new(root)
@@ -159,7 +182,7 @@ fn changed_files(project: &Project, time: WallTime) -> Vec<ChangedFile> {
     for entry in entries.flatten() {
         if let Ok(metadata) = entry.metadata()
             && metadata.is_file()
-            && modified_at(&metadata) > time
+            && changed_at(&metadata) > time
             && has_content(entry.path())
             && let Ok(path) = entry.path().strip_prefix(root)
         {

@@ -99,3 +99,17 @@ fn no_edit_is_lost() {
     assert_eq!(project.list(&copies), ["result"]);
     assert_eq!(project.read(&format!("{copies}/result")), "mine\n");
 }
+
+#[test]
+fn a_file_that_was_moved_over_an_output_is_not_lost() {
+    let project = rebooted_before_first_sync();
+    assert_success(project.dagmar(&["show", "r"]));
+    project.write("draft", "mine\n");
+    let draft = File::open(project.path("draft")).unwrap();
+    draft.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    fs::rename(project.path("draft"), project.path("out")).unwrap();
+
+    assert_exit(project.dagmar(&["resume", "r"]), 0, &[".dagmar/edits/r"]);
+    let copies = format!(".dagmar/edits/r/{}", project.list(".dagmar/edits/r")[0]);
+    assert_eq!(project.read(&format!("{copies}/out")), "mine\n");
+}
