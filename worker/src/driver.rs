@@ -336,7 +336,6 @@ impl WorkerDriver {
 
     /// Starts to free up to `bytes` of caches.
     pub fn evict_caches(&mut self, bytes: u64) {
-        let is_idle = self.is_idle();
         // The health check repeats this until enough is free.
         let share = bytes.div_ceil(self.tenants.len() as u64);
         for tenant in self.tenants.values_mut() {
@@ -344,10 +343,7 @@ impl WorkerDriver {
                 continue;
             }
             tenant.is_evicting = true;
-            tenant.send(Request::EvictCaches {
-                bytes: share,
-                is_idle,
-            });
+            tenant.send(Request::EvictCaches { bytes: share });
         }
         self.wake_tenants();
     }

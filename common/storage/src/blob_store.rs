@@ -730,11 +730,11 @@ mod tests {
         let store = BlobStore::open_cache(dir.path(), 100).unwrap();
         let blob = store_text(&store, "output");
         for pin in [(); 2].map(|()| store.pin(vec![blob])) {
-            store.evict(u64::MAX, true).unwrap();
+            store.evict(u64::MAX).unwrap();
             assert!(store.contains(blob));
             drop(pin);
         }
-        store.evict(u64::MAX, true).unwrap();
+        store.evict(u64::MAX).unwrap();
         assert!(!store.contains(blob));
     }
 

@@ -55,7 +55,6 @@ pub(super) enum Request {
     /// Answered by [`Report::CachesEvicted`].
     EvictCaches {
         bytes: u64,
-        is_idle: bool,
     },
     Purge {
         blobs: Arc<[Digest]>,

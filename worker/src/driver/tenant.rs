@@ -340,7 +340,7 @@ impl Tenant {
                 self.reported.holdings = None;
             }
             Request::ResizeCaches(bytes_max) => self.stages.resize_caches(bytes_max)?,
-            Request::EvictCaches { bytes, is_idle } => self.evict_caches(bytes, is_idle),
+            Request::EvictCaches { bytes } => self.evict_caches(bytes),
             Request::Purge {
                 blobs,
                 is_idle,
@@ -388,9 +388,9 @@ impl Tenant {
         }
     }
 
-    fn evict_caches(&mut self, bytes: u64, is_idle: bool) {
+    fn evict_caches(&mut self, bytes: u64) {
         self.expire_homes(Duration::ZERO);
-        let evicted = self.stages.evict_caches(bytes, is_idle);
+        let evicted = self.stages.evict_caches(bytes);
         let had_failed = std::mem::replace(&mut self.has_eviction_failed, evicted.is_err());
         if !had_failed && let Err(error) = evicted {
             warn!("{error}");

@@ -238,6 +238,7 @@ impl Workspaces {
         };
         let store = self.store()?;
         let blob = described.blob;
+        let _pinned = store.pin(vec![blob]);
         if store.read(blob).is_err() || !store.renew(blob) {
             let mut writer = store.writer()?;
             writer.add_open_file(&bytes[..], Path::new("the description of the environment"))?;

@@ -329,13 +329,13 @@ impl Stages {
         self.workspaces.purge(blobs, is_idle)
     }
 
-    /// Frees up to `bytes`. Unless the worker `is_idle`, files that a trial may be using stay.
-    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+    /// Frees up to `bytes`. The inputs of running trials stay, and results until they are uploaded.
+    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
         // The removals that `remove_stale` has queued need the threads. These normally start with
         // the first trial, but a worker with a full disk gets none.
         self.start_threads()
             .map_err(|error| Error::storage("clean up", &self.workspaces.directory, &error))?;
-        self.workspaces.evict_caches(bytes, is_idle)
+        self.workspaces.evict_caches(bytes)
     }
 
     /// Why trials wait for their inputs, or have waited long for their files to be stored.

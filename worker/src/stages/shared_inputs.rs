@@ -620,6 +620,7 @@ impl Workspaces {
     /// Creates a read-only hard link to a blob. None if that fails.
     fn link_blob(&self, content: &FileContent, path: &Path) -> Option<()> {
         let store = self.store().ok()?;
+        let _pinned = store.pin(vec![content.hash]);
         let blob = self.open_blob(content.hash).ok()?;
         if blob.metadata().ok()?.len() != content.size {
             return None;

@@ -629,13 +629,13 @@ impl Workspaces {
         self.store()?.resize(bytes_max)
     }
 
-    pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+    pub fn evict_caches(&self, bytes: u64) -> Result<(), Error> {
         lock(&self.projects).clear();
         self.clear_spare_copies();
         // Evict inputs first. They can be unpacked again without a download, and removing a blob
         // frees nothing while an input is a hard link to it.
         self.inputs.evict(bytes);
-        self.store()?.evict(bytes, is_idle)
+        self.store()?.evict(bytes)
     }
 
     /// Whether a project's files are local and unaffected by any removal since.
@@ -694,8 +694,11 @@ impl Workspaces {
 /// The local store, which fetches from the remote one what it lacks.
 impl BlobSource for Workspaces {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let store = self.store()?;
+        // A full disk must not evict the blob between its download and the read.
+        let _pinned = store.pin(vec![blob]);
         self.ensure_local([blob])?;
-        self.store()?.read(blob)
+        store.read(blob)
     }
 
     fn load_budget(&self) -> Option<&Arc<LoadBudget>> {

@@ -19,7 +19,7 @@ use super::BlobStore;
 
 /// A cache is scanned each time that it has grown by its limit divided by this number.
 const SCANS_PER_FILL: u64 = 16;
-/// Blobs used more recently than this are not evicted, even if the cache is over its limit.
+/// Blobs used more recently than this may exceed the limit of a cache, while its disk has room.
 const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ enum Goal {
     FreeAllOrNothing(u64),
 }
 
-/// Blobs that a cache does not evict, because it may have the only copy.
+/// Blobs that a cache does not evict, because it may have the only copy, or a reader waits.
 #[derive(Debug)]
 pub struct PinnedBlobs<'a> {
     store: &'a BlobStore,
@@ -140,15 +140,10 @@ impl BlobStore {
         self.shrink(Goal::FitInto(bytes_max), Duration::ZERO, &HashMap::new())
     }
 
-    /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
-    /// used blobs stay, because a step may be about to read them.
-    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
-        let min_age = if is_idle {
-            Duration::ZERO
-        } else {
-            MIN_CACHE_AGE
-        };
-        self.shrink(Goal::Free(bytes), min_age, &HashMap::new())
+    /// Evicts up to `bytes` from a cache, least recently used first. This is for a full disk, so
+    /// only pinned blobs stay. Readers of the others fetch them again.
+    pub fn evict(&self, bytes: u64) -> Result<(), Error> {
+        self.shrink(Goal::Free(bytes), Duration::ZERO, &HashMap::new())
     }
 
     /// Evicts `bytes`, but not the `needed` blobs, and nothing if the others add up to less.
