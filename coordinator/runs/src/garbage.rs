@@ -108,6 +108,12 @@ impl Garbage {
         remaining
     }
 
+    /// What a later attempt has to look at after an error. That includes all chunks, because the
+    /// failed batch may have deleted the lists that lead to them.
+    pub fn unfinished(&self) -> Vec<Digest> {
+        self.blobs.difference(&self.deleted).copied().collect()
+    }
+
     pub fn remaining_file_count(&self) -> usize {
         let remaining = self.files().filter(|file| !self.deleted.contains(file));
         remaining.count()
@@ -139,7 +145,23 @@ pub(crate) fn add_chunks(
 
 #[cfg(test)]
 mod tests {
+    use dagmar_common::error::Code;
+
     use super::*;
+
+    #[test]
+    fn a_failed_batch_does_not_lose_track_of_chunks() {
+        let [file, chunk] = [1, 2].map(|byte| Digest([byte; 32]));
+        let mut garbage = Garbage {
+            blobs: [file, chunk].into(),
+            ..Garbage::default()
+        };
+        garbage.add_list(file, &[chunk]);
+
+        let outage = Error::new(Code::StoreUnavailable, "outage");
+        garbage.delete(&|_| Err(outage.clone())).unwrap_err();
+        assert!(garbage.unfinished().contains(&chunk));
+    }
 
     #[test]
     fn a_chunk_stays_while_any_list_has_it() {

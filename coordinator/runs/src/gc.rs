@@ -105,11 +105,20 @@ pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Ve
     }
 
     backend.prepare_deletion()?;
-    let mut candidates = blobs.iter().copied().collect();
+    let deferred: HashSet<Digest> = blobs.iter().copied().collect();
+    let mut candidates = deferred.clone();
     add_chunks(backend, &mut candidates)?;
     let blobs = unreferenced(backend, candidates, &BTreeSet::new())?;
     let mut garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs)?)?;
-    delete(backend, &*sweep, &mut garbage, now)?;
+    if let Err(error) = delete(backend, &*sweep, &mut garbage, now) {
+        // The next attempt could not find the chunks of the lists that this one has deleted.
+        let mut chunks = garbage.unfinished();
+        chunks.retain(|blob| !deferred.contains(blob));
+        if !chunks.is_empty() {
+            backend.delete_later(&chunks)?;
+        }
+        return Err(error);
+    }
     Ok(garbage.remaining())
 }
 
@@ -119,8 +128,10 @@ fn delete(
     garbage: &mut Garbage,
     unused_since: WallTime,
 ) -> Result<(), Error> {
-    garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since))?;
-    backend.finish_collection(&Vec::from_iter(garbage.deleted.iter().copied()))
+    let result = garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since));
+    // This is needed even after an error, since no later collection finds the deleted blobs.
+    let finished = backend.finish_collection(&Vec::from_iter(garbage.deleted.iter().copied()));
+    result.and(finished)
 }
 
 /// Spares the blobs of the trees that are kept although no run log references them, such as the

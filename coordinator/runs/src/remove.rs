@@ -89,14 +89,15 @@ pub(crate) fn remove(
             let warning = format!("cannot delete the files of these runs: {error}");
             response.warnings.push(warning);
             let unchecked = footprint.blobs.difference(&garbage.deleted).copied();
-            unchecked.chain(garbage.remaining()).collect()
+            unchecked.chain(garbage.unfinished()).collect()
         }
     };
 
     response.deleted_blob_count = garbage.deleted_files().len() as u64;
     let deleted = Vec::from_iter(garbage.deleted);
-    backend.finish_removal(&runs, footprint, &deleted)?;
+    let finished = backend.finish_removal(&runs, footprint, &deleted);
     // This must come last, or a second attempt could find the blobs referenced by these very runs.
+    // It is needed even after an error, since the runs may be gone nevertheless.
     if !remaining.is_empty() {
         match backend.delete_later(&remaining) {
             Ok(is_arranged) => response.deletes_retained_blobs = is_arranged,
@@ -105,6 +106,7 @@ pub(crate) fn remove(
                 .push(format!("files remain until `dagmar catalog gc`: {error}")),
         }
     }
+    finished?;
     tracing::info!(
         runs = runs.len(),
         files = deleted.len(),

@@ -186,7 +186,6 @@ impl Retention for ClusterBackend {
         if deleted.is_empty() {
             return Ok(());
         }
-        self.blobs.prune_cache()?;
         let attempts = BTreeSet::new();
         let blobs = deleted.iter().copied().collect();
         self.output.tombstones.add(&Tombstone {
@@ -194,7 +193,9 @@ impl Retention for ClusterBackend {
             attempts,
             blobs,
             since: clock::wall(),
-        })
+        })?;
+        // This comes last, because it needs the store, and any later collection makes up for it.
+        self.blobs.prune_cache()
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::time::SystemTime;
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_storage::SharedStore;
 use dagmar_storage::transfer::ChunkList;
@@ -43,9 +43,21 @@ impl ClusterBlobs {
         let Some(shared) = &self.shared else {
             return Ok(Vec::new());
         };
-        let reads = files.iter().map(|file| shared.store.chunk_list(*file));
+        let reads = files.iter().map(|file| read_list(&shared.store, *file));
         let lists = self.runtime.block_on(try_join_all(reads))?;
         Ok(lists.into_iter().flatten().collect())
+    }
+}
+
+/// A damaged list stops all deletions, since any blob could be one of its chunks.
+async fn read_list(store: &SharedStore, file: Digest) -> Result<Option<ChunkList>, Error> {
+    match store.chunk_list(file).await {
+        Err(error) if error.code == Code::Damaged => Err(error.with_help(format!(
+            "restore the object chunk-lists/{file:.2}/{file} of this namespace in {}, \
+             or delete it to give up that file",
+            store.url()
+        ))),
+        result => result,
     }
 }
 

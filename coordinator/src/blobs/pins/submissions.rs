@@ -15,9 +15,13 @@ use dagmar_storage::references::BlobUses;
 use dagmar_storage::transfer::WHOLE_BYTES_MAX;
 use dagmar_storage::upload::{self, WriteBlobs};
 use dagmar_storage::{BlobStore, files};
+use futures_util::future::try_join_all;
 
 use super::PinGuard;
-use crate::blobs::ClusterBlobs;
+use crate::blobs::{ClusterBlobs, NamedStore};
+
+/// The lists of chunks that are read at a time.
+const CONCURRENT_LISTS: usize = 16;
 
 impl ClusterBlobs {
     /// Pins everything that a run starts with. Fails if its code or its data is not stored.
@@ -42,8 +46,8 @@ impl ClusterBlobs {
 
         // The checks may also ask for files that stand in for a pack, which are not pinned yet.
         let find_missing = |blobs: &[Digest]| {
-            self.runtime.block_on(guard.pin(blobs))?;
-            self.runtime.block_on(self.find_missing(blobs))
+            self.runtime
+                .block_on(self.pin_and_find_missing(&guard, blobs))
         };
         data_parameters::check(submission, self, &find_missing)?;
         // The code of a deployed pipeline was checked when it was deployed, and is kept since.
@@ -53,6 +57,28 @@ impl ClusterBlobs {
             self.check_code(snapshot, &find_missing)?;
         }
         Ok(guard)
+    }
+
+    /// Pins blobs with their chunks, and returns those that cannot be fetched.
+    async fn pin_and_find_missing(
+        &self,
+        guard: &PinGuard,
+        blobs: &[Digest],
+    ) -> Result<Vec<Digest>, Error> {
+        guard.pin(blobs).await?;
+        let Some(NamedStore { store, .. }) = &self.shared else {
+            return self.find_missing(blobs).await;
+        };
+
+        // A list keeps its chunks only from the sweeps that have seen it. If the client has lost
+        // its pins, a sweep that began before the list was stored takes the chunks for garbage.
+        let maybe_chunked = store.with_health_checks(store.missing_whole(blobs)).await?;
+        for files in maybe_chunked.chunks(CONCURRENT_LISTS) {
+            let reads = files.iter().map(|file| store.chunks_of(*file));
+            let chunks = try_join_all(reads).await?.concat();
+            guard.pin(&chunks).await?;
+        }
+        self.find_missing(&maybe_chunked).await
     }
 
     fn check_code(
