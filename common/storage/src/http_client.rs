@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dagmar_common::error::{Code, Error};
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Limited};
 use object_store::client::{
@@ -64,6 +64,8 @@ impl StoreClient {
             .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
             .https_only(!allow_http)
             .connect_timeout(CONNECT_TIMEOUT)
+            // After a redirect, this header would pass a presigned URL on to another server.
+            .referer(false)
             // Stores limit the rate of each connection, and HTTP/2 would use only one.
             .http1_only()
             // An object must arrive as it is stored, whatever its `Content-Encoding`.
@@ -110,6 +112,7 @@ impl StoreClient {
         };
 
         let (mut head, body) = Response::<reqwest::Body>::from(response).into_parts();
+        blank_non_ascii_values(&mut head.headers);
         let headers = ResponseHeaders(head.headers.clone());
         head.extensions.insert(headers);
         let body = HttpResponseBody::new(ObservedDownload { body, stall: None });
@@ -240,6 +243,16 @@ impl Body for ObservedDownload {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// `object_store` refuses an object whose `Content-Type` or similar header is not ASCII. The holder
+/// of a presigned upload chooses those headers, and must not be able to make a blob unreadable.
+fn blank_non_ascii_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if value.to_str().is_err() {
+            *value = HeaderValue::from_static("");
+        }
     }
 }
 

@@ -97,22 +97,16 @@ impl RemoteBlobs<'_> {
         also_accepted: &[StatusCode],
     ) -> Result<Response<Bytes>, Error> {
         let started_at = Instant::now();
-        let error = match self.http_client()?.send(request, WHOLE_BYTES_MAX).await {
+        let result = match self.http_client()?.send(request, WHOLE_BYTES_MAX).await {
             Ok(response) if also_accepted.contains(&response.status()) => return Ok(response),
-            Ok(response) if response.status().is_success() => {
-                reach.record_success().await;
-                return Ok(response);
-            }
-            // The body is left out, because a server may repeat the signature in it.
-            Ok(response) => {
-                let message = format!("the cluster's store answered {}", response.status());
-                Error::new(Code::StoreUnavailable, message)
-                    .with_help("dagmar doctor    checks the store")
-            }
-            Err(error) => error,
+            sent => sent.and_then(require_success),
         };
-        reach.record_failure(started_at).await;
-        Err(error)
+        if result.is_ok() {
+            reach.record_success().await;
+        } else {
+            reach.record_failure(started_at).await;
+        }
+        result
     }
 
     async fn upload_url(&self, blob: Digest, size: u64) -> Result<Option<SignedRequest>, Error> {
@@ -252,6 +246,25 @@ impl BlobTransport for RemoteBlobs<'_> {
     }
 }
 
+/// Fails unless the store has carried out a transfer.
+fn require_success(response: Response<Bytes>) -> Result<Response<Bytes>, Error> {
+    if !response.status().is_success() {
+        // The body is left out, because a server may repeat the signature in it.
+        let message = format!("the cluster's store answered {}", response.status());
+        return Err(Error::new(Code::StoreUnavailable, message)
+            .with_help("dagmar doctor    checks the store"));
+    }
+    // A proxy may block a transfer with a page of its own and status 200. An upload would then be
+    // lost, and an intact blob would look corrupt. A store always names the object's ETag.
+    if !response.headers().contains_key(header::ETAG) {
+        let message = "the cluster's store did not confirm a transfer";
+        return Err(Error::new(Code::StoreUnavailable, message)
+            .with_detail("the response has no ETag")
+            .with_help("check the proxies between this host and the store"));
+    }
+    Ok(response)
+}
+
 fn from_wire(request: v1::PresignedRequest) -> SignedRequest {
     SignedRequest {
         url: request.url,
@@ -269,4 +282,19 @@ fn object_size(response: &Response<Bytes>) -> Option<u64> {
     let range = response.headers().get(header::CONTENT_RANGE)?;
     let (_, size) = range.to_str().ok()?.rsplit_once('/')?;
     size.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_of_a_proxy_is_not_a_successful_transfer() {
+        let page = Response::new(Bytes::from("uploads are blocked"));
+        let error = require_success(page).unwrap_err();
+        assert_eq!(error.code, Code::StoreUnavailable);
+
+        let stored = Response::builder().header(header::ETAG, "\"1\"");
+        require_success(stored.body(Bytes::new()).unwrap()).unwrap();
+    }
 }

@@ -57,18 +57,13 @@ impl SharedStore {
 
     /// The size of each of these blobs that can be fetched. For a large file, that of the whole.
     pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        // Files take turns with their chunks, or the two levels of concurrency would multiply.
         let turn = &tokio::sync::Mutex::new(());
         let measure = |blob| async move {
             if let Some(size) = self.size_of(blob).await? {
                 return Ok(Some((blob, size)));
             }
-            let Some(list) = self.readable_chunk_list(blob).await? else {
-                return Ok(None);
-            };
-            let _turn = turn.lock().await;
-            let is_complete = self.absent(&list.blobs()).await?.is_empty();
-            Ok(is_complete.then_some((blob, list.size())))
+            let size = self.size_of_chunked(blob, turn).await?;
+            Ok(size.map(|size| (blob, size)))
         };
         select(blobs, measure).await
     }

@@ -9,25 +9,23 @@ use std::time::SystemTime;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use object_store::path::Path as Key;
-use object_store::{Error as StoreError, GetOptions, PutMode, PutOptions};
+use object_store::{Error as StoreError, GetOptions, GetResult, PutMode, PutOptions};
+use tokio::sync::Mutex;
 
 use super::blobs::confirms;
 use super::{MAX_CONCURRENCY, SharedStore};
-use crate::transfer::{self, Bytes, ChunkList, LIST_BYTES_MAX, for_each_concurrent, retry};
+use crate::transfer::{
+    self, BlobTransport as _, Bytes, ChunkList, LIST_BYTES_MAX, for_each_concurrent, retry,
+};
 
 const LISTS_DIR: &str = "chunk-lists";
+/// How many chunks are looked up before the result is examined.
+const CHECKED_CHUNKS: usize = 256;
 
 impl SharedStore {
     /// The list of a large file. Fails with [`Code::Damaged`] if it is malformed.
     pub async fn chunk_list(&self, file: Digest) -> Result<Option<ChunkList>, Error> {
         retry(|| self.request_chunk_list(file)).await
-    }
-
-    /// The distinct chunks of a file. Empty if it has no list, or a malformed one.
-    pub async fn chunks_of(&self, file: Digest) -> Result<Vec<Digest>, Error> {
-        let list = self.readable_chunk_list(file).await?;
-        let chunks = list.iter().flat_map(ChunkList::blobs);
-        Ok(chunks.map(|chunk| chunk.blob).collect())
     }
 
     /// All files that have a list, each with the time when that was stored.
@@ -41,10 +39,39 @@ impl SharedStore {
         for_each_concurrent(MAX_CONCURRENCY, files, remove, Ok).await
     }
 
-    pub(super) async fn readable_chunk_list(
+    /// The size of a large file, if the store has its list and all of its chunks.
+    ///
+    /// A list can have 32 MiB. So files that are checked side by side share a `turn`, which admits
+    /// one of them at a time to load its list and to look up its chunks.
+    pub(super) async fn size_of_chunked(
         &self,
         file: Digest,
-    ) -> Result<Option<ChunkList>, Error> {
+        turn: &Mutex<()>,
+    ) -> Result<Option<u64>, Error> {
+        let key = self.list_key(file);
+        let Some(object) = retry(|| self.request_object(&key, GetOptions::new())).await? else {
+            return Ok(None);
+        };
+        let _turn = turn.lock().await;
+        let list = match self.load_list(file, object).await {
+            Ok(list) => Some(list),
+            // The server may have closed the connection during the wait.
+            Err(_) => self.readable_chunk_list(file).await?,
+        };
+        let Some(list) = list else {
+            return Ok(None);
+        };
+
+        // Stop early, because a forged list can name a million chunks that do not exist.
+        for chunks in list.blobs().chunks(CHECKED_CHUNKS) {
+            if !self.absent(chunks).await?.is_empty() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(list.size()))
+    }
+
+    async fn readable_chunk_list(&self, file: Digest) -> Result<Option<ChunkList>, Error> {
         match self.chunk_list(file).await {
             Err(error) if error.code == Code::Damaged => Ok(None),
             result => result,
@@ -67,11 +94,16 @@ impl SharedStore {
         let Some(object) = self.request_object(&key, GetOptions::new()).await? else {
             return Ok(None);
         };
+        self.load_list(file, object).await.map(Some)
+    }
+
+    async fn load_list(&self, file: Digest, object: GetResult) -> Result<ChunkList, Error> {
         if object.meta.size > LIST_BYTES_MAX as u64 {
+            let key = self.list_key(file);
             let message = format!("{key} in {} is too large for a list of chunks", self.url);
             return Err(Error::new(Code::Damaged, message));
         }
-        ChunkList::from_bytes(file, &self.body_of(object).await?).map(Some)
+        ChunkList::from_bytes(file, &self.body_of(object).await?)
     }
 
     pub(super) async fn store_chunk_list(&self, list: &ChunkList) -> Result<(), Error> {

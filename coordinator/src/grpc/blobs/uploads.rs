@@ -9,7 +9,7 @@ use dagmar_common::ids::Digest;
 use dagmar_proto::convert::{blob_chunk_from_wire, from_status};
 use dagmar_proto::v1;
 use dagmar_storage::transfer::{
-    self, BlobTransport as _, CHUNK_BYTES, CHUNKS_MAX, ChunkList, WHOLE_BYTES_MAX,
+    self, BlobTransport as _, CHUNK_BYTES, CHUNKS_MAX, ChunkList, LIST_BYTES_MAX, WHOLE_BYTES_MAX,
 };
 use dagmar_storage::{BlobStore, SharedStore};
 use tokio::task::block_in_place;
@@ -23,8 +23,6 @@ use crate::free_space;
 use crate::monitoring::rpc::count_streamed;
 use crate::refusals::malformed_error;
 
-/// The size of the longest list of chunks, with room for its header.
-const LIST_BYTES_MAX: usize = CHUNKS_MAX * size_of::<Digest>() + 1_024;
 /// The memory that must be left for the messages of a stream when a buffer is reserved.
 const MESSAGE_ROOM_BYTES: usize = 16 << 20;
 
