@@ -28,6 +28,13 @@ impl SharedStore {
         retry(|| self.request_chunk_list(file)).await
     }
 
+    /// The distinct chunks of a file. Empty if it has no list, or a malformed one.
+    pub async fn chunks_of(&self, file: Digest) -> Result<Vec<Digest>, Error> {
+        let list = self.readable_chunk_list(file).await?;
+        let chunks = list.iter().flat_map(ChunkList::blobs);
+        Ok(chunks.map(|chunk| chunk.blob).collect())
+    }
+
     /// All files that have a list, each with the time when that was stored.
     pub async fn list_chunked(&self) -> Result<Vec<(Digest, SystemTime)>, Error> {
         self.list_by_hash(LISTS_DIR).await
