@@ -65,3 +65,19 @@ def test_request_is_repeated_if_the_worker_ends_or_is_busy(
             parameters.reset()
     assert (first, path, second) == ({1}, Path("/in/a.txt"), {1})
     assert first is not second
+
+
+def test_a_long_wait_outlasts_several_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    events = ["restart", "busy", "restart", "end"]
+
+    def exchange(*_: Any) -> Any:
+        event = events.pop(0)
+        if event == "restart":
+            raise data._DisconnectedError
+        return None if event == "busy" else [1]
+
+    monkeypatch.setenv("DAGMAR_DATA_SOCKET", "socket")
+    monkeypatch.setattr(data, "_try_exchange", exchange)
+    # An hour passes with each event.
+    monkeypatch.setattr("time.monotonic", lambda: (4 - len(events)) * 3600)
+    assert data.request("parameter", "x", lambda *_: None) == [1]

@@ -2,9 +2,12 @@
 //!
 //! These workers would be declared lost only after a day, so no test passes by waiting for that.
 
+use std::fs;
+
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
+use crate::support::monitoring::cluster_with_store;
 use crate::support::project::{RunningCommand, wait_until};
 
 /// Saves a checkpoint only on SIGTERM, and then exits with 0 although its work is not done.
@@ -58,6 +61,25 @@ fn a_stopped_step_continues_elsewhere_from_its_last_checkpoint() {
         assert_eq!(first.wait().code, Some(0));
         assert_run_ends(&cluster, 0, "began\nsaved\ncontinued\n");
     }
+}
+
+#[test]
+fn the_last_checkpoint_waits_for_the_store() {
+    let cluster = cluster_with_store(TRAINING);
+    let first = start_step(&cluster, &["--stop-timeout=1d"]);
+    let store = cluster.project.path("store");
+    let unmounted = cluster.project.path("unmounted");
+
+    fs::rename(&store, &unmounted).expect("the store exists");
+    first.signal(Signal::INT);
+    wait_until("the checkpoint waits", || {
+        cluster.dagmar(&["why", "r"]).out.find("cannot upload")
+    });
+    fs::rename(&unmounted, &store).expect("the store was moved");
+
+    assert_eq!(first.wait().code, Some(0));
+    let _second = spawn_spot_worker(&cluster, "second", &[]);
+    assert_run_ends(&cluster, 0, "began\nsaved\ncontinued\n");
 }
 
 #[test]

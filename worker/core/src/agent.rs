@@ -611,9 +611,10 @@ impl Agent {
     }
 
     fn stop_all(&mut self, reason: StopCause, out: &mut Vec<AgentOutput>) {
-        self.is_shutting_down = true;
+        // Recall the waiting trials first. Otherwise one could start on the CPUs of a stopped trial
+        // and be stopped in turn, which fails a step that is not idempotent.
+        self.shut_down(out);
         for HeldFence { fence, .. } in self.fences() {
-            self.return_queued(fence);
             self.stop(fence, reason, out);
         }
     }

@@ -668,10 +668,10 @@ fn an_evicted_trial_is_reported_only_after_its_process_has_ended() {
     harness.message_count(ToWorker::Start(vec![process(1, "a", 2_000)]));
     let reason = StopCause::Evicted { grace: Span(1) };
     harness.feed(AgentInput::StopAll(reason));
-    harness.assert_actions(&format!("runs 1, stops 1 {reason:?}"));
+    harness.assert_actions(&format!("runs 1, takes back [1], stops 1 {reason:?}"));
 
     harness.feed(AgentInput::StopAll(StopCause::NotLeased));
-    harness.assert_actions("stops 1 NotLeased");
+    harness.assert_actions("takes back [1], stops 1 NotLeased");
     harness.end_process(1, TrialStatus::Cancelled);
     harness.assert_actions("returned 1:true");
 }

@@ -660,12 +660,18 @@ impl Tenant {
         }
 
         let fence = outcome.fence;
-        // A cancelled trial is published only to save its checkpoint, so it is not abandoned below.
         let is_cancelled = outcome.status == TrialStatus::Cancelled;
         self.stages.publish(outcome, ended)?;
-        // The process ended just before a stop reached it. Abandon the upload, so that the stop
-        // does not have to wait for the store.
-        if self.stopping.contains(&fence) && !is_cancelled {
+        // A trial of a leaving worker is not in `stopping`, so its last checkpoint waits for the
+        // store until `--stop-timeout`. No other stop may wait for the store.
+        if !self.stopping.contains(&fence) {
+            return Ok(());
+        }
+        if is_cancelled {
+            // The trial is published only to save its checkpoint, which gets one try.
+            self.stages.stop_retrying(fence);
+        } else {
+            // The process ended just before the stop reached it.
             self.inputs.extend(self.stages.abandon(fence));
         }
         Ok(())

@@ -105,7 +105,7 @@ pub struct Stages {
 /// A trial whose files are being stored.
 struct PendingPublish {
     outcome: Outcome,
-    /// False once the trial is abandoned, which ends the retries of its upload.
+    /// False once the trial is abandoned or cancelled, which ends the retries of its upload.
     is_awaited: Arc<AtomicBool>,
     started_at: Instant,
 }
@@ -424,7 +424,7 @@ impl Stages {
             .and_then(|locks| locks.take(outcome.fence));
         self.start_threads()?;
 
-        // A cancelled trial does not wait for the store, and must not queue behind those that do.
+        // A cancelled trial has little time, and must not queue behind results that wait for hours.
         let may_wait = self.workspaces.remote.is_some() && outcome.status != TrialStatus::Cancelled;
         let queue = if may_wait { &self.uploads } else { &self.jobs };
         queue.send(Job::Publish {
@@ -434,6 +434,13 @@ impl Stages {
             lock,
         });
         Ok(())
+    }
+
+    /// Lets a trial that is being published give up as soon as it finds the store unavailable.
+    pub fn stop_retrying(&self, fence: Fence) {
+        if let Some(publishing) = self.publishing.get(&fence) {
+            publishing.is_awaited.store(false, Ordering::Relaxed);
+        }
     }
 
     fn start_threads(&self) -> io::Result<()> {

@@ -21,8 +21,8 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::hash;
 use dagmar_storage::tree::{EntryKind, Tree};
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, chownat, fchmod, fchown, flistxattr, fstat,
-    openat, readlinkat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, chownat, fchmod, fchown, fgetxattr,
+    flistxattr, fstat, openat, readlinkat, statat,
 };
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
@@ -36,6 +36,10 @@ type FileTime = (i64, i64);
 /// contents are compared: tmpfs, for example, misses writes through `mmap`.
 const RELIABLE_CTIME_FILESYSTEMS: [u32; 5] =
     [0xEF53, 0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0x794C_7630];
+
+/// The extended attributes in which Linux keeps ACLs, and its limit on their size.
+const ACL_NAMES: [&CStr; 2] = [c"system.posix_acl_access", c"system.posix_acl_default"];
+const ACL_BYTES_MAX: usize = 64 << 10;
 
 /// A directory with the files of a project, and their metadata at the time of unpacking.
 #[derive(Debug)]
@@ -54,9 +58,17 @@ pub struct ProjectCopy {
 struct Node {
     stamp: Stamp,
     children: HashMap<CString, Node>,
-    /// For a directory, the length of the list of its extended attributes. A default ACL is one of
-    /// these, and would affect the files of later trials.
-    attribute_bytes: usize,
+    /// Empty for a file, whose ctime shows a change of its attributes.
+    attributes: Attributes,
+}
+
+/// The extended attributes of a directory.
+#[derive(Debug, Default, PartialEq)]
+struct Attributes {
+    /// The length of the list of their names.
+    name_bytes: usize,
+    /// By editing an ACL, a step could keep its access to a directory that root has taken back.
+    acls: Vec<Vec<u8>>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -147,7 +159,7 @@ impl ProjectCopy {
                 return Ok(false);
             }
         }
-        if attribute_bytes(directory) != expected.attribute_bytes {
+        if Attributes::of(directory) != expected.attributes {
             return Ok(false);
         }
 
@@ -220,7 +232,7 @@ impl Node {
     /// Records a directory with its content, and gives all of it to `user`.
     fn read_directory(directory: BorrowedFd<'_>, user: Option<&RunAs>) -> io::Result<Node> {
         let mut stamp = Stamp::of(&fstat(directory)?);
-        let attribute_bytes = attribute_bytes(directory);
+        let attributes = Attributes::of(directory);
         // A change of owner sets the ctime, so files are recorded only after it. The directory is
         // closed meanwhile, or a step could change a file in between.
         if user.is_some() {
@@ -244,7 +256,7 @@ impl Node {
         Ok(Node {
             stamp,
             children,
-            attribute_bytes,
+            attributes,
         })
     }
 
@@ -260,7 +272,7 @@ impl Node {
         Ok(Node {
             stamp: Stamp::of(&metadata),
             children: HashMap::new(),
-            attribute_bytes: 0,
+            attributes: Attributes::default(),
         })
     }
 }
@@ -286,6 +298,22 @@ impl Stamp {
     }
 }
 
+impl Attributes {
+    /// Empty on a file system without extended attributes.
+    fn of(directory: BorrowedFd<'_>) -> Attributes {
+        let name_bytes = flistxattr(directory, &mut [0_u8; 0]).unwrap_or(0);
+        let mut acls = Vec::new();
+        if name_bytes > 0 {
+            let mut buffer = vec![0_u8; ACL_BYTES_MAX];
+            for name in ACL_NAMES {
+                let length = fgetxattr(directory, name, buffer.as_mut_slice()).unwrap_or(0);
+                acls.push(buffer[..length].to_vec());
+            }
+        }
+        Attributes { name_bytes, acls }
+    }
+}
+
 fn give_to(user: &RunAs, parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let owner = Some(Uid::from_raw(user.uid));
     let group = Some(Gid::from_raw(user.gid));
@@ -296,11 +324,6 @@ fn give_to(user: &RunAs, parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> 
         group,
         AtFlags::SYMLINK_NOFOLLOW,
     )?)
-}
-
-/// Zero on a file system without extended attributes.
-fn attribute_bytes(directory: BorrowedFd<'_>) -> usize {
-    flistxattr(directory, &mut [0_u8; 0]).unwrap_or(0)
 }
 
 fn is_dot(name: &CStr) -> bool {

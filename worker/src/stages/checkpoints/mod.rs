@@ -165,10 +165,6 @@ impl Workspaces {
         let Some(mut saved) = lock(&attempt.checkpoint.saved).take() else {
             return;
         };
-        let is_awaited = match outcome.status {
-            TrialStatus::Cancelled => &NOT_AWAITED,
-            _ => is_awaited,
-        };
 
         if let Some(origin) = attempt.checkpoint.origin() {
             let identity =

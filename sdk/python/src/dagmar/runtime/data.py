@@ -158,7 +158,7 @@ def request(subject: str, name: str, receive: Receiver) -> list[Any]:
     deadline = None
     while True:
         try:
-            return _exchange({subject: name}, name, receive)
+            results = _try_exchange({subject: name}, name, receive)
         except _DisconnectedError as error:
             deadline = deadline or time.monotonic() + _RECONNECT_SECONDS
             if time.monotonic() > deadline:
@@ -168,16 +168,17 @@ def request(subject: str, name: str, receive: Receiver) -> list[Any]:
                     " the files under `catalog.get` instead"
                 ) from None
             time.sleep(_RECONNECT_DELAY)
+            continue
 
-
-def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
-    while (results := _try_exchange(message, name, receive)) is None:
+        if results is not None:
+            return results
+        # An outage of the store can last for hours, in which the worker may restart several times.
+        deadline = None
         time.sleep(_BUSY_DELAY)
-    return results
 
 
 def _try_exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any] | None:
-    """Returns None if the worker serves too many requests at the moment."""
+    """Returns None if the worker serves too many requests, or waits for the store."""
     # `socket` would import several more modules.
     import _socket
 
