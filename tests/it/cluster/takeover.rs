@@ -239,7 +239,7 @@ fn assert_still_revoked(cluster: &Cluster) {
     for (name, expected) in [
         ("kept", "absent"),
         ("revoked", "you were removed"),
-        ("demoted", "viewer"),
+        ("demoted", "needs the role submitter"),
     ] {
         let response = cancel(name);
         assert!(response.contains(expected), "{name}: {response}");
