@@ -65,7 +65,7 @@ def test_a_worker_offers_no_more_memory_than_its_cgroup_has(bed):
     with Nomad(bed.directory("nomad")) as nomad:
         without_flag = {'"--resource", "memory=${var.memory_mb}MiB",': ""}
         run_workers(bed, nomad, without_flag, memory_mb=512)
-        assert "/1.1 GB" in bed.dagmar("worker", "ls")
+        assert "/1.0 GB" in bed.dagmar("worker", "ls")
 
 
 @pytest.mark.bed(coordinators=1, workers=0)

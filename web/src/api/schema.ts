@@ -54,13 +54,21 @@ export interface UnaryMethods {
     "WorkerAdminService/DrainWorker": { request: DrainWorkerRequest; response: DrainWorkerResponse };
     "WorkerAdminService/RemoveWorker": { request: RemoveWorkerRequest; response: RemoveWorkerResponse };
     "BlobService/GetStore": { request: GetStoreRequest; response: GetStoreResponse };
+    "BlobService/PinBlobs": { request: PinBlobsRequest; response: PinBlobsResponse };
     "BlobService/FindMissingBlobs": { request: FindMissingBlobsRequest; response: FindMissingBlobsResponse };
     "BlobService/GetUploadOffset": { request: GetUploadOffsetRequest; response: GetUploadOffsetResponse };
+    "BlobService/GetTransferOptions": { request: GetTransferOptionsRequest; response: GetTransferOptionsResponse };
+    "BlobService/ProbeStore": { request: ProbeStoreRequest; response: ProbeStoreResponse };
+    "BlobService/SignUpload": { request: SignUploadRequest; response: SignUploadResponse };
+    "BlobService/SignDownload": { request: SignDownloadRequest; response: SignDownloadResponse };
+    "BlobService/FindMissingChunks": { request: FindMissingChunksRequest; response: FindMissingChunksResponse };
+    "BlobService/DiscardCorruptBlob": { request: DiscardCorruptBlobRequest; response: DiscardCorruptBlobResponse };
     "BlobService/PutCheckpoint": { request: PutCheckpointRequest; response: PutCheckpointResponse };
     "BlobService/GetCheckpoint": { request: GetCheckpointRequest; response: GetCheckpointResponse };
     "BlobService/RegisterFiles": { request: RegisterFilesRequest; response: RegisterFilesResponse };
     "BlobService/PutCacheEntries": { request: PutCacheEntriesRequest; response: PutCacheEntriesResponse };
     "BlobService/GetCacheEntry": { request: GetCacheEntryRequest; response: GetCacheEntryResponse };
+    "BlobService/PrefetchCacheEntries": { request: PrefetchCacheEntriesRequest; response: PrefetchCacheEntriesResponse };
     "BlobService/GetCacheSalt": { request: GetCacheSaltRequest; response: GetCacheSaltResponse };
     "AccessService/Join": { request: JoinRequest; response: JoinResponse };
     "AccessService/RenewCertificate": { request: RenewCertificateRequest; response: RenewCertificateResponse };
@@ -72,6 +80,8 @@ export interface UnaryMethods {
     "ClusterService/GetStatus": { request: GetStatusRequest; response: GetStatusResponse };
     "ClusterService/GetHealth": { request: GetHealthRequest; response: GetHealthResponse };
     "ClusterService/ListMembers": { request: ListMembersRequest; response: ListMembersResponse };
+    "ClusterService/SetMaintenance": { request: SetMaintenanceRequest; response: SetMaintenanceResponse };
+    "ClusterService/GetMaintenance": { request: GetMaintenanceRequest; response: GetMaintenanceResponse };
     "ClusterService/TransferLeadership": { request: TransferLeadershipRequest; response: TransferLeadershipResponse };
     "ClusterService/RemoveCoordinator": { request: RemoveCoordinatorRequest; response: RemoveCoordinatorResponse };
     "AuditService/ListAuditRecords": { request: ListAuditRecordsRequest; response: ListAuditRecordsResponse };
@@ -96,7 +106,9 @@ export interface StreamingMethods {
     "RunService/GetMetrics": { request: GetMetricsRequest; response: GetMetricsResponse };
     "RunService/ListArtifacts": { request: ListArtifactsRequest; response: ListArtifactsResponse };
     "RunService/ReadArtifact": { request: ReadArtifactRequest; response: ReadArtifactResponse };
+    "BlobService/HoldPins": { request: HoldPinsRequest; response: HoldPinsResponse };
     "BlobService/GetBlobs": { request: GetBlobsRequest; response: BlobChunk };
+    "BlobService/ReadBlob": { request: ReadBlobRequest; response: ReadBlobResponse };
     "ClusterService/GetBackup": { request: GetBackupRequest; response: GetBackupResponse };
 }
 
@@ -357,6 +369,13 @@ export interface components {
             /** @description True for the last chunk of the blob. */
             isLast?: boolean;
         };
+        /** @description A range of at most 8 MiB. */
+        BlobRange: {
+            /** @description The offset of the first byte. */
+            start?: number;
+            /** @description The offset after the last byte. */
+            end?: number;
+        };
         /** @description Whether a step's result came from the cache. */
         CacheLookup: {
             isHit?: boolean;
@@ -442,7 +461,7 @@ export interface components {
         };
         CollectGarbageRequest: {
             /**
-             * @description Required. Blobs that were stored or used within this time are kept.
+             * @description Required. Blobs that were stored within this time are kept.
              * @example 1.5s
              */
             gracePeriod?: string;
@@ -455,10 +474,12 @@ export interface components {
             /** @description The total size of those blobs. */
             sizeBytes?: number;
             /**
-             * @description Added to the grace period, because a shared store does not record every use of a blob.
+             * @description Never set. The grace period is no longer extended for a shared store.
              * @example 1.5s
              */
             addedGracePeriod?: string;
+            /** @description Why unreferenced blobs were kept, one line each. */
+            warnings?: string[];
         };
         /** @description A member of the cluster's Raft group. */
         Coordinator: {
@@ -692,6 +713,14 @@ export interface components {
             /** @description 32 bytes. */
             sha256?: string;
         };
+        DiscardCorruptBlobRequest: {
+            /** @description The SHA-256 of the blob. */
+            digest?: string;
+        };
+        DiscardCorruptBlobResponse: {
+            /** @description False if the blob is intact, or could not be deleted. */
+            isDiscarded?: boolean;
+        };
         DrainWorkerRequest: {
             /** @description The worker, from ListWorkers. */
             workerId?: string;
@@ -814,8 +843,20 @@ export interface components {
         FindMissingBlobsRequest: {
             /** @description The SHA-256 of each blob to check. A request can have 100,000. */
             digests?: string[];
+            /** @description If set, the blobs are pinned first, so that those that exist stay. */
+            owner?: components["schemas"]["PinOwner"];
         };
         FindMissingBlobsResponse: {
+            /** @description The SHA-256 of each blob that must be uploaded. */
+            digests?: string[];
+        };
+        FindMissingChunksRequest: {
+            /** @description The SHA-256 of each blob to check. A request can have 1,024. */
+            digests?: string[];
+            /** @description Empty, or the length of each blob. An object of another length then counts as missing. */
+            sizes?: number[];
+        };
+        FindMissingChunksResponse: {
             /** @description The SHA-256 of each blob that must be uploaded. */
             digests?: string[];
         };
@@ -941,6 +982,15 @@ export interface components {
         GetLoginOptionsResponse: {
             /** @description The name of the identity provider for people; empty if there is none. */
             provider?: string;
+        };
+        GetMaintenanceRequest: Record<string, never>;
+        GetMaintenanceResponse: {
+            /** @description Whether the maintenance mode is on. */
+            enabled?: boolean;
+            /** @description The number of open runs. */
+            openRunCount?: number;
+            /** @description The oldest 1,000 of them. */
+            openRuns?: components["schemas"]["OpenRun"][];
         };
         GetMetricsRequest: {
             runId?: string;
@@ -1103,6 +1153,8 @@ export interface components {
             disconnectedWorkerCount?: number;
             /** @description The number of steps currently leased to workers. */
             leaseCount?: number;
+            /** @description Whether the maintenance mode is on. */
+            isInMaintenance?: boolean;
         };
         GetStepRequest: {
             runId?: string;
@@ -1169,6 +1221,13 @@ export interface components {
             /** @description The number of matching rows on all pages. */
             totalSize?: number;
         };
+        GetTransferOptionsRequest: Record<string, never>;
+        GetTransferOptionsResponse: {
+            /** @description The cluster has a shared store, which keeps large files in chunks. The methods for URLs and chunks, ReadBlob and DiscardCorruptBlob need one. */
+            hasSharedStore?: boolean;
+            /** @description That store is a bucket, for which the coordinator may be able to sign URLs. */
+            hasUrls?: boolean;
+        };
         GetUploadOffsetRequest: {
             /** @description The SHA-256 of the whole blob. */
             digest?: string;
@@ -1213,6 +1272,11 @@ export interface components {
             /** @description Unset if the check has passed. */
             error?: components["schemas"]["Error"];
         };
+        HoldPinsRequest: {
+            /** @description The number that the caller passes in PinOwner. */
+            uploadId?: number;
+        };
+        HoldPinsResponse: Record<string, never>;
         /** @description The digests that identify one container image. */
         ImageDigests: {
             digests?: string[];
@@ -1693,6 +1757,15 @@ export interface components {
             /** @description Sends no notification when the run succeeds. */
             failuresOnly?: boolean;
         };
+        /** @description A run that has not ended, or is not in the history yet. */
+        OpenRun: {
+            /** @description The namespace of the run. */
+            namespace?: string;
+            /** @description The id of the run in its namespace. */
+            runId?: string;
+            /** @description The state as in `dagmar ls`, such as `running` or `paused`. */
+            state?: string;
+        };
         /**
          * @description What a NamedValue holds.
          * @enum {string}
@@ -1788,6 +1861,20 @@ export interface components {
         PendingLogin: {
             /** @description The client must add five seconds to its poll interval. */
             slowDown?: boolean;
+        };
+        PinBlobsRequest: {
+            /** @description The SHA-256 of each blob. A request can have 100,000. */
+            digests?: string[];
+            /** @description Required. */
+            owner?: components["schemas"]["PinOwner"];
+        };
+        PinBlobsResponse: Record<string, never>;
+        /** @description Who relies on pinned blobs. Set one of the fields. */
+        PinOwner: {
+            /** @description The lease number of the caller's attempt. The pins last until its run ends. */
+            fence?: number;
+            /** @description A random number that a client has chosen. The pins last until its HoldPins call ends, or without such a call until five minutes after the last pin. */
+            uploadId?: number;
         };
         /** @description A pipeline with its latest runs. */
         PipelineOverview: {
@@ -1905,6 +1992,26 @@ export interface components {
             /** @description The first failures, as a JSON list of objects. */
             failuresJson?: string;
         };
+        PrefetchCacheEntriesRequest: {
+            /** @description The key of each entry. */
+            keys?: string[];
+        };
+        PrefetchCacheEntriesResponse: Record<string, never>;
+        /** @description An HTTP request to the shared store that needs no credentials. It is valid for five minutes, for anybody who has it. */
+        PresignedRequest: {
+            url?: string;
+            /** @description The headers that must be sent, with exactly these values. */
+            headers?: {
+                [key: string]: string;
+            };
+        };
+        ProbeStoreRequest: Record<string, never>;
+        ProbeStoreResponse: {
+            /** @description A GET. Unset if the coordinator cannot sign URLs. */
+            request?: components["schemas"]["PresignedRequest"];
+            /** @description The body with which the store answers it. */
+            storeId?: string;
+        };
         /** @description A file that a person or a step has written or removed after the snapshot of a run in place. Attempts that ran between the two times may have found any content in it. */
         ProjectEdit: {
             /** @description Relative to the project. Empty if there were too many files: it then stands for any file with the same `is_code`. */
@@ -1998,6 +2105,20 @@ export interface components {
             /** @description The next chunk of its content. */
             data?: string;
         };
+        ReadBlobRequest: {
+            /** @description The SHA-256 of the blob. */
+            digest?: string;
+            /** @description Reads only a part of a blob that is one object. */
+            range?: components["schemas"]["BlobRange"];
+        };
+        ReadBlobResponse: {
+            /** @description The next bytes of the blob, or of its list of chunks. */
+            data?: string;
+            /** @description Set in the first message if the data is the stored form of a list of chunks. */
+            isChunkList?: boolean;
+            /** @description The length of a blob that is one object of more than 8 MiB, and has to be read in ranges. */
+            oversizedBytes?: number;
+        };
         ReadLogsRequest: {
             runId?: string;
             /** @description The path of a step, or of a composite or frame to read all steps in it. Empty for the whole run. */
@@ -2062,7 +2183,7 @@ export interface components {
             earliestOutputTime?: string;
             /**
              * Format: date-time
-             * @description Output from before this time belongs to expired runs.
+             * @description Never set: a worker deletes output as soon as it is stored.
              */
             outputCutoffTime?: string;
             /** @description The namespace of the files. Empty for `default`. */
@@ -2111,6 +2232,8 @@ export interface components {
             retainedBlobCount?: number;
             /** @description Errors that left data behind, one line each. */
             warnings?: string[];
+            /** @description Whether the retained blobs are deleted automatically as soon as no live run can need them. */
+            deletesRetainedBlobs?: boolean;
         };
         RemoveWorkerRequest: {
             /** @description The worker, from ListWorkers. */
@@ -2486,6 +2609,8 @@ export interface components {
             };
             /** @description The step of `type: run` that has started the run. */
             parent?: components["schemas"]["ParentRun"];
+            /** @description Internal: the version of `object`, so that a restored cluster does not take it for new. */
+            objectId?: string;
         };
         /** @description The run has ended. This is the last message. */
         RunEnded: {
@@ -2630,6 +2755,11 @@ export interface components {
             namespace?: string;
             role?: string;
         };
+        SetMaintenanceRequest: {
+            /** @description True turns the mode on, and false turns it off. */
+            enabled?: boolean;
+        };
+        SetMaintenanceResponse: Record<string, never>;
         SetPoolRequest: {
             name?: string;
             /** @description Required. The number of slots; with 0, no further step starts. */
@@ -2654,6 +2784,24 @@ export interface components {
             /** @description Selects the version of the file that the step sees. It names the approval step, and is valid for as long as that step waits. */
             selector?: components["schemas"]["ArtifactSelector"];
             artifact?: components["schemas"]["Artifact"];
+        };
+        SignDownloadRequest: {
+            /** @description The SHA-256 of the blob. */
+            digest?: string;
+        };
+        SignDownloadResponse: {
+            /** @description A GET, to which a Range header can be added. Unset if the coordinator cannot sign URLs. */
+            request?: components["schemas"]["PresignedRequest"];
+        };
+        SignUploadRequest: {
+            /** @description The SHA-256 of the blob. */
+            digest?: string;
+            /** @description The length of the blob in bytes. Only blobs from 256 KiB to 8 MiB get a URL. */
+            size?: number;
+        };
+        SignUploadResponse: {
+            /** @description A PUT. Unset if the blob must be sent with PutBlobs. */
+            request?: components["schemas"]["PresignedRequest"];
         };
         /** @description A text file of a code snapshot. */
         SourceFile: {
@@ -3066,6 +3214,7 @@ export type Backfill = components['schemas']['Backfill'];
 export type BackfillFilter = components['schemas']['BackfillFilter'];
 export type BackfillState = components['schemas']['BackfillState'];
 export type BlobChunk = components['schemas']['BlobChunk'];
+export type BlobRange = components['schemas']['BlobRange'];
 export type CacheLookup = components['schemas']['CacheLookup'];
 export type CancelRunRequest = components['schemas']['CancelRunRequest'];
 export type CancelRunResponse = components['schemas']['CancelRunResponse'];
@@ -3100,6 +3249,8 @@ export type DiffRunsRequest = components['schemas']['DiffRunsRequest'];
 export type DiffRunsResponse = components['schemas']['DiffRunsResponse'];
 export type Difference = components['schemas']['Difference'];
 export type Digest = components['schemas']['Digest'];
+export type DiscardCorruptBlobRequest = components['schemas']['DiscardCorruptBlobRequest'];
+export type DiscardCorruptBlobResponse = components['schemas']['DiscardCorruptBlobResponse'];
 export type DrainWorkerRequest = components['schemas']['DrainWorkerRequest'];
 export type DrainWorkerResponse = components['schemas']['DrainWorkerResponse'];
 export type EdgeKind = components['schemas']['EdgeKind'];
@@ -3115,6 +3266,8 @@ export type Explanation = components['schemas']['Explanation'];
 export type FileVersion = components['schemas']['FileVersion'];
 export type FindMissingBlobsRequest = components['schemas']['FindMissingBlobsRequest'];
 export type FindMissingBlobsResponse = components['schemas']['FindMissingBlobsResponse'];
+export type FindMissingChunksRequest = components['schemas']['FindMissingChunksRequest'];
+export type FindMissingChunksResponse = components['schemas']['FindMissingChunksResponse'];
 export type FrameRecord = components['schemas']['FrameRecord'];
 export type FreshDirectory = components['schemas']['FreshDirectory'];
 export type GetArtifactRequest = components['schemas']['GetArtifactRequest'];
@@ -3138,6 +3291,8 @@ export type GetLineageRequest = components['schemas']['GetLineageRequest'];
 export type GetLineageResponse = components['schemas']['GetLineageResponse'];
 export type GetLoginOptionsRequest = components['schemas']['GetLoginOptionsRequest'];
 export type GetLoginOptionsResponse = components['schemas']['GetLoginOptionsResponse'];
+export type GetMaintenanceRequest = components['schemas']['GetMaintenanceRequest'];
+export type GetMaintenanceResponse = components['schemas']['GetMaintenanceResponse'];
 export type GetMetricsRequest = components['schemas']['GetMetricsRequest'];
 export type GetMetricsResponse = components['schemas']['GetMetricsResponse'];
 export type GetNextRemovalRequest = components['schemas']['GetNextRemovalRequest'];
@@ -3163,11 +3318,15 @@ export type GetStoreRequest = components['schemas']['GetStoreRequest'];
 export type GetStoreResponse = components['schemas']['GetStoreResponse'];
 export type GetTimelineRequest = components['schemas']['GetTimelineRequest'];
 export type GetTimelineResponse = components['schemas']['GetTimelineResponse'];
+export type GetTransferOptionsRequest = components['schemas']['GetTransferOptionsRequest'];
+export type GetTransferOptionsResponse = components['schemas']['GetTransferOptionsResponse'];
 export type GetUploadOffsetRequest = components['schemas']['GetUploadOffsetRequest'];
 export type GetUploadOffsetResponse = components['schemas']['GetUploadOffsetResponse'];
 export type HandshakeRequest = components['schemas']['HandshakeRequest'];
 export type HandshakeResponse = components['schemas']['HandshakeResponse'];
 export type HealthCheck = components['schemas']['HealthCheck'];
+export type HoldPinsRequest = components['schemas']['HoldPinsRequest'];
+export type HoldPinsResponse = components['schemas']['HoldPinsResponse'];
 export type ImageDigests = components['schemas']['ImageDigests'];
 export type Item = components['schemas']['Item'];
 export type JoinRequest = components['schemas']['JoinRequest'];
@@ -3227,6 +3386,7 @@ export type NodeCounts = components['schemas']['NodeCounts'];
 export type NodeRecord = components['schemas']['NodeRecord'];
 export type NodeStatus = components['schemas']['NodeStatus'];
 export type NotifierConfig = components['schemas']['NotifierConfig'];
+export type OpenRun = components['schemas']['OpenRun'];
 export type OutputKind = components['schemas']['OutputKind'];
 export type PackLocation = components['schemas']['PackLocation'];
 export type Parameter = components['schemas']['Parameter'];
@@ -3241,6 +3401,9 @@ export type PauseRunRequest = components['schemas']['PauseRunRequest'];
 export type PauseRunResponse = components['schemas']['PauseRunResponse'];
 export type PeerAddress = components['schemas']['PeerAddress'];
 export type PendingLogin = components['schemas']['PendingLogin'];
+export type PinBlobsRequest = components['schemas']['PinBlobsRequest'];
+export type PinBlobsResponse = components['schemas']['PinBlobsResponse'];
+export type PinOwner = components['schemas']['PinOwner'];
 export type PipelineOverview = components['schemas']['PipelineOverview'];
 export type PipelineRun = components['schemas']['PipelineRun'];
 export type PipelineSummary = components['schemas']['PipelineSummary'];
@@ -3250,6 +3413,11 @@ export type PlanRunResponse = components['schemas']['PlanRunResponse'];
 export type PlannedStep = components['schemas']['PlannedStep'];
 export type Pool = components['schemas']['Pool'];
 export type PrecedingSteps = components['schemas']['PrecedingSteps'];
+export type PrefetchCacheEntriesRequest = components['schemas']['PrefetchCacheEntriesRequest'];
+export type PrefetchCacheEntriesResponse = components['schemas']['PrefetchCacheEntriesResponse'];
+export type PresignedRequest = components['schemas']['PresignedRequest'];
+export type ProbeStoreRequest = components['schemas']['ProbeStoreRequest'];
+export type ProbeStoreResponse = components['schemas']['ProbeStoreResponse'];
 export type ProjectEdit = components['schemas']['ProjectEdit'];
 export type PutCacheEntriesRequest = components['schemas']['PutCacheEntriesRequest'];
 export type PutCacheEntriesResponse = components['schemas']['PutCacheEntriesResponse'];
@@ -3260,6 +3428,8 @@ export type QueuedSteps = components['schemas']['QueuedSteps'];
 export type QuotaLimit = components['schemas']['QuotaLimit'];
 export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
 export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
+export type ReadBlobRequest = components['schemas']['ReadBlobRequest'];
+export type ReadBlobResponse = components['schemas']['ReadBlobResponse'];
 export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
 export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
 export type RegisterFilesRequest = components['schemas']['RegisterFilesRequest'];
@@ -3325,11 +3495,17 @@ export type RunTransfer = components['schemas']['RunTransfer'];
 export type SecretsConfig = components['schemas']['SecretsConfig'];
 export type ServiceTarget = components['schemas']['ServiceTarget'];
 export type SessionRole = components['schemas']['SessionRole'];
+export type SetMaintenanceRequest = components['schemas']['SetMaintenanceRequest'];
+export type SetMaintenanceResponse = components['schemas']['SetMaintenanceResponse'];
 export type SetPoolRequest = components['schemas']['SetPoolRequest'];
 export type SetPoolResponse = components['schemas']['SetPoolResponse'];
 export type SetRoleRequest = components['schemas']['SetRoleRequest'];
 export type SetRoleResponse = components['schemas']['SetRoleResponse'];
 export type ShownArtifact = components['schemas']['ShownArtifact'];
+export type SignDownloadRequest = components['schemas']['SignDownloadRequest'];
+export type SignDownloadResponse = components['schemas']['SignDownloadResponse'];
+export type SignUploadRequest = components['schemas']['SignUploadRequest'];
+export type SignUploadResponse = components['schemas']['SignUploadResponse'];
 export type SourceFile = components['schemas']['SourceFile'];
 export type StartBrowserLoginRequest = components['schemas']['StartBrowserLoginRequest'];
 export type StartBrowserLoginResponse = components['schemas']['StartBrowserLoginResponse'];

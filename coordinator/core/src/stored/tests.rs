@@ -99,6 +99,11 @@ fn batch_with_all_commands() -> CommandBatch {
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
     commands.push(Command::Checkpointed { fence: Fence(9) });
+    commands.push(Command::DiscardResults {
+        run: RunId::new("r"),
+        synced: LogIndex(7),
+    });
+    commands.push(Command::Maintenance { enabled: true });
     for change in delivery_changes() {
         commands.push(Command::Delivery {
             namespace: Namespace::DEFAULT,
@@ -254,6 +259,13 @@ fn member_changes() -> Vec<MemberChange> {
         sign_in(15),
         sign_in(16),
         MemberChange::SignOut { token: TokenId(15) },
+        MemberChange::Demote {
+            subject: SsoSubject {
+                issuer: "https://other.example.com".into(),
+                subject: "18".into(),
+            },
+            grants: Grants::new(Role::Viewer, &NamespaceSet::All),
+        },
         MemberChange::RegisterExternal {
             new_id: MemberId(6),
             name: "ops".into(),
