@@ -50,7 +50,7 @@ fn a_rejected_key_names_the_variables_of_azure() {
         .envs(azurite.settings().variables);
     command.env("AZURE_STORAGE_ACCOUNT_KEY", "d3Jvbmc=");
     let output = RunningCommand::start(command).wait();
-    assert_eq!(output.code, Some(4), "{output:?}");
+    assert_eq!(output.code, Some(5), "{output:?}");
     assert!(
         output.err.contains("AZURE_STORAGE_ACCOUNT_KEY"),
         "{output:?}"

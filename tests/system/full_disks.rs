@@ -110,8 +110,9 @@ fn a_file_that_would_take_the_space_of_the_raft_log_waits_on_its_worker() {
         "steps: {a: {command: head -c 20000000 /dev/zero > big, catalog: {put: [big]}}}",
     );
     let _disk = SmallDisk::mount(project.path("c"), 64);
-    fs::write(project.path("c/filler"), vec![1; 34 << 20]).expect("the directory is writable");
     let cluster = Cluster::in_project(project);
+    let filler = cluster.project.path("c/filler");
+    fs::write(filler, vec![1; 34 << 20]).expect("the directory is writable");
     assert_eq!(
         cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)

@@ -13,6 +13,7 @@ use http::Method;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path as Key;
 use object_store::signer::{Signer as _, Url};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{SignedRequest, URL_LIFETIME};
 use crate::transfer::SizedBlob;
@@ -22,6 +23,12 @@ pub(super) const LENGTH_HEADER: &str = "content-length";
 pub(super) const ALGORITHM_HEADERS: [&str; 2] =
     ["x-amz-checksum-algorithm", "x-amz-sdk-checksum-algorithm"];
 const PAYLOAD_HEADER: &str = "x-amz-content-sha256";
+/// The characters that are escaped in the signed form of a query.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// How a server treats the `x-amz-` headers that the holder of a URL adds to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,15 +146,13 @@ fn sign_again(mut url: Url, headers: &BTreeMap<String, String>, secret_key: &str
 
 /// The sorted parameters of a URL, without its signature and with a new list of signed headers.
 fn canonical_query(url: &Url, header_names: &str) -> String {
-    let header_names = header_names.replace(';', "%3B");
-    let pairs = url.query().unwrap_or_default().split('&');
-    let mut parameters = BTreeMap::from_iter(pairs.filter_map(|pair| pair.split_once('=')));
+    let mut parameters = BTreeMap::from_iter(url.query_pairs());
     parameters.remove("X-Amz-Signature");
-    parameters.insert("X-Amz-SignedHeaders", &header_names);
+    parameters.insert("X-Amz-SignedHeaders".into(), header_names.into());
 
     let pairs = parameters
         .iter()
-        .map(|(name, value)| format!("{name}={value}"));
+        .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, ESCAPED)));
     Vec::from_iter(pairs).join("&")
 }
 
