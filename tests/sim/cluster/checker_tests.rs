@@ -579,7 +579,7 @@ fn detects_a_changed_record() {
         .check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
     let mut other = CheckerFixture::new();
     let fence = other.submit();
-    other.report_outcome(fence, TrialStatus::Cancelled);
+    other.report_outcome(fence, TrialStatus::Failed(ExitReason::Code(1)));
     fixture
         .guarantee_checker
         .check_record(&other.state, RunNo(1), &LeaseChecker::default());
