@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub enum InitialLog {
     Open(Box<OpenLog>),
     /// A new member, which waits for a cluster before it opens a log.
-    Joining(JoiningMember),
+    Joining(Box<JoiningMember>),
 }
 
 impl InitialLog {

@@ -178,7 +178,7 @@ pub(crate) mod tests {
         ClusterBlobs::open(
             &directory,
             Some(shared),
-            &DiskBudget::new(dir.as_ref(), None),
+            &DiskBudget::new(dir, None),
             runtime.handle(),
         )
         .unwrap();
@@ -196,7 +196,7 @@ pub(crate) mod tests {
         let blobs = ClusterBlobs::open(
             &dir.join("blobs"),
             Some(shared),
-            &DiskBudget::new(dir.as_ref(), None),
+            &DiskBudget::new(dir, None),
             runtime,
         )
         .unwrap();

@@ -82,7 +82,7 @@ impl TestCoordinator {
         let history = ClusterHistory::start(HistoryConfig {
             data_dir,
             store,
-            disk: Some(DiskBudget::new(&data_dir, None)),
+            disk: Some(DiskBudget::new(data_dir, None)),
             logs: logs.clone(),
             driver: handle.within(&Namespace::DEFAULT),
             is_leader: Box::new(|| true),
@@ -111,7 +111,7 @@ impl TestCoordinator {
             run_sinks,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
-        let disk = DiskBudget::new(&data_dir, None);
+        let disk = DiskBudget::new(data_dir, None);
         let blobs =
             ClusterBlobs::open(&data_dir.join("blobs"), None, &disk, RUNTIME.handle()).unwrap();
         let live = coordinator.live_runs(logs.clone());

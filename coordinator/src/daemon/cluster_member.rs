@@ -113,7 +113,7 @@ impl ClusterMember {
                 store,
                 is_stopping: Arc::default(),
             };
-            (roster, InitialLog::Joining(joining))
+            (roster, InitialLog::Joining(Box::new(joining)))
         } else {
             let log = match OpenLog::open(&log_dir) {
                 Ok(log) => log,

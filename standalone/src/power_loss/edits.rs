@@ -256,7 +256,7 @@ pub(crate) fn review_copies(project: &Project, run: &RunId) -> Option<String> {
         }
     }
 
-    let names = list_paths(&Vec::from_iter(overwritten))?;
+    let names = list_paths(overwritten)?;
     Some(format!(
         "{names} changed after the run was resumed; in case you had edited them, the earlier \
          versions are in {}",
