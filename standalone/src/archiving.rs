@@ -17,6 +17,7 @@ use dagmar_runs::deliveries::LedgerStore;
 use dagmar_storage::files;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
+use crate::power_loss::ended_runs;
 use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
 use crate::{Project, logs, recorded_code};
@@ -54,11 +55,13 @@ pub fn archive(
         pipeline: &pipeline,
         logs: Some(&logs_dir),
     };
+    ended_runs::note_end(project, live.dir(), &run_log.record)?;
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 
     history.add_to_index(&manifest)?;
+    ended_runs::start_last_sync(project, &manifest.record);
 
     let mut warnings = Vec::new();
     let lost_output = lost_output.or_else(|| lost_logs_reason(lost_logs.load(Ordering::Relaxed)));

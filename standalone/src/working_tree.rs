@@ -3,6 +3,7 @@
 //! This implements the traits through which `dagmar-runs` and `dagmar-submission` reach the user's
 //! files and this machine's worker. Most methods delegate to the module of their topic.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 
 use crate::kept_files::{KeptFiles, UnknownFile};
+use crate::power_loss::{REPEAT_ASSUMPTION, ended_runs};
 use crate::stamp::Stamp;
 use crate::{StandaloneBackend, cache_forecast, embedded, overwrite_checks, sent_marker};
 
@@ -83,6 +85,16 @@ impl WorkingTree for StandaloneBackend {
 
     fn images(&self, graph: &Graph) -> ImagesByName {
         local_images(graph)
+    }
+
+    fn unsynced_steps(&self, recorded: &RecordedRun<'_>) -> Result<BTreeSet<Arc<str>>, Error> {
+        let steps = ended_runs::unsynced_steps(&self.project, recorded)?;
+        if !steps.is_empty() {
+            self.notices.warn(format!(
+                "steps whose files were not synced before a reboot run again; {REPEAT_ASSUMPTION}"
+            ));
+        }
+        Ok(steps)
     }
 
     fn check_restore(

@@ -7,24 +7,23 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::ids::{Digest, LogIndex};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::LogIndex;
 use dagmar_coordinator::raft::handle::DriverHandle;
 use dagmar_daemon::spawn_thread;
 use dagmar_storage::files;
 use dagmar_worker::executor::process::SyncRequest;
 
+use super::sync_record::{self, SYNCED_FILE};
 use crate::embedded::EmbeddedCluster;
 use crate::live_directory::LiveRun;
 
-/// The file in a live directory with a checksum, followed by the index that the last sync covered.
-const SYNCED_FILE: &str = "synced";
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The pause grows with the age of the run up to this, which is how long the kernel delays writes.
 const LONG_RUN_PAUSE: Duration = Duration::from_secs(30);
@@ -42,6 +41,7 @@ struct Syncer {
     engine: DriverHandle,
     notices: Sender<String>,
     project: PathBuf,
+    live_dir: PathBuf,
     /// The kernel reports the write errors of a file system that happen while this is open.
     open_project: File,
     /// Such an error is reported only once, but the data stays lost, so no later sync counts.
@@ -70,6 +70,7 @@ impl BackgroundSync {
             engine: engine.handle().clone(),
             notices: engine.notice_sender(),
             project,
+            live_dir: live.dir().to_owned(),
             open_project,
             write_error: None,
         };
@@ -136,6 +137,8 @@ impl Syncer {
         if let Some(error) = &self.write_error {
             return Err(error.clone());
         }
+        // The listing comes first, because steps go on to delete files during the sync.
+        let record = sync_record::capture(index, &self.project, &self.live_dir);
         sync_everything();
         // Little is left to write now, but only the sync of one file system reports errors. If the
         // program fails, the system call tells whether the disk is the reason.
@@ -153,8 +156,7 @@ impl Syncer {
         let Some(path) = target.as_ref() else {
             return Err(Error::new(Code::RunEnded, "the run has stopped"));
         };
-        let index = index.0.to_le_bytes();
-        files::replace_durably(path, &[&Digest::of(&index).0[..], &index[..]].concat())
+        files::replace_durably(path, &record)
     }
 }
 
@@ -181,25 +183,4 @@ fn sync_in_child(arguments: &[&OsStr]) -> bool {
         .stderr(Stdio::null())
         .status();
     status.is_ok_and(|status| status.success())
-}
-
-/// The last entry of the run's log whose steps have their files on disk.
-pub(super) fn synced_index(live_dir: &Path) -> Result<LogIndex, Error> {
-    let path = live_dir.join(SYNCED_FILE);
-    let Some(bytes) = files::read_if_exists(&path)? else {
-        return Ok(LogIndex(0));
-    };
-    if let Some((checksum, index)) = bytes.split_last_chunk::<8>()
-        && Digest::of(index).0 == checksum
-    {
-        return Ok(LogIndex(u64::from_le_bytes(*index)));
-    }
-
-    let path = path.display().to_string();
-    let help = format!(
-        "rm {}    then resume the run; all its idempotent steps run again",
-        shell_quote(&path)
-    );
-    let message = "the record of which steps have their files on disk is corrupt";
-    Err(Error::new(Code::Damaged, message).at(path).with_help(help))
 }

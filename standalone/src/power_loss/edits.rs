@@ -12,21 +12,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_runs::RunBackend as _;
-use dagmar_runs::archive::Archive;
 use dagmar_runs::recorded_run::RecordedRun;
 use dagmar_storage::{files, hash, regular_file};
 use dagmar_submission::code_snapshot::list_paths;
 use walkdir::{DirEntry, WalkDir};
 
+use crate::Project;
 use crate::overwrite_checks::modified_at;
-use crate::{Project, StandaloneBackend};
 
 const EDITS_DIR: &str = "edits";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -53,15 +50,12 @@ struct ChangedFile {
 
 /// Fails if one of the `repeated` steps would overwrite an edit, and copies other changed files.
 pub(super) fn protect(
-    backend: &StandaloneBackend,
-    run_log: RunLog,
+    project: &Project,
+    recorded: &RecordedRun<'_>,
     repeated: &BTreeSet<Arc<str>>,
 ) -> Result<(), Error> {
-    let project = &backend.project;
-    let archive = Archive::draft(backend.history()?, run_log)?;
-    let recorded = RecordedRun::open(backend, &archive)?;
     let run = &recorded.record.run_id;
-    let timeline = Timeline::of(&recorded, repeated)?;
+    let timeline = Timeline::of(recorded, repeated)?;
 
     let writes = recorded
         .writes()?
@@ -194,7 +188,7 @@ fn changed_files(project: &Project, time: WallTime) -> Vec<ChangedFile> {
 }
 
 /// Whether this is a directory in which nobody edits files, such as a virtual environment.
-fn belongs_to_tool(entry: &DirEntry) -> bool {
+pub(super) fn belongs_to_tool(entry: &DirEntry) -> bool {
     let name = entry.file_name();
     entry.file_type().is_dir()
         && (name == ".git" || name == "__pycache__" || entry.path().join("pyvenv.cfg").exists())

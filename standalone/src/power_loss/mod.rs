@@ -3,10 +3,13 @@
 //! The outcome of a step is durable at once, but the files that it wrote in the working tree are
 //! not, and a sync for each step would be too slow. So [`BackgroundSync`] syncs from time to time,
 //! and records how far the run had come. After a reboot, [`Recovery`] discards the later results,
-//! and their steps run again. [`edits`] protects what the user has changed in between.
+//! and their steps run again. [`edits`] protects what the user has changed in between, and
+//! [`sync_record`] notices inputs that are gone. [`ended_runs`] covers the retry of an ended run.
 
 mod background_sync;
 pub(crate) mod edits;
+pub(crate) mod ended_runs;
+mod sync_record;
 
 use std::path::Path;
 
@@ -17,8 +20,12 @@ use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_coordinator_core::retry::UnsyncedResults;
+use dagmar_runs::RunBackend as _;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::recorded_run::RecordedRun;
 use dagmar_storage::unsynced;
 use dagmar_worker::trial_records;
+use sync_record::{SYNCED_FILE, SyncRecord};
 
 use crate::live_directory::LiveRun;
 use crate::{StandaloneBackend, checkpoints, interrupted};
@@ -27,6 +34,9 @@ use crate::{StandaloneBackend, checkpoints, interrupted};
 const BOOT_FILE: &str = "boot";
 /// How many of the repeated steps are named to the user.
 const NAMED_STEPS_MAX: usize = 5;
+/// What Dagmar cannot fully check before it repeats finished steps.
+pub(crate) const REPEAT_ASSUMPTION: &str = "this assumes that they are safe to repeat, and that \
+    no later step has changed, moved or deleted their input; otherwise start a new run";
 
 /// Whether the host has rebooted since the run in this live directory was last executed.
 pub(crate) fn has_rebooted(live_dir: &Path) -> bool {
@@ -47,7 +57,7 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Call it before the engine of an interrupted run opens. Returns None if all results are valid.
-    /// Fails if the run `continues`, and would overwrite an edit.
+    /// Fails if the run `continues`, and would overwrite an edit or may lack an input.
     pub fn prepare(
         backend: &StandaloneBackend,
         live: &LiveRun,
@@ -75,13 +85,17 @@ impl Recovery {
         if run_log.record.context.code_snapshot.is_some() {
             return Ok(None);
         }
-        let synced = background_sync::synced_index(live.dir())?;
+        let last_sync = SyncRecord::read(live.dir().join(SYNCED_FILE))?;
+        let synced = last_sync.index;
         let Some(results) = runs.unsynced_results(run, synced)? else {
             return Ok(None);
         };
 
         if continues && run_log.record.context.fresh_directory.is_none() {
-            edits::protect(backend, run_log, &results.steps)?;
+            let archive = Archive::draft(backend.history()?, run_log)?;
+            let recorded = RecordedRun::open(backend, &archive)?;
+            last_sync.check_files_exist(backend.project.root(), &recorded, &results.steps)?;
+            edits::protect(&backend.project, &recorded, &results.steps)?;
         }
         // These checkpoints may have been computed from results that will now be replaced.
         if let Some(fence) = results.first_later_fence {
@@ -117,7 +131,7 @@ impl Recovery {
         }
         format!(
             "this machine rebooted before the files of some finished steps were synced to disk, so \
-             they have to run again: {}",
+             they have to run again: {}; {REPEAT_ASSUMPTION}",
             names.join(", ")
         )
     }

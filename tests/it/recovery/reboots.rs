@@ -82,6 +82,58 @@ fn nothing_up_to_a_step_that_is_not_idempotent_runs_again() {
 }
 
 #[test]
+fn steps_are_not_repeated_without_their_input() {
+    // `sort` keeps the record of the sync after `make`, in case a slow machine syncs again.
+    let project = rebooted(
+        "
+steps:
+  make: {command: 'echo data > input', idempotent: false}
+  sort: {needs: [make], command: 'cp .dagmar/live/r/synced saved; cat input | sort > out'}
+  clean:
+    needs: [sort]
+    command: 'rm -f input; touch waiting; until [ -e go ]; do sleep 0.01; done'
+",
+    );
+    fs::rename(project.path("saved"), project.path(".dagmar/live/r/synced")).unwrap();
+    project.write("out", "");
+    let refused = project.dagmar(&["resume", "r"]);
+    assert!(refused.err.contains("are gone: input"), "{refused:?}");
+
+    project.write("input", "data\n");
+    assert_exit(project.dagmar(&["resume", "r"]), 0, &["this assumes"]);
+    assert_eq!(project.read("out"), "data\n");
+}
+
+#[test]
+fn a_failed_run_keeps_only_synced_steps_after_a_reboot() {
+    let project = TestProject::with(
+        "
+steps:
+  write: {command: 'echo write >> ran; echo data > out'}
+  read: {needs: [write], command: 'test -e go && cp out result'}
+",
+    );
+    assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
+    let status = ".dagmar/runs/r/.last-sync-0";
+    wait_until("the last sync ends", || {
+        project.read(status).ends_with("synced\n").then_some(())
+    });
+    project.write("go", "");
+    project.write(status, "an earlier boot\nsynced\n");
+    assert_success(project.dagmar(&["run", "--use-cached", "r"]));
+    assert_eq!(project.read("ran"), "write\n");
+
+    project.write(status, "an earlier boot\n");
+    // The file exists only if this machine was slow enough for a sync in the background.
+    let _ = fs::remove_file(project.path(".dagmar/runs/r/.synced-0"));
+    for command in [&["run", "--use-cached", "r"][..], &["retry", "r"]] {
+        project.write("out", "");
+        assert_exit(project.dagmar(command), 0, &["not synced before a reboot"]);
+        assert_eq!(project.read("result"), "data\n");
+    }
+}
+
+#[test]
 fn no_edit_is_lost() {
     let project = rebooted_before_first_sync();
     edit(&project, "out");

@@ -29,6 +29,8 @@ pub enum PlanReason {
     ResultMissing(String),
     /// A file that the step left behind has changed, and the catalog cannot restore it.
     OutputChanged(String),
+    /// The machine rebooted before the step's files were known to be on disk.
+    NotSynced,
     /// Several steps write the value with this name, and their order, which decides, has changed.
     WritersReordered(Arc<str>),
     NewStep,
@@ -95,6 +97,7 @@ impl fmt::Display for PlanReason {
             Self::WritersReordered(value) => {
                 write!(f, "order of the steps that write {value} changed")
             }
+            Self::NotSynced => f.write_str("files not synced before a reboot"),
             Self::NewStep => f.write_str("new step"),
             Self::NewItem => f.write_str("new item"),
             Self::GeneratedSection => f.write_str("section is generated at run time"),

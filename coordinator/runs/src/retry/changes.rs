@@ -128,6 +128,7 @@ pub(crate) fn find(
 
     let tasks = TaskIndex::new(graph);
     review.add_steps(&tasks)?;
+    review.add_unsynced_steps(&tasks)?;
     // `--use-cached` recomputes a result whose blobs or output files are gone.
     if scope == InvalidationScope::NewRun {
         review.add_lost_results(backend)?;
@@ -192,6 +193,20 @@ impl<'a> StepReview<'a> {
             }
             Ok(())
         })
+    }
+
+    /// A result whose files a power failure may have lost is invalid in every scope.
+    fn add_unsynced_steps(&mut self, tasks: &TaskIndex<'a>) -> Result<(), Error> {
+        let Some(tree) = self.working_tree else {
+            return Ok(());
+        };
+        for step in tree.unsynced_steps(self.run)? {
+            if tasks.get(&step).is_some() {
+                let reasons = self.changed_inputs.entry(step).or_default();
+                reasons.push(PlanReason::NotSynced);
+            }
+        }
+        Ok(())
     }
 
     fn add_lost_results(&mut self, backend: &impl RunBackend) -> Result<(), Error> {
