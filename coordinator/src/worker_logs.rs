@@ -1,6 +1,7 @@
 //! What workers send to a coordinator outside of their leases: step output that is not in the store
 //! yet, and the faults of their hosts. In return, they learn which runs were removed.
 
+pub(crate) mod latest_metrics;
 pub(crate) mod tail;
 pub(crate) mod tombstones;
 
@@ -15,6 +16,7 @@ use dagmar_common::record::watch::LogText;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_storage::files;
 
+use self::latest_metrics::LatestMetricsCache;
 use self::tail::OutputTail;
 use self::tombstones::{Tombstone, Tombstones};
 
@@ -24,6 +26,7 @@ const APPLIED_DIR: &str = "applied";
 
 pub struct WorkerLogs {
     pub(crate) tail: OutputTail,
+    pub(crate) latest_metrics: LatestMetricsCache,
     /// Tombstones that tell workers what to delete.
     pub tombstones: Tombstones,
     applied_dir: PathBuf,
@@ -36,6 +39,7 @@ impl WorkerLogs {
         let directory = data_dir.join(TOMBSTONES_DIR);
         Ok(WorkerLogs {
             tail: OutputTail::default(),
+            latest_metrics: LatestMetricsCache::default(),
             tombstones: Tombstones::open(&directory)?,
             applied_dir: directory.join(APPLIED_DIR),
             faults: Mutex::default(),

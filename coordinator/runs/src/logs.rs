@@ -48,6 +48,16 @@ pub trait LogReader: Send + Sync + 'static {
         })
     }
 
+    /// Like [`read_running`](Self::read_running), but may leave out all except the last value of
+    /// each metric.
+    fn read_latest_metrics(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        self.read_running(location, visit)
+    }
+
     /// The holders of a pool or a mutex. Only for runs that share them outside of a coordinator.
     fn pool_occupancy(&self, _pool: &PoolId) -> Option<PoolOccupancy> {
         None

@@ -100,6 +100,7 @@ pub(super) fn add_to_archive(
             return Ok(false);
         }
         let rest = tail.chunks_of(location, ChunkPosition::range_of(location), WINDOW_BYTES);
+        tail.set_namespace(&rest, history.driver().namespace());
         bytes += rest.iter().map(OutputChunk::memory).sum::<usize>();
         if bytes > WINDOW_BYTES {
             return Ok(false);
@@ -119,6 +120,14 @@ pub(super) fn add_to_archive(
     }
 
     let stored = StoredOutput::of(history.index(), &owner.run)?;
+    // If earlier output was dropped, storing its end would make the log seem complete.
+    let over_budget = stored.workers_over_budget();
+    if locations
+        .values()
+        .any(|location| over_budget.contains(&location.worker))
+    {
+        return Ok(false);
+    }
     for group in groups {
         for window in windows(group, &stored) {
             add_window(writer, owner, window)?;
@@ -235,7 +244,12 @@ impl ClusterHistory {
         let mut added = Vec::new();
         for (owner, chunks) in output {
             let stored = StoredOutput::of(self.index(), &owner.run)?;
-            for window in windows(chunks, &stored) {
+            let over_budget = stored.workers_over_budget();
+            let (dropped, kept): (Vec<_>, Vec<_>) = chunks
+                .into_iter()
+                .partition(|chunk| over_budget.contains(&chunk.worker));
+            self.logs().tail.release(&dropped);
+            for window in windows(kept, &stored) {
                 if writer.bytes() >= SEGMENT_BYTES {
                     self.commit_output(writer, &std::mem::take(&mut added))?;
                     writer = self.writer()?;
@@ -243,6 +257,9 @@ impl ClusterHistory {
                 added.extend_from_slice(&window.chunks);
                 add_window(&mut writer, &owner, window)?;
             }
+        }
+        if added.is_empty() && completed.is_empty() {
+            return Ok(());
         }
         self.commit_output(writer, &added)
     }

@@ -323,6 +323,7 @@ impl LogFollower {
         let mut has_new_output = false;
         let mut is_ending = false;
         let mut finished = Vec::new();
+        let mut store_error = None;
         let mut in_order: Vec<_> = self.open.iter_mut().collect();
 
         // The merger sorts only a window of output at a time, so give it the oldest attempts first.
@@ -339,8 +340,9 @@ impl LogFollower {
             let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.path, open);
             if let Err(StreamEnd::Error(error)) = &polled
                 && error.code == Code::StoreUnavailable
-                && waits_for_store
+                && (waits_for_store || open.attempt.status == AttemptStatus::Running)
             {
+                store_error = Some(error.clone());
                 continue;
             }
             if polled.is_err() {
@@ -357,6 +359,13 @@ impl LogFollower {
 
         if !merge.flush() {
             return Err(StreamEnd::ClientGone);
+        }
+        // A client that does not wait gets all available output first, and then the error.
+        if let Some(error) = store_error
+            && !self.query.follow
+            && !has_new_output
+        {
+            return Err(StreamEnd::Error(error));
         }
         for key in finished {
             self.open.remove(&key);

@@ -103,9 +103,14 @@ impl OutputWriter {
             .driver()
             .read(move |state| state.output_owners(wanted))?;
         let mut result = Ok(());
+        let mut readable = BTreeSet::new();
         if owners.len() < sources.len() {
             for namespace in registry.existing()? {
-                result = result.and(self.add_archived_owners(registry, &namespace, &mut owners));
+                let added = self.add_archived_owners(registry, &namespace, &mut owners);
+                if added.is_ok() {
+                    readable.insert(namespace);
+                }
+                result = result.and(added);
             }
         }
 
@@ -124,10 +129,15 @@ impl OutputWriter {
             by_run.entry(run).or_default().push(chunk);
         }
 
-        // If a history could not be read, these chunks may belong to one of its runs.
-        if result.is_ok() {
-            tail.release(&unowned);
+        // If a history could not be read, these chunks may belong to one of its runs, unless they
+        // are known to be from another namespace.
+        if result.is_err() {
+            unowned.retain(|chunk| {
+                tail.namespace_of(chunk)
+                    .is_some_and(|namespace| readable.contains(&namespace))
+            });
         }
+        tail.release(&unowned);
         for (namespace, output) in by_namespace {
             result = result.and(self.store(registry, namespace, output));
         }

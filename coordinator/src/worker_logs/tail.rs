@@ -17,6 +17,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, ShortWorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
+use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
 use dagmar_storage::log_segments::complete_chunks;
 
@@ -29,6 +30,9 @@ const CHUNK_OVERHEAD_BYTES: usize = 128;
 /// The leader stores the tail when it has this size, or when its oldest chunk has this age.
 const STORE_AT_BYTES: usize = 12 << 20;
 const STORE_AT_AGE: Duration = Duration::from_secs(30);
+/// How often one worker can have the tail stored early, by exiting or disconnecting, in each period.
+const EARLY_WRITES_MAX: u32 = 10;
+const EARLY_WRITES_PERIOD: Duration = Duration::from_secs(60);
 /// How long a follower keeps the output of a disconnected worker, in case the leader dies before it
 /// has stored its own copy.
 const ABANDON_AFTER: Duration = Duration::from_secs(3_600);
@@ -98,6 +102,9 @@ struct TailState {
     bytes: usize,
     store_version: u64,
     store_error: Option<Error>,
+    /// Kept apart from `workers`, so that reconnecting does not reset a count.
+    early_writes: BTreeMap<ShortWorkerId, u32>,
+    early_writes_reset_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -117,6 +124,8 @@ struct WorkerTail {
 struct HeldChunk {
     chunk: OutputChunk,
     arrived_at: Instant,
+    /// Known once the archiver has seen the chunk.
+    namespace: Option<Namespace>,
 }
 
 /// A worker counts as connected until this is dropped.
@@ -192,6 +201,34 @@ impl OutputTail {
         }
     }
 
+    /// Whether a worker has output for which there is no room, because storing fails.
+    pub fn is_blocked(&self, worker: ShortWorkerId) -> bool {
+        let state = self.lock();
+        let has_more = |tail: &WorkerTail| tail.streams > 0 && !tail.unsent_segments.is_empty();
+        state.store_error.is_some()
+            && !state.has_room_for(worker)
+            && state.workers.get(&worker).is_some_and(has_more)
+    }
+
+    /// Records whose chunks these are, so that their release does not depend on other namespaces.
+    pub fn set_namespace(&self, chunks: &[OutputChunk], namespace: &Namespace) {
+        let mut state = self.lock();
+        for chunk in chunks {
+            if let Some(tail) = state.workers.get_mut(&chunk.worker)
+                && let Some(held) = tail.chunks.get_mut(&(chunk.fence, chunk.start))
+            {
+                held.namespace = Some(namespace.clone());
+            }
+        }
+    }
+
+    pub fn namespace_of(&self, chunk: &OutputChunk) -> Option<Namespace> {
+        let state = self.lock();
+        let tail = state.workers.get(&chunk.worker)?;
+        let held = tail.chunks.get(&(chunk.fence, chunk.start))?;
+        held.namespace.clone()
+    }
+
     /// A number that changes whenever output may have moved to the store. While it stays the same,
     /// a reader finds all new output here.
     pub fn store_version(&self) -> u64 {
@@ -202,16 +239,17 @@ impl OutputTail {
         self.lock().bytes
     }
 
-    /// Whether the leader should write the tail to the store now.
+    /// Whether the leader should write the tail to the store now. An early write is counted against
+    /// the worker that causes it.
     pub fn is_due(&self, now: Instant) -> bool {
-        let state = self.lock();
+        let mut state = self.lock();
         let is_due = |tail: &WorkerTail| {
-            // If the worker has gone, the coordinators may have the only copies.
-            let is_urgent = tail.streams == 0 || tail.is_exiting;
             tail.oldest_arrival
-                .is_some_and(|arrived_at| is_urgent || now >= arrived_at + STORE_AT_AGE)
+                .is_some_and(|arrived_at| now >= arrived_at + STORE_AT_AGE)
         };
-        state.bytes >= STORE_AT_BYTES || state.workers.values().any(is_due)
+        state.bytes >= STORE_AT_BYTES
+            || state.workers.values().any(is_due)
+            || state.take_early_write(now)
     }
 
     /// Held while chunks are written to the store, so that [`discard`](Self::discard) can wait.
@@ -322,6 +360,26 @@ impl TailState {
         result
     }
 
+    fn take_early_write(&mut self, now: Instant) -> bool {
+        if self.early_writes_reset_at.is_none_or(|at| now >= at) {
+            self.early_writes.clear();
+            self.early_writes_reset_at = Some(now + EARLY_WRITES_PERIOD);
+        }
+        for (worker, tail) in &self.workers {
+            // If the worker has gone, the coordinators may have the only copies.
+            let is_urgent = tail.streams == 0 || tail.is_exiting;
+            if !is_urgent || tail.chunks.is_empty() {
+                continue;
+            }
+            let count = self.early_writes.entry(*worker).or_default();
+            if *count < EARLY_WRITES_MAX {
+                *count += 1;
+                return true;
+            }
+        }
+        false
+    }
+
     fn has_room_for(&self, worker: ShortWorkerId) -> bool {
         let own_bytes = self.workers.get(&worker).map_or(0, |tail| tail.bytes);
         if own_bytes < QUIET_WORKER_BYTES {
@@ -394,7 +452,12 @@ impl WorkerTail {
                 self.bytes += chunk.memory();
                 self.oldest_arrival.get_or_insert(arrived_at);
                 let key = (chunk.fence, chunk.start);
-                self.chunks.insert(key, HeldChunk { chunk, arrived_at });
+                let held = HeldChunk {
+                    chunk,
+                    arrived_at,
+                    namespace: None,
+                };
+                self.chunks.insert(key, held);
             }
         }
     }

@@ -164,6 +164,39 @@ pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
     Ok(envelope::seal(EnvelopeKind::LogChunk, VERSION, &body))
 }
 
+/// A valid chunk of the same length as the corrupt one at the start of `bytes`, which tells readers
+/// that output is missing. None if its length is corrupt too. Searching for the next chunk would be
+/// unsafe then, because a step can print bytes that look like a chunk of another attempt.
+pub fn placeholder_for(bytes: &[u8]) -> Option<Vec<u8>> {
+    // A header alone is a torn envelope, whose error has the length.
+    let Err(EnvelopeError::Torn { expected_len, .. }) = open_first(bytes.get(..HEADER_BYTES)?)
+    else {
+        return None;
+    };
+    let (corrupt, rest) = bytes.split_at_checked(expected_len)?;
+    if !rest.starts_with(&envelope::MAGIC) && !envelope::MAGIC.starts_with(rest) {
+        return None;
+    }
+
+    let mut body = ChunkBuilder::new(fence_of(corrupt.first_chunk()?));
+    body.push(LogText {
+        stream: LogStream::Stderr,
+        at: None,
+        omitted_bytes: expected_len as u64,
+        bytes: &b"\n"[..],
+    });
+    // This invalidates an unfinished line of metrics, so that it is not joined to a later one.
+    body.push(LogText {
+        stream: LogStream::Metrics,
+        at: None,
+        omitted_bytes: 0,
+        bytes: &b"\0\n"[..],
+    });
+    // Zeros read as records without any bytes, and a record that does not fit is ignored.
+    body.bytes.resize(expected_len - HEADER_BYTES, 0);
+    Some(envelope::seal(EnvelopeKind::LogChunk, VERSION, &body.bytes))
+}
+
 /// The complete chunks at the start of `bytes`: the fence and the range of each. A torn one at the
 /// end is left out.
 pub fn complete_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, EnvelopeError> {
@@ -278,6 +311,21 @@ mod tests {
             (Fence(5), expected.to_vec())
         );
         assert_eq!(rest, b"after");
+    }
+
+    #[test]
+    fn a_placeholder_keeps_the_length_and_reports_the_gap() {
+        let mut body = ChunkBuilder::new(Fence(5));
+        body.push(text(LogStream::Stdout, 7, 0, b"x"));
+        let mut bytes = Vec::new();
+        body.seal_into(&mut bytes);
+        *bytes.last_mut().unwrap() ^= 1;
+
+        let placeholder = placeholder_for(&bytes).unwrap();
+        assert_eq!(placeholder.len(), bytes.len());
+        let (fence, mut records, _) = open_first(&placeholder).unwrap();
+        assert_eq!(fence, Fence(5));
+        assert!(records.next().unwrap().omitted_bytes > 0);
     }
 
     /// Later versions must be able to read these bytes.

@@ -239,6 +239,11 @@ pub(crate) fn last_values(
         .is_some_and(|attempt| attempt.status == AttemptStatus::Running);
     if is_running && let Some(logs) = logs {
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
+            if attempt.status == AttemptStatus::Running
+                && let Some(location) = &attempt.log
+            {
+                return logs.read_latest_metrics(location, visit);
+            }
             read_attempt(logs, attempt, visit)
         };
         // If the log cannot be read, the values appear when the attempt ends.

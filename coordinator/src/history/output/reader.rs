@@ -115,6 +115,45 @@ impl LogReader for RunOutputReader {
         })
     }
 
+    fn read_latest_metrics(
+        &self,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<(), Error> {
+        let cache = &self.history.logs().latest_metrics;
+        let mut latest = cache.get(location.fence);
+        let mut cursor = Cursor {
+            needs_only_metrics: true,
+            ..Cursor::new(location)
+        };
+        cursor.unread.start = cursor.unread.start.max(latest.read_until);
+        loop {
+            let page = self.next_page(&mut cursor)?;
+            if page.is_empty() {
+                break;
+            }
+            visit_records(&page, &mut |text| {
+                if text.stream == LogStream::Metrics {
+                    latest.lines.extend_from_slice(text.bytes);
+                }
+                true
+            })?;
+            latest.drop_superseded();
+            if latest.is_too_large() {
+                return self.read_running(location, visit);
+            }
+        }
+        visit(LogText {
+            stream: LogStream::Metrics,
+            at: None,
+            omitted_bytes: 0,
+            bytes: latest.lines.as_slice(),
+        });
+        latest.read_until = cursor.unread.start;
+        cache.insert(location.fence, latest);
+        Ok(())
+    }
+
     /// A running attempt without output still counts as present: its output may arrive any moment.
     fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
         let from_start = || FollowedAttempt {
@@ -143,6 +182,9 @@ impl LogReader for RunOutputReader {
                 }
                 true
             })?;
+        }
+        if records.is_empty() && self.tail().is_blocked(location.worker) {
+            return Err(blocked_error());
         }
         let next = from.max(attempt.output_bytes);
         Ok(Some(LiveOutput { records, next }))
@@ -211,6 +253,10 @@ impl RunOutputReader {
                 }
                 _ if has_given_up || now >= deadline => {
                     lock(&self.given_up).insert(segment);
+                    let over_budget = self.stored_without_waiting()?.workers_over_budget();
+                    if over_budget.contains(&cursor.location.worker) {
+                        return Err(over_budget_error());
+                    }
                     return Err(missing_error(cursor));
                 }
                 _ => {}
@@ -442,6 +488,12 @@ fn missing_error(cursor: &Cursor) -> Error {
     Error::new(Code::Unreachable, message)
         .with_detail("the worker disconnected before uploading them")
         .with_help("try again when the worker has reconnected")
+}
+
+fn over_budget_error() -> Error {
+    Error::new(Code::Damaged, "the rest of this output was dropped")
+        .with_detail("its worker sent more output for this run than the limits of its steps allow")
+        .with_help("ask an admin to check that worker")
 }
 
 /// The cause is left out, because it may concern another namespace.

@@ -6,10 +6,17 @@ use std::ops::Range;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Fence, RunId, ShortWorkerId};
 use dagmar_common::lease::LogRange;
+use dagmar_common::limits::{LOG_BYTES_MAX, METRICS_BYTES_MAX};
 use dagmar_runs::history::segment::BlockExtent;
 use dagmar_runs::history::segment_index::{BodyKey, BodyKind, SegmentIndex};
 
 use crate::worker_logs::tail::ChunkPosition;
+
+/// What a worker may store for each attempt. It is four times what an honest one keeps of stdout,
+/// stderr and metrics, which leaves room for headers and for chunks that are stored twice.
+const ATTEMPT_BUDGET_BYTES: u64 = 4 * (2 * LOG_BYTES_MAX + METRICS_BYTES_MAX);
+/// A smaller block counts as this size, so that the budget also limits the rows of the index.
+const BLOCK_COST_BYTES_MIN: u64 = 1 << 10;
 
 /// The output entries of one run, in all of its generations.
 #[derive(Default)]
@@ -68,6 +75,27 @@ impl StoredOutput {
                 && covered.start < range.end
                 && range.start < covered.end
         })
+    }
+
+    /// The workers whose further output for this run is dropped. The attempts of a worker share
+    /// their budgets, because the index does not say how much of a block belongs to each.
+    pub fn workers_over_budget(&self) -> BTreeSet<ShortWorkerId> {
+        #[derive(Default)]
+        struct Usage {
+            bytes: u64,
+            attempts: BTreeSet<Fence>,
+        }
+
+        let mut by_worker = BTreeMap::<ShortWorkerId, Usage>::new();
+        for StoredBlock { extent, .. } in self.blocks.values().flatten() {
+            let usage = by_worker.entry(extent.worker).or_default();
+            usage.bytes += extent.content_bytes.max(BLOCK_COST_BYTES_MIN);
+            usage.attempts.insert(*extent.fences.start());
+            usage.attempts.insert(*extent.fences.end());
+        }
+        by_worker
+            .retain(|_, usage| usage.bytes > usage.attempts.len() as u64 * ATTEMPT_BUDGET_BYTES);
+        by_worker.into_keys().collect()
     }
 
     /// The end of the last block that lies before a position in the same log segment, or 0.

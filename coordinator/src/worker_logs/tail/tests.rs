@@ -110,3 +110,15 @@ fn the_output_of_a_lost_worker_is_due_at_once_and_only_followers_give_it_up() {
     tail.forget_disconnected(later, false);
     assert_eq!(tail.bytes(), 0);
 }
+
+#[test]
+fn a_worker_can_force_only_a_few_early_writes() {
+    let now = Instant::now();
+    let tail = OutputTail::default();
+    for count in 0..=EARLY_WRITES_MAX {
+        send(&tail.connect(WORKER), &upload(0, 1, "again"));
+        assert_eq!(tail.is_due(now), count < EARLY_WRITES_MAX);
+        tail.release(&tail.all_chunks());
+        tail.forget_disconnected(now, true);
+    }
+}

@@ -33,6 +33,8 @@ pub struct LogBacklog {
     stored_lengths: Mutex<BTreeMap<u32, u64>>,
     /// Segments that cannot be read to their end. They are reported once, and never deleted.
     corrupt: Mutex<BTreeSet<u32>>,
+    /// Segments in which a corrupt chunk was skipped. They are reported once.
+    with_gaps: Mutex<BTreeSet<u32>>,
     /// Held while files are read, redacted or deleted, so that a reader never sees half a change.
     files: Mutex<()>,
     is_exiting: AtomicBool,
@@ -53,6 +55,7 @@ impl LogBacklog {
             segments,
             stored_lengths: Mutex::default(),
             corrupt: Mutex::default(),
+            with_gaps: Mutex::default(),
             files: Mutex::default(),
             is_exiting: AtomicBool::new(false),
         }
@@ -178,10 +181,11 @@ impl LogBacklog {
         let mut data = vec![0; unread_bytes.min(LOG_UPLOAD_BYTES_MAX as u64) as usize];
         File::open(&path)?.read_exact_at(&mut data, offset)?;
 
-        let mut rest = &data[..];
-        while !rest.is_empty() {
+        let mut whole_bytes = 0;
+        while whole_bytes < data.len() {
+            let rest = &data[whole_bytes..];
             match chunk::open_first(rest) {
-                Ok((_, _, remainder)) => rest = remainder,
+                Ok((_, _, remainder)) => whole_bytes = data.len() - remainder.len(),
                 // The read ends within this chunk, which is left for the next message.
                 Err(EnvelopeError::Torn { expected_len, .. })
                     if expected_len <= LOG_UPLOAD_BYTES_MAX =>
@@ -189,6 +193,16 @@ impl LogBacklog {
                     break;
                 }
                 Err(error) => {
+                    if matches!(error, EnvelopeError::Corrupt { .. })
+                        && let Some(placeholder) = chunk::placeholder_for(rest)
+                    {
+                        if lock(&self.with_gaps).insert(segment) {
+                            tracing::error!("skipping a chunk of {} that {error}", path.display());
+                        }
+                        data[whole_bytes..][..placeholder.len()].copy_from_slice(&placeholder);
+                        whole_bytes += placeholder.len();
+                        continue;
+                    }
                     if lock(&self.corrupt).insert(segment) {
                         let path = path.display();
                         tracing::error!("cannot upload the rest of {path}: a chunk {error}");
@@ -197,7 +211,6 @@ impl LogBacklog {
                 }
             }
         }
-        let whole_bytes = data.len() - rest.len();
         data.truncate(whole_bytes);
         Ok(data)
     }
