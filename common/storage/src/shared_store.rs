@@ -3,7 +3,8 @@
 //!
 //! Hosts read and write a local [`BlobStore`](crate::BlobStore), and copy blobs with `upload` and
 //! `fetch`. A request that fails is repeated for a few seconds. It then gives
-//! [`Code::StoreUnavailable`], whatever the cause, and the caller decides whether to wait.
+//! [`Code::StoreUnavailable`], whatever the cause, and the caller decides whether to wait. The
+//! exception is [`SharedStore::open_patiently`].
 
 mod blobs;
 mod chunk_lists;
@@ -83,7 +84,8 @@ impl SharedStore {
     }
 
     /// Like [`open`](Self::open), but failed requests are repeated for much longer. This is for a
-    /// process that has no daemon that could try again later.
+    /// process that has no daemon that could try again later. Such a process should not wait for
+    /// access, so a refusal is reported as [`Code::Forbidden`].
     pub fn open_patiently(url: &str) -> Result<SharedStore, Error> {
         Ok(SharedStore {
             is_patient: true,
@@ -290,7 +292,8 @@ impl SharedStore {
         let is_missing_object = described.code == Code::NotFound
             && operation == "reading"
             && !errors::is_missing_bucket(error);
-        if !is_missing_object {
+        let is_final_refusal = self.is_patient && described.code == Code::Forbidden;
+        if !is_missing_object && !is_final_refusal {
             described.code = Code::StoreUnavailable;
         }
         described

@@ -5,16 +5,19 @@
 //! A chunk goes only if no list that has it is left, whether a run or a pin has kept that list.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_daemon::clock;
+use dagmar_storage::transfer::CHUNKS_MAX;
 
 use crate::Retention;
 
 /// Blobs that are deleted at a time, while those who need the same content wait.
 const BATCH_BLOBS: usize = 128;
-/// Lists of chunks that are in memory at a time.
-const BATCH_LISTS: usize = 16;
+/// Added to the present time to list all blobs, even if the clock of the store is ahead.
+const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
 /// Deletes those of some blobs that are unused, and returns them.
 type DeleteUnused<'a> = &'a dyn Fn(&[Digest]) -> Result<Vec<Digest>, Error>;
@@ -42,11 +45,9 @@ impl Garbage {
             return Ok(garbage);
         }
 
-        for files in backend.chunked_files()?.chunks(BATCH_LISTS) {
-            for list in backend.chunk_lists(files)? {
-                garbage.add_list(list.file(), list.chunks());
-            }
-        }
+        backend.visit_chunk_lists(&backend.chunked_files()?, &mut |list| {
+            garbage.add_list(list.file(), list.chunks());
+        })?;
         Ok(garbage)
     }
 
@@ -135,12 +136,23 @@ pub(crate) fn add_chunks(
 ) -> Result<(), Error> {
     let mut large = backend.chunked_files()?;
     large.retain(|file| blobs.contains(file));
-    for files in large.chunks(BATCH_LISTS) {
-        for list in backend.chunk_lists(files)? {
+    let mut claimed = 0;
+    backend.visit_chunk_lists(&large, &mut |list| {
+        claimed += list.chunks().len();
+        if claimed < CHUNKS_MAX {
             blobs.extend(list.chunks());
         }
+    })?;
+    if claimed < CHUNKS_MAX {
+        return Ok(());
     }
-    Ok(())
+
+    // Each forged list can name a million chunks, so of the rest, add only those that exist.
+    let stored = backend.blobs_older_than(clock::system(clock::wall()) + CLOCK_MARGIN)?;
+    let stored: HashSet<Digest> = stored.into_iter().collect();
+    backend.visit_chunk_lists(&large, &mut |list| {
+        blobs.extend(list.chunks().iter().filter(|chunk| stored.contains(*chunk)));
+    })
 }
 
 #[cfg(test)]

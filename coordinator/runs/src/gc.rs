@@ -16,6 +16,7 @@ use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1;
+use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
@@ -52,7 +53,8 @@ pub(crate) fn collect(
     let cutoff = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let blobs = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
-    let mut garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs)?)?;
+    let blobs = without_unlogged_trees(backend, blobs, &BTreeSet::new())?;
+    let mut garbage = Garbage::new(backend, blobs)?;
 
     let mut sizes = backend.blob_sizes(&garbage.contents())?;
     if request.dry_run {
@@ -109,7 +111,8 @@ pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Ve
     let mut candidates = deferred.clone();
     add_chunks(backend, &mut candidates)?;
     let blobs = unreferenced(backend, candidates, &BTreeSet::new())?;
-    let mut garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs)?)?;
+    let blobs = without_unlogged_trees(backend, blobs, &BTreeSet::new())?;
+    let mut garbage = Garbage::new(backend, blobs)?;
     if let Err(error) = delete(backend, &*sweep, &mut garbage, now) {
         // The next attempt could not find the chunks of the lists that this one has deleted.
         let mut chunks = garbage.unfinished();
@@ -135,10 +138,11 @@ fn delete(
 }
 
 /// Spares the blobs of the trees that are kept although no run log references them, such as the
-/// files of failed attempts.
-fn without_unlogged_trees(
+/// files of failed attempts. The trees of the `removed` runs do not count.
+pub(crate) fn without_unlogged_trees(
     backend: &impl RunBackend,
     mut garbage: HashSet<Digest>,
+    removed: &BTreeSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| {
@@ -148,8 +152,11 @@ fn without_unlogged_trees(
         };
         let mut references = References::new(backend, &mut mark);
         references.defer_reads();
+        let removed: HashSet<Digest> = removed.iter().map(run_hash).collect();
         for tree in backend.unlogged_trees()? {
-            references.tree(tree.root)?;
+            if !removed.contains(&tree.run) {
+                references.tree(tree.root)?;
+            }
         }
         references.finish()?;
     }

@@ -18,7 +18,7 @@ use dagmar_proto::v1;
 
 use crate::archive::Archive;
 use crate::garbage::{self, Garbage};
-use crate::gc::{oldest_live_submission, unreferenced};
+use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};
 use crate::history::index::SortKey;
 use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint, RunHistory, deliveries};
@@ -162,7 +162,8 @@ fn delete_blobs(
 
     // Chunks take part in the search, because one may equal a small file of another run.
     garbage::add_chunks(backend, &mut candidates)?;
-    *garbage = Garbage::new(backend, unreferenced(backend, candidates, removed)?)?;
+    let blobs = unreferenced(backend, candidates, removed)?;
+    *garbage = Garbage::new(backend, without_unlogged_trees(backend, blobs, removed)?)?;
     garbage.delete(&|blobs| sweep.delete_unused(blobs, unused_since))
 }
 

@@ -58,9 +58,13 @@ pub trait Retention {
         Ok(Vec::new())
     }
 
-    /// The lists of those of the files that have one.
-    fn chunk_lists(&self, _files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
-        Ok(Vec::new())
+    /// Visits the lists of those of the files that have one.
+    fn visit_chunk_lists(
+        &self,
+        _files: &[Digest],
+        _visit: &mut dyn FnMut(&ChunkList),
+    ) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Call it before the search for references. A blob that a run starts to use later is then

@@ -124,8 +124,12 @@ impl Retention for ClusterBackend {
         self.blobs.chunked_files()
     }
 
-    fn chunk_lists(&self, files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
-        self.blobs.chunk_lists(files)
+    fn visit_chunk_lists(
+        &self,
+        files: &[Digest],
+        visit: &mut dyn FnMut(&ChunkList),
+    ) -> Result<(), Error> {
+        self.blobs.visit_chunk_lists(files, visit)
     }
 
     fn begin_sweep(&self) -> Result<Box<dyn Sweep + '_>, Error> {

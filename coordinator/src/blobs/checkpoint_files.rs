@@ -25,6 +25,18 @@ impl ClusterBlobs {
         Ok(CheckpointMarker::parse_all(&names))
     }
 
+    /// Commits or discards the checkpoint of a running step, which may upload a freed piece again.
+    pub(crate) fn replace_checkpoint(
+        &self,
+        slot: CheckpointSlot,
+        version: CheckpointVersion,
+        root: Option<Digest>,
+    ) -> Result<(), Error> {
+        // The sweep begins before the markers are read, so it sees the pins of later checkpoints.
+        let sweep = self.begin_checkpoint_sweep()?;
+        slot.replace_with(self, version, root, |pieces| sweep.free(pieces))
+    }
+
     /// Takes the checkpoints out of the submission of a transferred run, and commits them. Their
     /// version is below that of any lease, so they never replace a checkpoint that a worker of this
     /// cluster has written.
@@ -102,9 +114,6 @@ impl CheckpointStore for ClusterBlobs {
     }
 
     fn free_blobs(&self, blobs: &[Digest]) -> Result<(), Error> {
-        if let Some(shared) = &self.shared {
-            self.runtime.block_on(shared.store.remove(blobs))?;
-        }
-        self.local.remove(blobs)
+        self.begin_checkpoint_sweep()?.free(blobs)
     }
 }

@@ -10,9 +10,13 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_storage::SharedStore;
 use dagmar_storage::transfer::ChunkList;
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::try_join;
+use futures_util::{StreamExt as _, stream};
 
 use super::ClusterBlobs;
+
+/// The lists of chunks that are requested at a time.
+pub(super) const CONCURRENT_LISTS: usize = 16;
 
 impl ClusterBlobs {
     /// The blobs, chunks and large files that were stored before this time.
@@ -38,14 +42,23 @@ impl ClusterBlobs {
         Ok(files.into_iter().map(|(file, _)| file).collect())
     }
 
-    /// Reads the lists of a few files side by side. Files without a list are left out.
-    pub(crate) fn chunk_lists(&self, files: &[Digest]) -> Result<Vec<ChunkList>, Error> {
+    /// Reads lists side by side, and keeps none in memory. Files without a list are left out.
+    pub(crate) fn visit_chunk_lists(
+        &self,
+        files: &[Digest],
+        visit: &mut dyn FnMut(&ChunkList),
+    ) -> Result<(), Error> {
         let Some(shared) = &self.shared else {
-            return Ok(Vec::new());
+            return Ok(());
         };
         let reads = files.iter().map(|file| read_list(&shared.store, *file));
-        let lists = self.runtime.block_on(try_join_all(reads))?;
-        Ok(lists.into_iter().flatten().collect())
+        let mut lists = stream::iter(reads).buffer_unordered(CONCURRENT_LISTS);
+        while let Some(list) = self.runtime.block_on(lists.next()) {
+            if let Some(list) = list? {
+                visit(&list);
+            }
+        }
+        Ok(())
     }
 }
 

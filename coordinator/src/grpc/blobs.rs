@@ -257,7 +257,10 @@ impl BlobService for BlobGrpc {
         wait_for_memory(WHOLE_BYTES_MAX)
             .await
             .map_err(status_with_host)?;
-        let is_discarded = store.discard_corrupt(blob).await;
+        let is_discarded = store
+            .discard_corrupt(blob)
+            .await
+            .map_err(status_with_host)?;
         Ok(Response::new(v1::DiscardCorruptBlobResponse {
             is_discarded,
         }))

@@ -172,7 +172,7 @@ impl CheckpointStore for ExportStore {
     fn remove_marker(&self, name: &str) -> Result<(), Error> {
         match self.block_on(self.shared.remove_marker(name)) {
             // An exported run needs no right to delete, and never repeats a step that has succeeded.
-            Err(error) if error.code == Code::StoreUnavailable => Ok(()),
+            Err(error) if error.code == Code::Forbidden => Ok(()),
             removed => removed,
         }
     }

@@ -62,4 +62,8 @@ impl BlobTransport for PinningStore<'_> {
     async fn get_range(&self, blob: Digest, range: Range<u64>) -> Result<Bytes, Error> {
         self.store.get_range(blob, range).await
     }
+
+    async fn discard_corrupt(&self, blob: Digest) -> Result<bool, Error> {
+        self.store.discard_corrupt(blob).await
+    }
 }

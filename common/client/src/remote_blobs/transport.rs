@@ -119,6 +119,24 @@ impl RemoteBlobs<'_> {
         Ok(signed.request.map(from_wire))
     }
 
+    /// Uploads a blob. Returns false if it has to pass through the coordinator instead.
+    async fn put_by_url(&self, blob: Digest, bytes: Bytes) -> Result<bool, Error> {
+        let size = bytes.len() as u64;
+        let Some(signed) = self.upload_url(blob, size).await? else {
+            return Ok(false);
+        };
+        let exists = [StatusCode::PRECONDITION_FAILED];
+        let response = self
+            .send_and_record(&self.link.uploads, signed.into_put(bytes)?, &exists)
+            .await?;
+        if response.status().is_success() {
+            return Ok(true);
+        }
+        // A URL cannot overwrite an object. Either an earlier upload has stored this blob, or the
+        // object is truncated, and the coordinator has to replace it.
+        Ok(self.absent(&[SizedBlob { blob, size }]).await?.is_empty())
+    }
+
     /// Downloads a range of an object. Returns None if the coordinator has to be asked instead.
     async fn get_by_url(
         &self,
@@ -189,10 +207,7 @@ impl BlobTransport for RemoteBlobs<'_> {
 
     async fn put(&self, blob: Digest, bytes: Bytes) -> Result<(), Error> {
         let size = bytes.len() as u64;
-        if let Some(signed) = self.upload_url(blob, size).await? {
-            self.send_and_record(&self.link.uploads, signed.into_put(bytes)?, &[])
-                .await?;
-        } else {
+        if !self.put_by_url(blob, bytes.clone()).await? {
             // A slow link may take any time. A dead connection is noticed by its keepalives.
             self.convert(self.service().put_blobs(messages(blob, bytes)).await)?;
         }
@@ -236,13 +251,13 @@ impl BlobTransport for RemoteBlobs<'_> {
         Ok(response.data.into())
     }
 
-    async fn discard_corrupt(&self, blob: Digest) -> bool {
+    async fn discard_corrupt(&self, blob: Digest) -> Result<bool, Error> {
         let digest = blob.0.to_vec();
         let request = v1::DiscardCorruptBlobRequest { digest };
         let response = self
             .call(self.service().discard_corrupt_blob(request))
             .await;
-        response.is_ok_and(|response| response.is_discarded)
+        Ok(response?.is_discarded)
     }
 }
 

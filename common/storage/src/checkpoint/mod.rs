@@ -125,6 +125,17 @@ impl CheckpointSlot {
         version: CheckpointVersion,
         root: Option<Digest>,
     ) -> Result<(), Error> {
+        self.replace_with(store, version, root, |blobs| store.free_blobs(blobs))
+    }
+
+    /// Like [`Self::replace`], but leaves the deletion of blobs to `free`.
+    pub fn replace_with(
+        &self,
+        store: &dyn CheckpointStore,
+        version: CheckpointVersion,
+        root: Option<Digest>,
+        free: impl Fn(&[Digest]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         if let Some(root) = root {
             // This only validates the tree: one that cannot be restored must not displace one that
             // can.
@@ -144,7 +155,8 @@ impl CheckpointSlot {
         // Oldest first, so that an interruption never makes an older checkpoint current.
         for marker in superseded {
             store.remove_marker(&marker.name())?;
-            if let Err(error) = self.free(store, marker.root, current) {
+            let unused = self.unused_blobs(store, marker.root, current);
+            if let Err(error) = unused.and_then(|blobs| free(&blobs)) {
                 tracing::warn!("leaving an old checkpoint to garbage collection: {error}");
             }
         }
@@ -162,13 +174,13 @@ impl CheckpointSlot {
         Ok(markers)
     }
 
-    /// Deletes the blobs of a checkpoint that the `current` one does not need.
-    fn free(
+    /// The blobs of a checkpoint that the `current` one does not need.
+    fn unused_blobs(
         &self,
         store: &dyn CheckpointStore,
         root: Digest,
         current: Option<CheckpointMarker>,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<Digest>, Error> {
         let old = self.blobs_of(store, root)?;
         let needed = match current {
             Some(current) => self.blobs_of(store, current.root)?,
@@ -182,7 +194,7 @@ impl CheckpointSlot {
         for group in contents.chunks(CONCURRENT_CHECKS) {
             unused.extend(self.owned_among(store, group));
         }
-        store.free_blobs(&unused)
+        Ok(unused)
     }
 
     /// Checks blobs with their sizes side by side. One that cannot be checked is left out.

@@ -83,13 +83,20 @@ impl SharedStore {
             return Err(self.too_short(blob));
         }
 
-        let mut part = Vec::new();
+        let mut pieces = Vec::new();
         for index in range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES) {
             let chunk = list.chunks()[index as usize];
             let covered = list.range_of(index as usize);
             let start = range.start.max(covered.start) - covered.start;
             let end = range.end.min(covered.end) - covered.start;
-            part.extend_from_slice(&retry(|| self.get_range(chunk, start..end)).await?);
+            pieces.push((chunk, start..end));
+        }
+        // A list can have 32 MiB, so it must not stay in memory during the downloads.
+        drop(list);
+
+        let mut part = Vec::new();
+        for (chunk, within) in pieces {
+            part.extend_from_slice(&retry(|| self.get_range(chunk, within.clone())).await?);
         }
         Ok(part)
     }
@@ -271,7 +278,8 @@ impl BlobTransport for SharedStore {
         if self.hash_of_stored(blob).await? == Some(blob) {
             return Ok(());
         }
-        self.discard_corrupt(blob).await;
+        // If this fails, the next attempt overwrites the object.
+        let _ = self.discard_corrupt(blob).await;
         Err(self.not_stored_intact(blob))
     }
 
@@ -300,11 +308,14 @@ impl BlobTransport for SharedStore {
     }
 
     /// Reads the object itself, so the caller's suspicion need not be trusted.
-    async fn discard_corrupt(&self, blob: Digest) -> bool {
-        match self.hash_of_stored(blob).await {
-            Ok(Some(hash)) if hash != blob => self.delete(&self.key(blob)).await.is_ok(),
-            _ => false,
+    async fn discard_corrupt(&self, blob: Digest) -> Result<bool, Error> {
+        match retry(|| self.hash_of_stored(blob)).await? {
+            Some(hash) if hash == blob => return Ok(false),
+            Some(_) => self.delete(&self.key(blob)).await?,
+            // Another reader has deleted it already.
+            None => {}
         }
+        Ok(true)
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Anybody who may upload can claim any list for any hash. The first list is accepted unread, since
 //! readers verify the whole file anyway. It is replaced only by a list that has been verified. So a
-//! forged list cannot replace the true one, and cannot keep the true one out.
+//! forged list cannot replace the true one, and cannot keep the true one out, unless that
+//! repeats too many chunks to be verified.
 
 use std::time::SystemTime;
 
@@ -21,6 +22,14 @@ use crate::transfer::{
 const LISTS_DIR: &str = "chunk-lists";
 /// How many chunks are looked up before the result is examined.
 const CHECKED_CHUNKS: usize = 256;
+/// A list of this size describes a file of 8 GiB.
+const SHORT_LIST_BYTES_MAX: u64 = 64 << 10;
+/// Verifying a list reads at most 16 GiB more than its distinct chunks hold.
+const REPEATED_CHUNKS_MAX: usize = 4_096;
+
+/// This process loads one long list at a time, since each can have 32 MiB. Callers that read many
+/// lists must drop each one before they wait for anything else.
+static LONG_LIST_TURN: Mutex<()> = Mutex::const_new(());
 
 impl SharedStore {
     /// The list of a large file. Fails with [`Code::Damaged`] if it is malformed.
@@ -110,20 +119,37 @@ impl SharedStore {
             let message = format!("{key} in {} is too large for a list of chunks", self.url);
             return Err(Error::new(Code::Damaged, message));
         }
+        let _turn = if object.meta.size > SHORT_LIST_BYTES_MAX {
+            Some(LONG_LIST_TURN.lock().await)
+        } else {
+            None
+        };
         ChunkList::from_bytes(file, &self.body_of(object).await?)
     }
 
     pub(super) async fn store_chunk_list(&self, list: &ChunkList) -> Result<(), Error> {
         // Reading first also protects a true list on a server that ignores conditions.
         match self.request_chunk_list(list.file()).await {
-            Ok(Some(stored)) if stored == *list => Ok(()),
-            Ok(None) => self.write_list(list, PutMode::Create).await,
-            Err(error) if error.code != Code::Damaged => Err(error),
-            Ok(Some(_)) | Err(_) => {
-                transfer::verify_list(self, list).await?;
-                self.write_list(list, PutMode::Overwrite).await
-            }
+            Ok(Some(stored)) if stored == *list => return Ok(()),
+            Ok(None) => return self.write_list(list, PutMode::Create).await,
+            Err(error) if error.code != Code::Damaged => return Err(error),
+            Ok(Some(_)) | Err(_) => {}
         }
+        self.check_repetitions(list)?;
+        transfer::verify_list(self, list).await?;
+        self.write_list(list, PutMode::Overwrite).await
+    }
+
+    /// Without this limit, one uploaded chunk and a list that repeats it cause terabytes of reads.
+    fn check_repetitions(&self, list: &ChunkList) -> Result<(), Error> {
+        if list.chunks().len() - list.blobs().len() <= REPEATED_CHUNKS_MAX {
+            return Ok(());
+        }
+        let key = self.list_key(list.file());
+        let message = format!("{key} in {} has another list of chunks", self.url);
+        Err(Error::new(Code::Damaged, message)
+            .with_detail("the new list repeats too many chunks to be verified")
+            .with_help("if the file cannot be downloaded, delete that object and upload again"))
     }
 
     async fn write_list(&self, list: &ChunkList, mode: PutMode) -> Result<(), Error> {

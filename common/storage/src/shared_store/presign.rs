@@ -22,7 +22,7 @@ use object_store::path::Path as Key;
 use object_store::signer::Signer;
 use tokio::sync::Mutex;
 
-use self::s3_upload::{UnsignedHeaders, UploadSigner};
+use self::s3_upload::{IfExists, UnsignedHeaders, UploadSigner};
 use super::{NAME_KEY, SharedStore};
 use crate::store_errors;
 use crate::transfer::{SizedBlob, WHOLE_BYTES_MAX};
@@ -147,7 +147,12 @@ impl Presigner {
             return Ok(None);
         };
         let signed = signer
-            .sign(&store.key(content.blob), content, unsigned_headers)
+            .sign(
+                &store.key(content.blob),
+                content,
+                unsigned_headers,
+                IfExists::Refuse,
+            )
             .await;
         signed
             .map(Some)

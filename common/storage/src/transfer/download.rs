@@ -150,21 +150,30 @@ pub async fn get_verified(from: &impl BlobTransport, blob: Digest) -> Result<Sto
 }
 
 /// The error for an object of which every download had a wrong hash.
-async fn give_up(from: &impl BlobTransport, blob: Digest, hashes: &BTreeSet<Digest>) -> Error {
+pub(super) async fn give_up(
+    from: &impl BlobTransport,
+    blob: Digest,
+    hashes: &BTreeSet<Digest>,
+) -> Error {
     // A corrupt object has the same wrong hash each time. Otherwise the fault is on the way.
     if hashes.len() > 1 {
-        let message = format!("blob {blob} keeps being damaged on its way from the store");
-        return Error::new(Code::StoreUnavailable, message)
-            .with_help("check the network and the proxies between this host and the store");
+        return damaged_in_transit(blob);
     }
-    if from.discard_corrupt(blob).await {
-        corrupt(blob, "the corrupt object was deleted")
-    } else {
-        corrupt(
-            blob,
-            "this host cannot delete the corrupt object; delete it manually first",
-        )
+    match from.discard_corrupt(blob).await {
+        Ok(true) => corrupt(blob, "the corrupt object was deleted"),
+        Ok(false) => damaged_in_transit(blob),
+        Err(error) => {
+            let detail = format!("cannot check or delete the object: {}", error.message);
+            corrupt(blob, &detail)
+                .with_detail("if its SHA-256 differs from its name, delete it manually first")
+        }
     }
+}
+
+fn damaged_in_transit(blob: Digest) -> Error {
+    let message = format!("blob {blob} keeps being damaged on its way from the store");
+    Error::new(Code::StoreUnavailable, message)
+        .with_help("check the network and the proxies between this host and the store")
 }
 
 enum Found {

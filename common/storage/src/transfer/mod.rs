@@ -94,10 +94,8 @@ pub trait BlobTransport: Sync {
     ) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
     /// Deletes an object if it does not match its hash, since uploads would skip it as present.
-    /// Returns whether it was deleted.
-    fn discard_corrupt(&self, _blob: Digest) -> impl Future<Output = bool> + Send {
-        async { false }
-    }
+    /// Returns true if it is gone, and false if it is intact.
+    fn discard_corrupt(&self, blob: Digest) -> impl Future<Output = Result<bool, Error>> + Send;
 }
 
 /// Repeats a request for a few seconds while the store or the coordinator is unavailable.

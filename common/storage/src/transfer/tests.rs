@@ -93,7 +93,7 @@ impl BlobTransport for Route {
         self.store.get_range(blob, range).await
     }
 
-    async fn discard_corrupt(&self, blob: Digest) -> bool {
+    async fn discard_corrupt(&self, blob: Digest) -> Result<bool, Error> {
         self.store.discard_corrupt(blob).await
     }
 }
@@ -181,12 +181,31 @@ async fn a_forged_list_neither_poisons_nor_blocks_a_file() {
 }
 
 #[tokio::test]
+async fn a_list_that_repeats_one_chunk_endlessly_is_refused_unread() {
+    let route = Route::new();
+    let blob = route.upload(&chunks(b"aab")).await.unwrap();
+    // Reading this chunk would fail with another code.
+    let missing = Digest::of(b"missing");
+    let forged = ChunkList::new(blob, 5_000 * CHUNK_BYTES, vec![missing; 5_000]).unwrap();
+    let refusal = route.put_list(&forged).await.unwrap_err();
+    assert_eq!(refusal.code, Code::Damaged);
+}
+
+#[tokio::test]
+async fn an_intact_object_is_not_reported_as_corrupt() {
+    let route = Route::new();
+    let blob = route.upload(b"intact").await.unwrap();
+    let error = download::give_up(&route, blob, &[Digest::of(b"altered")].into()).await;
+    assert_eq!(error.code, Code::StoreUnavailable);
+}
+
+#[tokio::test]
 async fn a_corrupt_chunk_is_deleted_and_is_then_missing_until_the_next_upload() {
     let route = Route::new();
     let content = chunks(b"aab");
     let blob = route.upload(&content).await.unwrap();
     let chunk = Digest::of(&chunks(b"b"));
-    assert!(!route.discard_corrupt(chunk).await);
+    assert_eq!(route.discard_corrupt(chunk).await, Ok(false));
 
     fs::write(route.object("blobs", chunk), chunks(b"x")).unwrap();
     assert_eq!(route.fetch(blob).await, Err(Code::Damaged));

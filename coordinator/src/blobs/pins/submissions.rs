@@ -5,6 +5,7 @@
 //! async runtime.
 
 use std::collections::HashSet;
+use std::time::Instant;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -14,14 +15,37 @@ use dagmar_runs::{ImportedSteps, blobs, data_parameters};
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::transfer::WHOLE_BYTES_MAX;
 use dagmar_storage::upload::{self, WriteBlobs};
-use dagmar_storage::{BlobStore, files};
-use futures_util::future::try_join_all;
+use dagmar_storage::{BlobStore, SharedStore, files};
+use futures_util::{StreamExt as _, stream};
 
 use super::PinGuard;
+use crate::blobs::garbage::CONCURRENT_LISTS;
 use crate::blobs::{ClusterBlobs, NamedStore};
 
-/// The lists of chunks that are read at a time.
-const CONCURRENT_LISTS: usize = 16;
+impl PinGuard {
+    /// Pins the chunks of files that are pinned already.
+    async fn pin_chunks(&self, store: &SharedStore, files: &[Digest]) -> Result<(), Error> {
+        let read = |file| async move { (file, store.chunks_of(file).await) };
+        let mut lists = stream::iter(files.iter().copied())
+            .map(read)
+            .buffer_unordered(CONCURRENT_LISTS);
+
+        // A list can have 32 MiB, so each is dropped at once. Waiting for deletions comes afterwards.
+        let mut being_deleted = Vec::new();
+        while let Some((file, chunks)) = lists.next().await {
+            let chunks = chunks?;
+            let mut table = self.pins.table();
+            table.pin(self.owner, &chunks, Instant::now())?;
+            if table.is_deleting(&chunks, Instant::now()) {
+                being_deleted.push(file);
+            }
+        }
+        for file in being_deleted {
+            self.pin(&store.chunks_of(file).await?).await?;
+        }
+        Ok(())
+    }
+}
 
 impl ClusterBlobs {
     /// Pins everything that a run starts with. Fails if its code or its data is not stored.
@@ -73,11 +97,7 @@ impl ClusterBlobs {
         // A list keeps its chunks only from the sweeps that have seen it. If the client has lost
         // its pins, a sweep that began before the list was stored takes the chunks for garbage.
         let maybe_chunked = store.with_health_checks(store.missing_whole(blobs)).await?;
-        for files in maybe_chunked.chunks(CONCURRENT_LISTS) {
-            let reads = files.iter().map(|file| store.chunks_of(*file));
-            let chunks = try_join_all(reads).await?.concat();
-            guard.pin(&chunks).await?;
-        }
+        guard.pin_chunks(store, &maybe_chunked).await?;
         self.find_missing(&maybe_chunked).await
     }
 
@@ -122,9 +142,7 @@ impl ClusterBlobs {
         }
         for (file, size) in staged.sizes(&stored) {
             if size > WHOLE_BYTES_MAX {
-                for list in self.chunk_lists(&[file])? {
-                    stored.extend(list.chunks());
-                }
+                self.visit_chunk_lists(&[file], &mut |list| stored.extend(list.chunks()))?;
             }
         }
 

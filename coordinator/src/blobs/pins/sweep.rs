@@ -1,5 +1,5 @@
-//! Deletes the blobs that garbage collection or `dagmar rm` has found unreferenced, unless they are
-//! pinned. Call all of this outside the async runtime.
+//! Deletes the blobs that garbage collection, `dagmar rm` or the commit of a checkpoint has found
+//! unreferenced, unless they are pinned. Call all of this outside the async runtime.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, Term};
@@ -16,6 +16,8 @@ use crate::blobs::deferred::{encode_hashes, unique_name};
 use crate::blobs::{ClusterBlobs, garbage};
 use crate::raft::handle::leader_changed_error;
 
+/// The pieces of a checkpoint that are announced and deleted at a time.
+const BATCH_PIECES: usize = 128;
 const PAUSED: &str = "files cannot be deleted while a retry or a deployment is being prepared";
 
 pub(crate) struct ClusterSweep<'a> {
@@ -29,6 +31,21 @@ pub(crate) struct ClusterSweep<'a> {
 }
 
 impl ClusterBlobs {
+    /// Begins a sweep that spares only what is pinned from now on.
+    pub(crate) fn begin_checkpoint_sweep(&self) -> Result<ClusterSweep<'_>, Error> {
+        let pins = self.required_pins()?;
+        let term = self.runtime.block_on(pins.confirm_term())?;
+        self.runtime.block_on(pins.read_announcements(term))?;
+        let id = pins.table().begin_checkpoint_sweep();
+        Ok(ClusterSweep {
+            blobs: self,
+            pins,
+            id,
+            term,
+            inherited_run: None,
+        })
+    }
+
     pub(crate) fn begin_sweep(&self) -> Result<ClusterSweep<'_>, Error> {
         let pins = self.required_pins()?;
         let namespace = pins.driver.namespace().clone();
@@ -76,6 +93,20 @@ impl Sweep for ClusterSweep<'_> {
         if self.unused(blobs, since)?.is_empty() {
             return Ok(Vec::new());
         }
+        self.delete_unpinned(blobs)
+    }
+}
+
+impl ClusterSweep<'_> {
+    /// Deletes the pieces of a replaced checkpoint.
+    pub fn free(&self, pieces: &[Digest]) -> Result<(), Error> {
+        for batch in pieces.chunks(BATCH_PIECES) {
+            self.delete_unpinned(batch)?;
+        }
+        Ok(())
+    }
+
+    fn delete_unpinned(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let begin = |table: &mut PinTable| table.begin_batch(self.id, blobs);
         let runtime = &self.blobs.runtime;
         let batch = runtime.block_on(self.pins.wait_for(PAUSED, begin))?;
@@ -85,9 +116,7 @@ impl Sweep for ClusterSweep<'_> {
         deleted?;
         Ok(batch)
     }
-}
 
-impl ClusterSweep<'_> {
     fn delete(&self, batch: &[Digest]) -> Result<(), Error> {
         if let Some(shared) = &self.blobs.shared {
             let deletion = self.announce_and_delete(&shared.store, batch);

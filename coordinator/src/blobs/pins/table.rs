@@ -3,6 +3,9 @@
 //! A *sweep* is one garbage collection or `dagmar rm`: it searches all runs for references, and
 //! then deletes in batches. It never deletes a blob that was pinned at any time since it began,
 //! because the reference that replaces a pin may appear in a run that it has searched already.
+//!
+//! A *checkpoint sweep* frees the pieces of a replaced checkpoint. Their run has pinned all of them
+//! for their upload, so it spares only those that are pinned again after it began.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -83,6 +86,8 @@ pub(super) struct PinTable {
     uploads: HashMap<u64, Upload>,
     /// For each sweep in progress, the pins that were released since it began.
     sweeps: HashMap<u64, PinSet>,
+    /// For each checkpoint sweep in progress, the pins that were taken since it began.
+    checkpoint_sweeps: HashMap<u64, PinSet>,
     /// By the ID of their sweep, which deletes one batch at a time.
     batches: HashMap<u64, Batch>,
     /// The requests during which no sweep and no batch may begin.
@@ -104,6 +109,9 @@ impl PinTable {
         }
         let pins = self.owners.entry(owner).or_default();
         pins.extend(blobs.iter().map(prefix_of), &mut self.total);
+        for recent in self.checkpoint_sweeps.values_mut() {
+            recent.extend(blobs.iter().map(prefix_of), &mut self.total);
+        }
         Ok(())
     }
 
@@ -182,7 +190,16 @@ impl PinTable {
         Some(sweep)
     }
 
+    pub fn begin_checkpoint_sweep(&mut self) -> u64 {
+        let sweep = self.new_id();
+        self.checkpoint_sweeps.insert(sweep, PinSet::default());
+        sweep
+    }
+
     pub fn end_sweep(&mut self, sweep: u64) {
+        if let Some(recent) = self.checkpoint_sweeps.remove(&sweep) {
+            self.total -= recent.prefixes.len();
+        }
         if let Some(released) = self.sweeps.remove(&sweep) {
             self.total -= released.prefixes.len();
         }
@@ -199,6 +216,10 @@ impl PinTable {
 
     pub fn unpinned(&self, sweep: u64, blobs: &[Digest]) -> Vec<Digest> {
         let mut unpinned = blobs.to_vec();
+        if let Some(recent) = self.checkpoint_sweeps.get(&sweep) {
+            unpinned.retain(|blob| !recent.contains(blob));
+            return unpinned;
+        }
         for pins in self.pins_for(sweep) {
             unpinned.retain(|blob| !pins.contains(blob));
         }
@@ -207,7 +228,8 @@ impl PinTable {
 
     /// Returns those of the blobs that the sweep may delete now, or None during a pause.
     pub fn begin_batch(&mut self, sweep: u64, blobs: &[Digest]) -> Option<Vec<Digest>> {
-        if !self.pauses.is_empty() {
+        // A request that has paused deletions needs no replaced checkpoint, and may replace one itself.
+        if !self.pauses.is_empty() && !self.checkpoint_sweeps.contains_key(&sweep) {
             return None;
         }
         let unpinned = self.unpinned(sweep, blobs);
@@ -286,6 +308,20 @@ mod tests {
         table.end_batch(sweep);
         assert!(table.is_deleting(&[A], now));
         assert!(!table.is_deleting(&[A], later));
+    }
+
+    #[test]
+    fn a_checkpoint_sweep_spares_new_pins_and_delays_later_ones() {
+        let mut table = PinTable::default();
+        let now = Instant::now();
+        table.pin(RUN, &[A, B], now).unwrap();
+        let sweep = table.begin_checkpoint_sweep();
+        table.pin(RUN, &[A], now).unwrap();
+
+        assert_eq!(table.begin_batch(sweep, &[A, B]).unwrap(), [B]);
+        assert!(table.is_deleting(&[B], now));
+        table.end_sweep(sweep);
+        assert_eq!(table.total, 2);
     }
 
     #[test]

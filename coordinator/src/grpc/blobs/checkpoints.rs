@@ -60,7 +60,10 @@ impl BlobGrpc {
             sequence: request.sequence,
         };
         let blobs = Arc::new(self.blobs.clone());
-        blocking(&blobs, move |blobs| slot.replace(blobs, version, root)).await
+        blocking(&blobs, move |blobs| {
+            blobs.replace_checkpoint(slot, version, root)
+        })
+        .await
     }
 
     pub(super) async fn find_checkpoint(

@@ -3,17 +3,22 @@
 //! The probe tries what a dishonest holder of a URL would try, on a key that nothing else reads.
 //! Uploads are signed only if the server refuses all of that, and accepts the honest request.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use http::StatusCode;
+use md5::Md5;
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use sha2::Digest as _;
 
 use super::SignedRequest;
 use super::s3_upload::{
-    ALGORITHM_HEADERS, CHECKSUM_HEADER, LENGTH_HEADER, UnsignedHeaders, UploadSigner, checksum,
+    ALGORITHM_HEADERS, CHECKSUM_HEADER, IfExists, LENGTH_HEADER, UnsignedHeaders, UploadSigner,
+    checksum,
 };
 use crate::http_client::StoreClient;
 use crate::shared_store::{NAME_KEY, SharedStore};
@@ -41,6 +46,10 @@ enum Flaw {
     IgnoresSignature,
     #[error("it lets them copy another object")]
     AllowsCopy,
+    #[error("it lets them encrypt an object with the uploader's key")]
+    AllowsEncryption,
+    #[error("it lets them overwrite an object")]
+    AllowsOverwrite,
     #[error("it does not answer the requests that test them")]
     NoClearAnswer,
 }
@@ -75,6 +84,17 @@ pub(super) async fn run(
     Ok(chosen.ok())
 }
 
+/// Asks the server to encrypt the object with a key that only the uploader knows (SSE-C).
+fn with_own_key(request: SignedRequest) -> SignedRequest {
+    let key = [1_u8; 32];
+    let key_hash: [u8; 16] = Md5::digest(key).into();
+    let header = |name: &str| format!("x-amz-server-side-encryption-customer-{name}");
+    request
+        .with_header(&header("algorithm"), "AES256")
+        .with_header(&header("key"), &BASE64_STANDARD.encode(key))
+        .with_header(&header("key-md5"), &BASE64_STANDARD.encode(key_hash))
+}
+
 struct Probe<'a> {
     signer: &'a UploadSigner,
     store: &'a SharedStore,
@@ -87,6 +107,10 @@ impl Probe<'_> {
         let Err(flaw) = self.test(UnsignedHeaders::Obeyed).await else {
             return Ok(UnsignedHeaders::Obeyed);
         };
+        if flaw == Flaw::AllowsEncryption {
+            self.test(UnsignedHeaders::ObeyedWithEncryption).await?;
+            return Ok(UnsignedHeaders::ObeyedWithEncryption);
+        }
 
         // The server may object to the protective headers. They can be left out only if it refuses
         // unsigned headers in general, even a harmless one.
@@ -140,9 +164,30 @@ impl Probe<'_> {
         if self.read_back().await.map_err(|_| Flaw::NoClearAnswer)? != CONTENT {
             return Err(Flaw::IgnoresChecksum);
         }
+        self.test_overwrite(unsigned_headers).await?;
+        if self.accepts(&with_own_key(honest.clone()), CONTENT).await? {
+            return Err(Flaw::AllowsEncryption);
+        }
+
         // The refusals prove nothing if the server has meanwhile begun to refuse every write.
         if !self.accepts(&honest, CONTENT).await? {
             return Err(Flaw::RefusesUpload);
+        }
+        Ok(())
+    }
+
+    /// Sends an upload as hosts get it, while the object exists.
+    async fn test_overwrite(&self, unsigned_headers: UnsignedHeaders) -> Result<(), Flaw> {
+        let content = SizedBlob {
+            blob: Digest::of(CONTENT),
+            size: CONTENT.len() as u64,
+        };
+        let signing = self
+            .signer
+            .sign(&self.key, content, unsigned_headers, IfExists::Refuse);
+        let request = signing.await.map_err(|_| Flaw::NoClearAnswer)?;
+        if self.accepts(&request, CONTENT).await? {
+            return Err(Flaw::AllowsOverwrite);
         }
         Ok(())
     }
@@ -167,7 +212,12 @@ impl Probe<'_> {
         let blob = Digest::of(CONTENT);
         let signed = self
             .signer
-            .sign(&self.key, SizedBlob { blob, size }, unsigned_headers)
+            .sign(
+                &self.key,
+                SizedBlob { blob, size },
+                unsigned_headers,
+                IfExists::Overwrite,
+            )
             .await;
         signed.map_err(|_| Flaw::NoClearAnswer)
     }

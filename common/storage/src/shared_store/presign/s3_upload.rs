@@ -22,6 +22,8 @@ pub(super) const CHECKSUM_HEADER: &str = "x-amz-checksum-sha256";
 pub(super) const LENGTH_HEADER: &str = "content-length";
 pub(super) const ALGORITHM_HEADERS: [&str; 2] =
     ["x-amz-checksum-algorithm", "x-amz-sdk-checksum-algorithm"];
+const SOURCE_ENCRYPTION_HEADER: &str =
+    "x-amz-copy-source-server-side-encryption-customer-algorithm";
 const PAYLOAD_HEADER: &str = "x-amz-content-sha256";
 /// The characters that are escaped in the signed form of a query.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -37,6 +39,16 @@ pub(super) enum UnsignedHeaders {
     Refused,
     /// It acts on them, as MinIO does. The signature must then rule out the dangerous ones.
     Obeyed,
+    /// It would also encrypt the object with a key of the uploader, so that nobody else can read it.
+    ObeyedWithEncryption,
+}
+
+/// What an upload does to an object that exists already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfExists {
+    Refuse,
+    /// Only for the probe, which uses one key many times.
+    Overwrite,
 }
 
 #[derive(Debug)]
@@ -74,12 +86,20 @@ impl UploadSigner {
         key: &Key,
         content: SizedBlob,
         unsigned_headers: UnsignedHeaders,
+        if_exists: IfExists,
     ) -> Result<SignedRequest, object_store::Error> {
         let mut headers = BTreeMap::new();
         let mut add = |name: &str, value: &str| headers.insert(name.to_owned(), value.to_owned());
         add(CHECKSUM_HEADER, &checksum(content.blob));
         add(LENGTH_HEADER, &content.size.to_string());
-        if unsigned_headers == UnsignedHeaders::Obeyed {
+        if if_exists == IfExists::Refuse {
+            add("if-none-match", "*");
+        }
+        if unsigned_headers == UnsignedHeaders::ObeyedWithEncryption {
+            // MinIO refuses to encrypt an upload that has this header, and otherwise ignores it.
+            add(SOURCE_ENCRYPTION_HEADER, "AES256");
+        }
+        if unsigned_headers != UnsignedHeaders::Refused {
             // Naming another algorithm would make the server ignore the checksum. The hash of the
             // payload is a second check, which no header switches off.
             for header in ALGORITHM_HEADERS {
