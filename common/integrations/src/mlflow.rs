@@ -3,6 +3,10 @@
 //! MLflow cannot remove a point or change a parameter, so each generation of a run has its own
 //! MLflow run. The engine opens it with [`start_tracking`], steps may log to it, and the delivery
 //! completes it. Both find their way by tags on the server, so either can be missed or repeated.
+//!
+//! A run starts in *generation* 0, and each retry adds one. *Kept* steps are those whose results a
+//! retry reuses. The *delivery* sends a generation's metrics and status after it has ended. The
+//! *key* of a run is a tag that all of its MLflow runs share.
 
 mod artifacts;
 mod claims;
@@ -113,7 +117,8 @@ pub fn start_tracking(
     let opened_id = config.mlflow_run_id.as_deref();
     config.variables = tracker.step_variables(&generation, opened_id, config.autolog);
     if config.mlflow_run_id.is_none() {
-        // It may have no tags yet by which the delivery could find it.
+        // Opening failed, so keep the ID that was known before. That MLflow run may not have our
+        // tags yet, and then the delivery can find it only by its ID.
         let known_id = generation.given_id.or(generation.last_id);
         config.mlflow_run_id = known_id.map(str::to_owned);
     }
@@ -239,7 +244,8 @@ impl Tracker {
         let client = self.client(COPY_TIMEOUT)?;
         let attempts = Attempts::kept_of(&continuation.steps);
         let claims = Claims::read(family.runs(), attempts);
-        // With these, the delivery notices if one of the steps has run again after all.
+        // Copy the tags that say which attempt logged each entry. If a kept step runs again after
+        // all, they tell the delivery that the target holds outdated entries.
         client.set_tags(&target.id, &claims.valid_tags(&sources))?;
 
         let kept = KeptData {
@@ -311,7 +317,8 @@ impl Tracker {
             phase: Phase::End,
         };
 
-        // What the server rejects for good must not hold back the rest, or leave the run open.
+        // Permanent errors are returned only further down, so that one rejected entry does not keep
+        // the other data from being sent, or leave the MLflow run open.
         let copied = unless_transient(kept.copy())?;
         let logged = unless_transient(metrics.log(&client, &target.id, &sources))?;
         let status = match record.status {

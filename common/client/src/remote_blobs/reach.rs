@@ -3,6 +3,9 @@
 //! A failed request does not say whether the store is down, or only out of this host's reach. The
 //! difference matters: during an outage, a detour would only move the load to the coordinators. So
 //! a failure leads to a *probe*, in which both the coordinator and this host read the store's ID.
+//!
+//! If only the coordinator succeeds, this host takes the *detour*: it sends and receives blobs
+//! through the coordinator for a minute, and then probes again.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,7 @@
 //! The texts of the refusals.
+//!
+//! `review` picks one when a pipeline uses a feature that is not available where it is to run. "The
+//! engine" in these texts is the target of an export: Argo Workflows or Step Functions.
 
 /// Why a place cannot honour something, and what to use instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

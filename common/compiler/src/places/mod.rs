@@ -141,8 +141,9 @@ impl Review<'_> {
         self.findings.ignored.insert(notice);
     }
 
-    /// An export stands for a deployment, so it must honour the keys that start and watch runs. A
-    /// single run in another place does not claim to.
+    /// Checks the keys that start and watch runs, such as `on.schedule` and `notify`. An exported
+    /// workflow replaces a deployed pipeline, so users expect these keys to work there. The other
+    /// places are reviewed for a single run, and skip this check.
     fn exported_settings(&mut self, settings: &PipelineSettings, engine: &ExportTarget) {
         let PipelineSettings {
             partition,

@@ -4,6 +4,11 @@
 //! client, `_dagmar_mlflow.py`, *claims* each entry first, in a tag that MLflow's UI hides. The tag
 //! has the attempt, and then a [`Fingerprint`] of each entry. A copy of an entry has the same
 //! fingerprint, so claims hold across the runs of a family. Deliveries claim what they log, too.
+//!
+//! An *entry* is anything logged, such as a parameter or a point of a metric. A *family* is all
+//! MLflow runs of one Dagmar run, and a *delivery* is Dagmar's own logging after the run has ended.
+//! If `train` fails and starts afresh, its first attempt is *discarded* and only the second
+//! *counts*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -68,7 +73,8 @@ pub(super) struct Attempts(BTreeMap<u64, Vec<Attempt>>);
 
 struct Attempt {
     number: u32,
-    /// Tells a lost attempt from its repetition. Only a record with a log has it.
+    /// The fencing token of the attempt's lease. A lost attempt is repeated under the same number,
+    /// so only this tells the two apart. None if the record has no log.
     fence: Option<Fence>,
     milliseconds: RangeInclusive<i64>,
     role: Role,
@@ -190,6 +196,8 @@ impl Periods {
         selected.sort_by_key(|attempt| *attempt.milliseconds.start());
 
         let mut ends = BTreeMap::new();
+        // Attempts overlap. Storing the latest end so far lets `contains` look at a single entry:
+        // 0..=10 and 2..=3 are stored as {0: 10, 2: 10}.
         let mut latest_end = i64::MIN;
         for attempt in selected {
             latest_end = latest_end.max(*attempt.milliseconds.end());

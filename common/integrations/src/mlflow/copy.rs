@@ -2,6 +2,10 @@
 //!
 //! Only what the target lacks is written, so a copy can be interrupted and repeated. Among values
 //! with the same name, that of the newest run wins.
+//!
+//! A retry gets a new MLflow run, the *target*. Steps that do not run again log nothing to it, so
+//! their entries are copied from the earlier runs, the *sources*. [`Claims`] says which attempt
+//! logged each entry. An entry whose author is unknown is *unclaimed*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +25,8 @@ const LISTED_PATHS_MAX: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The steps are yet to run. Unclaimed entries that they could not overwrite must wait.
+    /// Before the steps run. Unclaimed entries that MLflow cannot change, such as parameters, are
+    /// not copied yet, because a step that runs again may need to log another value.
     Start,
     End,
 }
@@ -54,7 +59,8 @@ impl KeptData<'_> {
         self.copy_tags()?;
         self.copy_metrics()?;
         self.copy_datasets()?;
-        // The start may still be refused, and its run deleted.
+        // Nested runs move only at the end. At the start, the retry may still be refused and the
+        // target deleted, which would leave them without a parent.
         if self.phase == Phase::End {
             self.move_children()?;
         }
@@ -199,14 +205,17 @@ impl KeptData<'_> {
         }
 
         let is_wanted = |judged: &JudgedPoint| match judged.verdict {
-            // An attempt that has restored a checkpoint logs again what came after it.
+            // An attempt that has restored a checkpoint logs again what came after it. If attempt 1
+            // logged points 0 to 7 and attempt 2 began at 5, only 0 to 4 are kept from attempt 1.
+            // (`author.step` is a step of the pipeline, and `point.step` is the metric's x-axis.)
             Verdict::Valid(author) => first_steps
                 .range(author..)
                 .skip(1)
                 .take_while(|(later, _)| later.step == author.step)
                 .all(|(_, first)| judged.point.step < *first),
             Verdict::Discarded => false,
-            // If attempts of both kinds were running, it stays unless it was logged again.
+            // The author is unknown. Drop the point only if a discarded attempt was running at its
+            // time, and a newer run or Dagmar itself provides a replacement.
             Verdict::Unclaimed => {
                 let has_newer = newest_ages[&judged.point.step] < judged.age
                     || self.recorded_keys.contains(key);

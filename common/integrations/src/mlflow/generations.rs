@@ -1,4 +1,8 @@
 //! The MLflow runs of one Dagmar run, and the tags that link them.
+//!
+//! Each retry starts a new *generation* of a Dagmar run, with its own MLflow run. Together these
+//! form a [`RunFamily`], which is found by the tag `dagmar.key`. The tracker looks it up when a
+//! generation starts, and again for the *delivery*, which sends the results after it has ended.
 
 use serde_json::{Value as Json, json};
 
@@ -95,7 +99,7 @@ impl<'a> RunFamily<'a> {
         let is_earlier = |run: &&MlflowRun| number_of(run) <= generation.number;
         if let Some(previous) = self.runs.iter().rfind(is_earlier) {
             tags.insert(PREVIOUS_TAG.to_owned(), previous.id.clone());
-            // MLflow lists runs by this time.
+            // MLflow sorts runs by start time, so the new run must start after the previous one.
             start_time = start_time.max(previous.start_time.saturating_add(1));
         }
 
@@ -126,7 +130,7 @@ impl<'a> RunFamily<'a> {
             client.set_tag(&target.id, PREVIOUS_TAG, &previous.id)?;
         }
 
-        // This delivery may come late.
+        // If this delivery was delayed, a retry may already have created the next MLflow run.
         let is_later = |run: &&MlflowRun| number_of(run) > self.generation.number;
         if let Some(next) = self.runs.iter().find(is_later) {
             client.set_tag(&target.id, SUPERSEDED_TAG, &next.id)?;

@@ -256,7 +256,8 @@ fn add_step_logs(
         }
         Ok(())
     })?;
-    // The step `a_b` has a better right to its name than `a/b`, whichever ended first.
+    // The steps `a_b` and `a/b` both map to `a_b.execution.log`. Name the steps without a slash
+    // first, so that `a_b` gets that name regardless of which step ended first.
     logs.sort_by_cached_key(|log| (log.step.contains('/'), log.step.clone()));
 
     let mut first_error = None;

@@ -40,7 +40,8 @@ const PART_BYTES: u64 = 8 << 20;
 const CONCURRENT_PARTS: usize = 4;
 /// The limit of S3 and GCS for one upload.
 const PARTS_MAX: u64 = 10_000;
-/// The outage that has failed an upload also fails its abort at first, so that is tried for longer.
+/// How long to retry the abort of a multipart upload. This exceeds `RETRY_TIMEOUT`, because the
+/// outage that made the upload fail is probably not over yet.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 const ABORT_PAUSE: Duration = Duration::from_secs(1);
 /// The limit of all providers.
@@ -90,6 +91,7 @@ impl BucketLocation {
             _ => NameRules::FILE.apply(name.as_bytes()),
         });
         let portable: PathBuf = names.collect();
+        // The folder will be `RUN` or `RUN~UID`. Assume the longer, so that the key fits in both.
         let longest_folder = format!("{}{run_id}~{uid}/", self.prefix);
         if longest_folder.len() + portable.as_os_str().len() > KEY_BYTES_MAX {
             return NameRules::FILE.mark(path.as_os_str().as_bytes()).into();

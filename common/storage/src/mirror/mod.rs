@@ -6,6 +6,9 @@
 //!
 //! - Content is entered in the manifest before it is written, and stays there until it is gone.
 //! - A file is replaced or removed only if the manifest has its present content.
+//!
+//! A *generation* counts the retries of a run. Its *uid* tells it from other runs with the same ID.
+//! `FileCopies` decides what a mirror contains, and calls [`Mirror::update`] when a run has ended.
 
 mod bucket;
 mod directory;
@@ -33,7 +36,7 @@ use crate::tree::{ContentReader, ContentStream};
 /// The end of the name of a step's output in the folder of a run.
 pub const STEP_LOG_SUFFIX: &str = ".execution.log";
 
-/// No run id starts with a dot.
+/// No run id starts with a dot, so this name cannot collide with the folder of a run.
 const MANIFESTS_DIR: &str = ".dagmar-copies";
 /// How many files are open at a time.
 const FILES_PER_WRITE: usize = 64;
@@ -102,9 +105,9 @@ impl MirrorEntry<'_> {
 pub struct FoundEntry {
     /// Comparable with the hash of a [`MirrorEntry`]. Zero for a special file, such as a pipe.
     hash: Digest,
-    /// Only directories know this.
+    /// None in a bucket, whose objects have no file mode.
     is_executable: Option<bool>,
-    /// Only buckets have this.
+    /// The version on which an overwrite in a bucket is conditional. None in a directory.
     version: Option<UpdateVersion>,
 }
 
@@ -315,6 +318,8 @@ impl<'a> Update<'a> {
         // Remove first, because a file may have become a directory.
         self.remove_outdated(has_missed_generation)?;
         let Plan { writes, blocked } = self.plan()?;
+        // Save the manifest before the files. Otherwise, after a crash between the two, the next
+        // update would take the new files for somebody else's.
         if !writes.is_empty() {
             self.save_manifest()?;
             self.write(writes)?;
@@ -365,7 +370,8 @@ impl<'a> Update<'a> {
                 }
                 self.manifest.files.remove(path);
             }
-            // A later generation may want these files again.
+            // A changed manifest means that another update is running. It may be for a later
+            // generation that has these files again, so they must not be removed now.
             if self.store.has_manifest_changed(&self.place.manifest)? {
                 return Err(other_writer_error(&self.place.name));
             }
@@ -439,7 +445,9 @@ impl<'a> Update<'a> {
         Ok(())
     }
 
-    /// Removes what this update wrote after a later one had cleaned up, as a deposed leader may.
+    /// Removes the files of `batch` that the current manifest does not list. A former leader may
+    /// still be writing an old generation after the new leader has removed that generation's files.
+    /// No later update would remove them, because they would look like somebody else's files.
     fn take_back(&mut self, batch: &[MirrorWrite<'_>]) -> Result<(), Error> {
         let Some(current) = Manifest::read(self.store, &self.place.manifest)? else {
             return Ok(());

@@ -128,8 +128,9 @@ impl SharedStore {
         Ok(latest)
     }
 
-    /// The caller must read the claim to learn whose it is. If the response to a PUT is lost, its
-    /// repetition is refused although the claim is the caller's own.
+    /// Creates the claim of an epoch unless one exists. The caller must then read the claim to
+    /// learn who owns it. "Already exists" does not prove that another cluster won: if the response
+    /// to our own PUT is lost, the retry gets the same error.
     async fn claim_if_absent(&self, epoch: u64, claim: &EpochClaim) -> Result<(), Error> {
         let name = claim_name(epoch);
         let key = self.file_key(&name);
@@ -154,6 +155,7 @@ impl SharedStore {
     /// Whether the store is seen to refuse the creation of an object that exists.
     async fn enforces_create_if_absent(&self) -> bool {
         let key = self.file_key(&format!("{EPOCHS_DIR}/probe"));
+        // The first PUT may create the object. The second must then be refused.
         for _ in 0..2 {
             let put = self
                 .store

@@ -1,5 +1,9 @@
 //! Downloads: each ordinary blob is checked against its own hash, and a large file also against the
 //! hash of the whole, because its list of chunks may be forged.
+//!
+//! An *ordinary* blob is stored as one object: a small file, or one chunk of a large file. A
+//! *piece* is what one request fetches of a large file: a chunk, or a byte range if the file has no
+//! chunks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -56,6 +60,7 @@ pub async fn fetch(
     })
     .await;
 
+    // Commit even after an error, so that the complete blobs need not be downloaded again.
     for blob in arrived {
         writer.add_staged(blob);
     }
@@ -78,8 +83,10 @@ async fn fetch_to_path(
             written.map_err(write_error)?;
         }
         Found::Large(large) => {
+            // Each piece takes its own permit, so holding this one could cause a deadlock.
             drop(request);
-            // A list that repeats one chunk can claim terabytes.
+            // Check the free space first. A forged list that repeats one chunk takes little room in
+            // the store, but can describe a file of terabytes.
             let mut footprint = Footprint::default();
             footprint.add_entry(large.size);
             Disk::measure(into.root())?.check(footprint)?;
@@ -102,6 +109,7 @@ pub async fn fetch_file(
     match find(from, blob).await? {
         Found::Small(bytes) => write_at(Arc::new(file), path, bytes, 0).await,
         Found::Large(large) => {
+            // Each piece takes its own permit, so holding this one could cause a deadlock.
             drop(request);
             large.download(from, file, path).await
         }

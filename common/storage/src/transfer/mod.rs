@@ -35,7 +35,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Long enough for a dropped connection or a throttled request. Callers wait out real outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(3);
-/// On a slow link, one attempt can take longer than the whole period for retries.
+/// The minimum number of attempts, even if the retry period is over. On a slow link, a single
+/// attempt can take longer than that period.
 const ATTEMPTS_MIN: u32 = 3;
 
 /// Limits how many pieces of files this process has read into memory only to hash them.

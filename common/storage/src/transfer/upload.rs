@@ -2,6 +2,9 @@
 //!
 //! Bytes are read just before they are sent, and checked against their hash. So a waiting upload
 //! holds no memory, and a file that changes cannot be stored under a wrong name.
+//!
+//! To *pin* a blob is to protect it from garbage collection. Blobs are pinned before the store is
+//! asked for them, so that one that is skipped as present cannot be deleted in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -94,7 +97,8 @@ async fn pin_and_select(
     let digests: Vec<Digest> = blobs.iter().map(|sized| sized.blob).collect();
     retry(|| to.pin(&digests)).await?;
 
-    // After a failure, this is probably a repeated upload, of which a part has arrived.
+    // Small blobs are normally sent without asking whether the store has them. After a failure,
+    // this is probably a repeated upload of which a part has arrived, so ask about all blobs.
     let is_repeated = to.health().is_failing();
     let (mut needed, uncertain): (Vec<SizedBlob>, Vec<SizedBlob>) = blobs
         .iter()
@@ -211,8 +215,9 @@ async fn send_ordinary(
     sized: SizedBlob,
     offset: u64,
 ) -> Result<(), Error> {
-    // The room on the link is kept between attempts. Otherwise every waiting chunk would try its
-    // luck with a store that is failing.
+    // `admit` limits how much is being sent at once. A blob keeps its share of that limit between
+    // attempts. Otherwise each failure would let another waiting chunk be sent to the failing
+    // store.
     let in_flight = if sized.size > SMALL_BYTES_MAX {
         Some(to.health().admit(sized.size).await)
     } else {

@@ -2,6 +2,9 @@
 //!
 //! It sits below [`SharedStore`](crate::SharedStore), so no caller can forget them: writing and
 //! deleting need the lease, and a listing has only the objects that the epoch may see.
+//!
+//! An *epoch* is the time during which one cluster owns the store. *Fencing* keeps a previous owner
+//! that is still running from changing what the new owner sees.
 
 use std::fmt;
 use std::future::ready;
@@ -131,7 +134,9 @@ impl ObjectStore for FencedStore {
 
     fn list_with_offset(&self, prefix: Option<&Key>, offset: &Key) -> Listing {
         let listing = self.only_visible(prefix, self.inner.list_with_offset(prefix, offset));
-        // With its suffix, the object at the offset itself sorts after the offset.
+        // A listing must exclude the offset itself. But `history/a` may be stored as
+        // `history/a.e2`, which sorts after that offset, so compare again now that the suffixes are
+        // removed.
         let offset = offset.clone();
         listing
             .try_filter(move |object| ready(object.location > offset))

@@ -3,6 +3,9 @@
 //! A coordinator renews the lease by asking for the claim of the next epoch. If that is absent, any
 //! takeover begins after the question was sent, and then waits for longer than the lease lasts. So
 //! a renewal costs one read, and the clocks of the hosts need not agree.
+//!
+//! An *epoch* is the time during which one cluster owns the store, and its *claim* is the object
+//! that names that cluster. The parent module describes how another cluster takes over.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -193,6 +196,8 @@ impl StoreLease {
         let store = &self.unfenced;
         let epoch = self.epoch().await?;
         let next = epoch + 1;
+        // Take the time before the request. A takeover may begin while the response is on its way,
+        // so counting from its arrival would make the lease last too long.
         let renewal = Renewal::now();
         let is_superseded = if store.directory.is_some() {
             // An NFS client remembers that a file is absent, but asks the server for a listing.
@@ -206,6 +211,8 @@ impl StoreLease {
         if is_superseded {
             return Err(self.lose_to(next, &store.read_claim(next).await?));
         }
+        // Unless the store is known to enforce conditional writes, another cluster may have
+        // overwritten the claim of our own epoch.
         if self.is_claim_protected.get() != Some(&true) {
             self.verify_claim(epoch).await?;
         }
