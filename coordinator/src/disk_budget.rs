@@ -112,6 +112,7 @@ impl DiskBudget {
             while let Some(budget) = weak.upgrade().map(DiskBudget) {
                 budget.trim();
                 budget.preallocate(&log_file);
+                // Do not keep the budget alive while this thread sleeps.
                 drop(budget);
                 std::thread::sleep(UPKEEP_INTERVAL);
             }
@@ -128,7 +129,7 @@ impl DiskBudget {
             return None;
         }
         self.evict_for(&mut usage, bytes);
-        // A deleted file keeps its space for as long as a reader has it open.
+        // Check again: an evicted file keeps its disk space for as long as a reader has it open.
         if self.shortfall(&usage, bytes) > 0 {
             return None;
         }

@@ -2,6 +2,10 @@
 //!
 //! A *delivery* brings an ended run to one store, catalog or tracker. The backends only decide when
 //! attempts are made: a leader makes them in the background, and a local process before it exits.
+//!
+//! The *ledger* lists the outstanding deliveries, up to a limit. Of the runs that do not fit, it
+//! keeps only the range of their end times, the *unlisted period*. When there is room again,
+//! `relist` finds those runs in the history and adds them back.
 
 use std::collections::BTreeSet;
 

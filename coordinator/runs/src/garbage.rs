@@ -59,8 +59,9 @@ impl Garbage {
     }
 
     pub fn delete(&mut self, delete_unused: DeleteUnused<'_>) -> Result<(), Error> {
-        // A forged list may have the name of another file's chunk, which would be deleted with it.
-        // So whatever is a chunk waits for the second round.
+        // Delete files first, then the chunks that no remaining file needs. A blob that is both
+        // counts as a chunk: a forged list may be stored under the hash of another file's chunk,
+        // and deleting the list would delete that chunk too.
         let files = Vec::from_iter(self.files());
         self.delete_in_batches(&files, delete_unused)?;
 

@@ -93,11 +93,13 @@ impl ClusterBlobs {
         }
 
         let waiting = delete(&blobs)?;
+        // Nothing was deleted and there are no notes to merge, so the existing note is still right.
         if waiting == blobs && notes.len() == 1 {
             self.deferred.retry_after(RETRY_INTERVAL);
             return Ok(());
         }
-        // One new note replaces the old ones.
+        // Write the new note before removing the old ones, so that a crash in between forgets
+        // nothing.
         if !waiting.is_empty() {
             self.delete_later(&waiting)?;
         }

@@ -1,12 +1,16 @@
 //! Writes step output to the history, from the *tail* that a coordinator has in memory.
 //!
-//! The archiver puts the little that a run has in the tail beside its archive, which costs no
-//! request. Everything else is written by `namespaces::output_writer`, while the run is live or
-//! after its end. An attempt is identified by its *fence*, the fencing token of its lease.
+//! When a run ends with only a little output left in the tail, the archiver writes that output into
+//! the same object as the run's archive, which saves a request to the store. All other output is
+//! written by `namespaces::output_writer`, while the run is live or after its end. An attempt is
+//! identified by its *fence*, the fencing token of its lease.
 //!
 //! Readers rely on two rules. The chunks that a generation of a run has in a worker's log segment
 //! are stored in order. And a block that has any chunk of an attempt has all of that attempt's
 //! chunks within its range of offsets. A chunk may be stored more than once.
+//!
+//! A *chunk* is a piece of one attempt's output in a *log segment*, a file on the worker. Chunks
+//! are compressed into *blocks*, which go into a *history segment*, an object in the store.
 
 mod block;
 mod reader;
@@ -33,7 +37,8 @@ use crate::worker_logs::tail::{ChunkPosition, OutputChunk};
 
 /// How long after the end of a run its missing output is still accepted.
 pub const OUTPUT_GRACE_PERIOD: Span = Span::from_secs(30 * 86_400);
-/// How long the archiver waits, for a whole batch of runs, for output that outcomes have overtaken.
+/// An attempt's outcome can arrive before its last output. The archiver waits this long for such
+/// output, once for a whole batch of runs.
 pub(super) const ARRIVAL_WAIT: Duration = Duration::from_millis(300);
 /// This much of a log segment is sorted by attempt at a time.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -114,7 +119,8 @@ pub(super) fn add_to_archive(
         }
     }
     groups.push(whole_attempts);
-    // The history may be on this disk, whose last space is for archives and the Raft log.
+    // Without a shared store, the history is on this disk. If the disk is nearly full, leave the
+    // remaining space to archives and the Raft log.
     if bytes > 0 && free_space::check_room(history.data_dir(), bytes as u64).is_err() {
         return Ok(false);
     }
@@ -271,7 +277,8 @@ impl ClusterHistory {
     ) -> Result<(), Error> {
         // A restore does not need a segment that has only output, so it gets the lowest position.
         self.append(writer, HistoryPosition::default())?;
-        // The commit makes the next leader index the segment, so the other copies can go after it.
+        // Release the chunks only after the commit, which makes any later leader index the segment.
+        // Workers delete their copies of released chunks.
         self.commit(Vec::new())?;
         self.logs().tail.release(chunks);
         Ok(())

@@ -66,6 +66,7 @@ impl OutputWriter {
         let Err(error) = result else {
             return POLL_INTERVAL.saturating_sub(now.elapsed());
         };
+        // Warn once for each outage, not on every retry.
         if !was_failing {
             tracing::warn!("cannot store step logs, will retry: {error}");
         }
@@ -97,7 +98,8 @@ impl OutputWriter {
         let chunks = tail.all_chunks();
         let sources: BTreeSet<WorkerAttempt> = chunks.iter().map(source_of).collect();
 
-        // Live runs first, so that one that is archived in between is found twice, not missed.
+        // Find the run of each chunk. Search live runs before archived ones: in the other order, a
+        // run that is archived between the searches would be missed, and its output dropped.
         let wanted = sources.clone();
         let mut owners = registry
             .driver()

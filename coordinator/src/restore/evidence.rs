@@ -1,4 +1,5 @@
-//! What a store knows about the time after a backup.
+//! Collects what happened after a backup was taken, so that a restore does not repeat runs that
+//! have finished since, or give back access that has been revoked.
 //!
 //! There are three sources: the history of finished runs, a later backup, and the audit log. A
 //! coordinator without `--store` has the first and the last in its data directory.

@@ -75,7 +75,8 @@ fn names_later_member(record: &AuditRecord, members: &MemberTable) -> bool {
         .any(|member| member.created_at > record.key.time)
 }
 
-/// The holder of an external certificate can be revoked before it has a row.
+/// The holder of an external certificate can be revoked before it is in the table of members. This
+/// returns the change that adds the holder, so that the revocation has a row to apply to.
 fn registration_of(record: &AuditRecord) -> Option<MemberChange> {
     Some(MemberChange::RegisterExternal {
         name: record.details.get("external_name")?.clone(),

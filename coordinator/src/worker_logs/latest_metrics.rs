@@ -26,6 +26,7 @@ impl LatestMetrics {
     pub fn drop_superseded(&mut self) {
         let mut names = BTreeSet::new();
         let mut kept = Vec::new();
+        // Go from the newest line to the oldest, and keep a line if it has a metric not yet seen.
         for line in self.lines.split_inclusive(|byte| *byte == b'\n').rev() {
             let text = String::from_utf8_lossy(line);
             let Some(record) = text.strip_suffix('\n').and_then(MetricRecord::parse) else {

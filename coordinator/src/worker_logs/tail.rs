@@ -21,8 +21,9 @@ use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
 use dagmar_storage::log_segments::complete_chunks;
 
-/// The memory for all workers. The second half is only for workers that have less than
-/// [`QUIET_WORKER_BYTES`] here, so that a flood on one worker does not stop the logs of the others.
+/// The memory limit for all workers together. Once half of it is used, output is accepted only from
+/// workers that hold less than [`QUIET_WORKER_BYTES`] here, so that a flood on one worker does not
+/// stop the logs of the others.
 const BYTES_MAX: usize = 64 << 20;
 const QUIET_WORKER_BYTES: usize = 256 << 10;
 /// The memory that a chunk takes besides its bytes.
@@ -400,7 +401,8 @@ impl TailState {
 }
 
 impl WorkerTail {
-    /// Drops what the worker knows to be stored. Returns whether any of that was news.
+    /// Drops the chunks that the worker reports as stored. Returns whether the report covers any
+    /// output that this coordinator still considered unstored.
     fn drop_stored(&mut self, reported: &[v1::StoredSegment]) -> bool {
         let mut news = BTreeMap::new();
         for stored in reported {
@@ -431,8 +433,9 @@ impl WorkerTail {
         {
             return false;
         }
-        // The offset of the data would be the wrong start: everything before the start is reported
-        // as stored, so only the worker's own word for that will do.
+        // Start at the length that the worker reports as stored, not at the offset of this data.
+        // Our response reports everything before `start` as stored, so a later start would let the
+        // worker delete output that never reached the store.
         let start = request
             .stored_segments
             .iter()
@@ -445,6 +448,8 @@ impl WorkerTail {
     fn append(&mut self, chunks: Vec<OutputChunk>) {
         let arrived_at = Instant::now();
         for chunk in chunks {
+            // Accept only the chunk that continues its segment. Any other is a duplicate or would
+            // leave a gap; the response tells the worker from where to send again.
             if let Some(range) = self.unstored.get_mut(&chunk.start.segment)
                 && range.end == chunk.start.offset
             {
@@ -467,6 +472,8 @@ impl WorkerTail {
         self.chunks.retain(|_, held| !is_dropped(&held.chunk));
         self.bytes = self.chunks.values().map(|held| held.chunk.memory()).sum();
         self.oldest_arrival = self.chunks.values().map(|held| held.arrived_at).min();
+        // Recompute the unstored ranges: empty each one, then extend it back to the earliest chunk
+        // that is still held.
         for range in self.unstored.values_mut() {
             range.start = range.end;
         }

@@ -3,6 +3,9 @@
 //! The ledger in the replicated state says what is owed. This thread remembers only when to try
 //! again, so a new leader simply starts with an attempt at everything. Each destination gets one
 //! attempt at a time, on the thread of its own queue, so one that hangs delays no other.
+//!
+//! A *delivery* sends an ended run to one destination: a store, a catalog or a tracker. The
+//! *ledger* lists the outstanding deliveries, each with a number, its *ticket*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -162,7 +165,8 @@ impl Attempt {
             return Err(Error::new(Code::Busy, "the run is in quarantine"));
         }
 
-        // The state first, so that a run which leaves it in between is not taken for lost.
+        // Read the state before the history. In the other order, a run that is archived between the
+        // two reads would be found in neither, and reported as lost.
         let status = driver.read(move |state| Some(state.find_run(&run)?.status()))?;
         let awaits_archive = status.is_some_and(|status| status != RunStatus::Running);
         self.history.catch_up()?;
@@ -240,6 +244,7 @@ impl Schedule {
             }
         }
 
+        // A delivery without an attempt has no retry time, and `None` sorts first.
         pending.sort_by_cached_key(|owed| (self.retry_time(owed), owed.ticket));
         let mut started = Vec::new();
         for owed in pending {

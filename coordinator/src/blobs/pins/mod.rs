@@ -167,6 +167,9 @@ impl Pins {
         if self.is_release_due() {
             self.release_ended().await?;
         }
+        // Pin first, so that no new batch of deletions includes these blobs. Then wait for the
+        // batches in progress, which could otherwise delete a blob just after the caller has
+        // uploaded it.
         self.table().pin(owner, blobs, Instant::now())?;
         self.wait_while_deleting(|table, now| table.is_deleting(blobs, now))
             .await
@@ -285,7 +288,8 @@ fn announcement_path(name: Digest) -> String {
     format!("{ANNOUNCEMENTS_DIR}/{name}")
 }
 
-/// Removes an announcement. One that stays only makes the next leader wait, which then removes it.
+/// Removes an announcement. A failure is only logged: the next leader finds the leftover
+/// announcement, delays pins on its blobs for [`SETTLE_TIME`], and removes it.
 async fn withdraw(store: &SharedStore, announcement: Digest) {
     let path = announcement_path(announcement);
     if let Err(error) = store.remove_file(&path).await {

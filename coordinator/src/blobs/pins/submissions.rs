@@ -94,8 +94,9 @@ impl ClusterBlobs {
             return self.find_missing(blobs).await;
         };
 
-        // A list keeps its chunks only from the sweeps that have seen it. If the client has lost
-        // its pins, a sweep that began before the list was stored takes the chunks for garbage.
+        // A large file is stored as a list of chunks, and a sweep (a garbage collection) spares
+        // only the chunks of lists that it has seen. If the client has lost its pins, a sweep that
+        // began before the list was stored would delete the chunks. So pin the chunks too.
         let maybe_chunked = store.with_health_checks(store.missing_whole(blobs)).await?;
         guard.pin_chunks(store, &maybe_chunked).await?;
         self.find_missing(&maybe_chunked).await

@@ -57,7 +57,8 @@ impl ClusterBlobs {
         self.runtime.block_on(async {
             let driver = pins.driver.cluster();
             let (tenure, inherited_run) = driver.read_as_leader(find_inherited).await?;
-            // Read them now, or a later pin would take this sweep's batch for an old leader's.
+            // Read the announcements of earlier leaders before this sweep writes its own. Otherwise
+            // the first pin of this term would mistake ours for theirs, and wait needlessly.
             pins.read_announcements(tenure.term).await?;
             pins.release_ended().await?;
             Ok(ClusterSweep {
@@ -147,6 +148,8 @@ impl ClusterSweep<'_> {
             () = sleep_until(deadline) => Err(timeout_error(store)),
             deleted = garbage::remove(store, batch) => deleted,
         };
+        // After an error, a DELETE may still reach the store. Keep the announcement, and delay pins
+        // on these blobs, until that request can no longer take effect.
         match deleted {
             Ok(()) => withdraw(store, name).await,
             Err(_) => self.pins.let_settle(store, name, batch),

@@ -1,11 +1,13 @@
-//! Which blobs are pinned, and which are being deleted. This file has the rules, and does no I/O.
+//! Which blobs are pinned, and which are being deleted. A *pin* protects a blob from deletion until
+//! a run references it. This file has the rules; the parent module does the I/O.
 //!
 //! A *sweep* is one garbage collection or `dagmar rm`: it searches all runs for references, and
 //! then deletes in batches. It never deletes a blob that was pinned at any time since it began,
 //! because the reference that replaces a pin may appear in a run that it has searched already.
 //!
-//! A *checkpoint sweep* frees the pieces of a replaced checkpoint. Their run has pinned all of them
-//! for their upload, so it spares only those that are pinned again after it began.
+//! A *checkpoint sweep* frees the blobs of a replaced checkpoint. The run still holds the pins from
+//! uploading those blobs, so respecting all pins would free nothing. This kind of sweep therefore
+//! spares only the blobs that are pinned again after it began.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -31,10 +33,11 @@ pub(super) enum Owner {
     Request(u64),
 }
 
-/// Some blobs, or all blobs once the budget is used up. Pinning too much only delays a deletion.
+/// A set of pinned blobs. A set that takes the table over [`PINS_MAX`] *overflows*: it frees its
+/// entries and counts as containing every blob. That is safe, since it only delays deletions.
 #[derive(Default)]
 struct PinSet {
-    /// The first 64 bits of each hash.
+    /// The first 64 bits of each hash, to save memory. A collision only protects one more blob.
     prefixes: HashSet<u64>,
     has_overflowed: bool,
 }
@@ -153,6 +156,8 @@ impl PinTable {
             return;
         };
         self.total -= pins.prefixes.len();
+        // Sweeps in progress must keep sparing these blobs: a run that they have already searched
+        // may have gained a reference to one.
         for released in self.sweeps.values_mut() {
             released.has_overflowed |= pins.has_overflowed;
             released.extend(pins.prefixes.iter().copied(), &mut self.total);

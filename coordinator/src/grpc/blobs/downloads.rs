@@ -84,6 +84,7 @@ impl BlobMessages {
     }
 
     fn next_message(&mut self, mut open: OpenBlob) -> Result<v1::BlobChunk, Error> {
+        // Read ahead after taking the data, to learn whether this is the last message of the blob.
         let data = take_message_data(&mut open.unsent);
         open.refill()?;
         let message = v1::BlobChunk {

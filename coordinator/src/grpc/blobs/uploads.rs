@@ -124,8 +124,10 @@ impl Incoming {
         if !start.is_last
             && let Some(allowance) = Allowance::current()
         {
-            // A call may wait for memory only while it holds none. It waits for more than it keeps,
-            // because buffers that filled the whole budget could never receive their messages.
+            // Release this call's memory before waiting, or calls could deadlock on each other's
+            // memory. Then wait for the buffer plus some headroom, but keep only the buffer: if
+            // buffers took the whole budget, no memory would be left to receive the messages that
+            // fill them.
             allowance.release();
             allowance.hold(bytes + MESSAGE_ROOM_BYTES).await?;
             buffer.insert(allowance.take_message()).shrink_to(bytes);

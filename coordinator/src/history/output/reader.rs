@@ -3,6 +3,9 @@
 //!
 //! An attempt is read in pages. A cursor remembers the position in the worker's log segment, so
 //! chunks that exist in both places, or twice in the history, are delivered once.
+//!
+//! A *chunk* is a piece of one attempt's output, and the attempt is identified by its *fence*
+//! (lease number). The history stores chunks in compressed *blocks*, which attempts may share.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -139,6 +142,7 @@ impl LogReader for RunOutputReader {
                 true
             })?;
             latest.drop_superseded();
+            // These metrics are too large to cache, so pass all of them to the caller instead.
             if latest.is_too_large() {
                 return self.read_running(location, visit);
             }
@@ -162,6 +166,7 @@ impl LogReader for RunOutputReader {
         };
         let mut followed = lock(&self.followed);
         let attempt = followed.entry(location.fence).or_insert_with(from_start);
+        // A cursor only moves forward, so start again if the caller asks for earlier output.
         if attempt.output_bytes > from {
             *attempt = from_start();
         }
@@ -267,11 +272,15 @@ impl RunOutputReader {
 
     /// The next chunks of an attempt; empty if no more have arrived.
     fn next_page(&self, cursor: &mut Cursor) -> Result<Vec<OutputChunk>, Error> {
-        // The tail comes first, so that chunks that move meanwhile are found twice, not missed.
+        // Read the tail before the history. A chunk that moves to the history between the two reads
+        // is then seen twice, and the cursor skips the duplicate. In the other order it would be
+        // missed.
         let unread = cursor.unread.clone();
         let newest = self.tail().chunks_of(&cursor.location, unread, PAGE_BYTES);
         let store_version = self.tail().store_version();
 
+        // Earlier chunks may be in the history. Look there, unless the tail continues exactly at
+        // the cursor, or the last look found nothing and no output has been stored since.
         let is_next = |chunk: &OutputChunk| chunk.start == cursor.unread.start;
         if !newest.first().is_some_and(is_next) && cursor.exhausted_at != Some(store_version) {
             let page = self.next_stored_page(cursor)?;
@@ -364,7 +373,7 @@ impl RunOutputReader {
             _ => block::decode_whole_attempts(&body),
         };
         let chunks = EntryChunks::from(decoded.map_err(|error| self.report_damage(key, &error))?);
-        // An entry is needed again only if it has further attempts.
+        // Cache only entries that several attempts share. The others are not read a second time.
         if chunks.iter().any(|chunk| chunk.fence != chunks[0].fence) {
             lock(&self.cache).insert(key, &chunks);
         }

@@ -1,4 +1,8 @@
 //! Which entries of the history may have the output of an attempt, according to the index.
+//!
+//! Output is stored in *blocks*. For each block, the index has its *extent*: the worker's log file
+//! (*segment*) that it came from, its range of offsets there, and its range of *fences* (the lease
+//! numbers that identify attempts). So readers and writers can select blocks without loading them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -48,6 +52,8 @@ impl StoredOutput {
         }
         for (&(worker, segment), blocks) in &mut stored.blocks {
             blocks.sort_by_key(|block| block.extent.offsets.start);
+            // Each block records where the run's preceding output ended (0 if there was none). If
+            // no block ends at that offset, the store has lost one.
             let ends = BTreeSet::from_iter(blocks.iter().map(|block| block.extent.offsets.end));
             for block in blocks {
                 let offset = block.extent.previous_end;
