@@ -2,6 +2,9 @@
 //!
 //! The file is replaced atomically, so only writers need the lock on its directory. A project whose
 //! runs have no destination never gets one.
+//!
+//! A delivery sends a finished run to an outside system, such as an SQL store or MLflow. The ledger
+//! lists the deliveries that are still owed, so that `run_sinks` can retry them later.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -79,6 +82,7 @@ fn read(project: &Project) -> Result<DeliveryLedger, Error> {
     }
 }
 
+/// Converts the marker files in [`OLD_DIRECTORY`] to entries of the ledger.
 fn migrate(project: &Project) -> Result<(), Error> {
     let Ok(entries) = fs::read_dir(project.state_dir().join(OLD_DIRECTORY)) else {
         return Ok(());

@@ -177,7 +177,9 @@ impl<'a> LocalSinks<'a> {
         Ok(())
     }
 
-    /// The ledger may have come with a copy of the project, so it is no reason to trust a record.
+    /// Attempts a delivery if the run is the user's own, and otherwise records a failure. The
+    /// ledger may have come with somebody else's project, so being listed does not make a run
+    /// trusted.
     fn attempt_if_own(&self, owed: &OwedDelivery) {
         let run = &owed.key.run;
         let result = if self.project.is_own(run) {

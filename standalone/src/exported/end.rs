@@ -1,4 +1,5 @@
-//! The end of an exported run: its archive is published once, and delivered as often as needed.
+//! Ends a run that was exported to Argo Workflows or Step Functions. Its archive is uploaded to the
+//! shared store once, and then delivered to outside systems such as MLflow.
 //!
 //! The last process starts again if its pod is lost, after `argo retry`, and when an execution is
 //! redriven. The object `ended/RUN` then names the archive, so that only the delivery is repeated.
@@ -43,7 +44,8 @@ impl ExportedRun {
         }
 
         let mut completion = self.run_finalizers()?;
-        // Not an `Err`: the engine would replace this process, and so repeat the finalizers.
+        // Report a failed upload in `failures`. After an `Err`, Argo or Step Functions would start
+        // this process again, and the finalizers would run twice.
         if let Err(error) = self.publish_archive(&completion, Patience::new(timeout, notices)) {
             return Ok(ExportedEnd {
                 completion,

@@ -1,4 +1,5 @@
-//! Waiting out an outage. An exported run has no daemon that could try again later.
+//! Retries with exponential backoff, up to a deadline. A run on Argo Workflows or Step Functions
+//! has no daemon that could try again later, so its own process has to wait out an outage.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,6 @@
-//! The start of an exported run: one submission is made from the plan, and stored for all processes.
+//! Starts a run that was exported to Argo Workflows or Step Functions. The *plan*, which the export
+//! left in the shared store, is combined with this run's inputs into a submission. That is stored
+//! too, so that all processes of the run use the same one.
 //!
 //! A workflow begins with a process that does only this, so no two processes start a run at once.
 //! If that process never ran, as in a workflow that was stopped early, the next one does it.
@@ -90,7 +92,8 @@ fn bind_inputs(
     let file = project.state_dir().join("exported.graph");
     files::replace(&file, &graph_file::seal(&template.graph))?;
 
-    // As variables, values cannot name files of the container to upload.
+    // Pass the inputs as environment variables. In that form, a value cannot name a file of this
+    // container and have it uploaded.
     let mut environment = source::environment();
     for (name, text) in inputs {
         environment.push((parameter::variable(&name), text));

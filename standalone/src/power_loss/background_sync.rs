@@ -55,7 +55,8 @@ struct Progress {
 }
 
 impl BackgroundSync {
-    /// Unless the run `is_in_place`, this syncs only when the worker asks for it.
+    /// Starts the thread. If the run `is_in_place` (its steps do not run in copies of the project),
+    /// the thread syncs periodically. Otherwise it syncs only when the worker asks.
     pub fn start(
         live: &LiveRun,
         engine: &EmbeddedCluster,
@@ -94,7 +95,8 @@ impl Syncer {
         let mut pause = PAUSE_MIN;
         let mut synced_steps = 0;
         loop {
-            // Requests that arrive after this need another sync.
+            // One sync answers all requests that are queued now. A request that arrives during the
+            // sync may be about newer files, so it waits for the next one.
             let waiting: Vec<SyncRequest> = match requests.recv_timeout(pause) {
                 Ok(first) => [first].into_iter().chain(requests.try_iter()).collect(),
                 Err(RecvTimeoutError::Timeout) => Vec::new(),

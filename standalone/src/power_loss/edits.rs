@@ -61,6 +61,7 @@ pub(super) fn protect(
         .writes()?
         .last_writes(|write| repeated.contains(&write.step));
     let mut changed = changed_files(project, timeline.last_end);
+    // Smallest first, so that as many files as possible fit within `COPIED_BYTES_MAX`.
     changed.sort_by_key(|file| file.metadata.len());
     let outputs: BTreeMap<&Path, Option<Digest>> = writes
         .iter()
@@ -118,7 +119,8 @@ impl Timeline {
 
         let booted_at = boot_time();
         let stopped_by = if had_active_steps {
-            // The boot is the earlier of the two if the disk was moved to a host that was up.
+            // Steps may have run until the reboot. If the disk was moved to a host that booted
+            // before `last_end`, the boot time does not tell when they stopped.
             (booted_at > last_end).then_some(booted_at)
         } else {
             Some(last_end)
@@ -219,6 +221,7 @@ fn save_copies(project: &Project, run: &RunId, paths: &[PathBuf]) -> Result<(), 
         files::create_private_dir(copy.parent().unwrap_or(&directory))?;
         fs::copy(&original, &copy).map_err(|error| Error::storage("copy", &original, &error))?;
     }
+    // The copies must be on disk before the repeated steps can overwrite the originals.
     if !paths.is_empty() {
         super::sync_everything();
     }

@@ -47,7 +47,8 @@ impl Paths {
     }
 }
 
-/// Call it before the archive is written, so that no power failure leaves only the archive.
+/// Writes the sync record and the status file of an ended run. Call it before the archive is
+/// written: an archive without a status file is trusted, even after a power failure.
 pub(crate) fn note_end(
     project: &Project,
     live_dir: &Path,
@@ -86,6 +87,7 @@ fn spawn_sync(status: &Path) -> io::Result<()> {
         .stdout(status)
         .stderr(Stdio::null())
         .spawn()?;
+    // Reap the child in the background, so that it does not remain as a zombie.
     std::thread::Builder::new().spawn(move || child.wait())?;
     Ok(())
 }
@@ -99,7 +101,8 @@ pub(crate) fn unsynced_steps(
     let Some(paths) = Paths::of(project, &recorded.record)? else {
         return Ok(steps);
     };
-    // Imported runs, and those of older versions, have no status.
+    // Nothing was lost if the machine has not rebooted, or if the last sync completed. Imported
+    // runs, and those of older versions, have no status file and are trusted too.
     let is_trusted = files::read_if_exists(&paths.status)?.is_none_or(|status| {
         status.starts_with(boot_id().as_bytes()) || status.ends_with(b"synced\n")
     });

@@ -119,7 +119,8 @@ impl SyncRecord {
         recorded: &RecordedRun<'_>,
         repeated: &BTreeSet<Arc<str>>,
     ) -> Result<(), Error> {
-        // The name has the index, so that the user's consent does not extend to a later sync.
+        // The user can skip this check by creating a file, as the error below suggests. Its name
+        // includes the log index, so that the consent does not extend to a later sync.
         let consent = self
             .path
             .with_extension(format!("ignore-missing-{}", self.index.0));

@@ -87,8 +87,9 @@ impl ContainerAccess {
         if let Some(name) = &environment.registry_credentials {
             let credentials = self.find_credentials(name)?;
             selected.login = Some(RegistryLogin::read(&credentials.file, image)?);
-            // Without a broker the client pulls, and cannot write the records. They are needed as
-            // soon as the cluster gets a second namespace.
+            // Record that the repository is private. Without separated namespaces, the step's own
+            // container client pulls the image, and cannot write that record. It is needed as soon
+            // as the cluster gets a second namespace.
             if let Some(private_images) = &self.private_images
                 && !StepRights::current().is_separated()
             {
@@ -188,6 +189,7 @@ fn can_steps_replace(path: &Path) -> io::Result<bool> {
         return Ok(false);
     };
     let directory = fs::metadata(parent)?;
+    // The owner of a directory can always make it writable.
     if directory.uid() == user.uid {
         return Ok(true);
     }

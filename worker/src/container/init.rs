@@ -3,6 +3,9 @@
 //! An engine signals only the first process, and the kernel kills all others when that one exits.
 //! With the engine's own init, a shell thus dies of SIGTERM, and takes along the program that should
 //! have saved a checkpoint. Ours signals the command's process group, and waits for every process.
+//!
+//! [`run`] is called on the host by the *client*, the process that asks the container engine (such
+//! as Docker) to run a step. [`main`] is the init itself, inside the container.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -38,6 +41,8 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, Containe
         return super::run(spec, argv).await;
     };
     let files = PrivateFiles::in_scratch().map_err(ContainerError::Mounts)?;
+    // The init removes this file before it starts the command. If the file still exists afterwards,
+    // the command has not run, and it is safe to try again.
     let unstarted = files
         .add_file("unstarted", "")
         .map_err(ContainerError::Mounts)?;
@@ -142,6 +147,7 @@ pub async fn main(mut arguments: impl Iterator<Item = OsString>) -> io::Result<u
                     let _ = process::kill_process_group(leader, Signal::CONT);
                 }
             },
+            // No child process is left.
             Err(Errno::CHILD) => return Ok(code),
             Err(error) => return Err(error.into()),
         }

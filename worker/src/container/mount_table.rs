@@ -2,6 +2,10 @@
 //!
 //! The innermost mount around a path decides what the path is. Links on either side can give a
 //! mounted directory another name than it has on the host, so both sides are resolved.
+//!
+//! For example, with `/srv/data` mounted at `/data`, a read of `/data/a.csv` is reported as one of
+//! `/srv/data/a.csv`. An access that cannot be translated sets the report's `gap`, which says why
+//! the trace is incomplete.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

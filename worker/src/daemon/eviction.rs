@@ -62,6 +62,7 @@ impl Eviction {
             Phase::Running if is_due => {
                 self.phase = Phase::Stopping;
                 self.deadline = Some(now + self.stop_timeout);
+                // Steps get half of the time to exit. The rest is for storing what they leave.
                 let grace = Span(self.stop_timeout.0 / 2);
                 Some(EvictionAction::StopSteps(StopCause::Evicted { grace }))
             }

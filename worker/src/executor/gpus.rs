@@ -3,6 +3,10 @@
 //! The coordinator decides how many devices are in use, and which trials share one. This module
 //! picks the devices. A leased trial may still have to wait for one that is held without a lease: by
 //! a process that is stopping, by an idle resident process, or by another local run.
+//!
+//! A *resident process* stays alive to run further trials, and keeps its GPUs in between. A
+//! *tenant* is the part of the worker that serves one namespace. Shares of a device are counted in
+//! thousandths (`millis`), so half a GPU is 500.
 
 mod registry;
 
@@ -100,14 +104,15 @@ fn millis_per_device(start: &StartTrial) -> u64 {
 }
 
 impl TenantGpus {
-    /// Each grant once.
+    /// All grants of the tenant. A busy resident process shares its grant with its trial, so only
+    /// idle ones are added, to avoid counting a grant twice.
     fn grants(&self) -> impl Iterator<Item = &Arc<Grant>> {
         let idle = self.idle_process_sets().map(|(_, grant)| grant);
         self.trials.values().chain(idle)
     }
 
     fn idle_process_sets(&self) -> impl Iterator<Item = (&u64, &Arc<Grant>)> {
-        // The only other owner of a grant is a trial.
+        // A running trial holds a second reference to the grant, so a count of 1 means idle.
         self.process_sets
             .iter()
             .filter(|(_, grant)| Arc::strong_count(grant) == 1)
@@ -214,6 +219,8 @@ impl GpuAllocator {
         start: &StartTrial,
         count: usize,
     ) -> Result<Grant, GpuError> {
+        // Hold the registry's lock until the grant is registered, so that two local runs cannot
+        // pick the same free device.
         let locked = match &self.offered.registry {
             Some(registry) => Some(registry.try_lock()?.ok_or(GpuError::InUse)?),
             None => None,
@@ -268,7 +275,9 @@ impl GpuAllocator {
         let mut room = WHOLE_GPU;
         for (tenant, gpus) in table {
             for grant in gpus.grants().filter(|grant| grant.names.contains(name)) {
-                // Any other packing than the coordinator's could leave no room for its next lease.
+                // Share a device only among trials that the coordinator has grouped together.
+                // Otherwise the coordinator could lease a trial for which no single device has
+                // room.
                 if *tenant != self.claims.tenant || grant.shared_gpu != start.shared_gpu {
                     return 0;
                 }
@@ -291,6 +300,7 @@ impl GpuAllocator {
         if let Some(locked) = locked
             && waiter.registration.is_none()
         {
+            // An entry with a share of 0 tells other runs that this trial waits for a device.
             let entry = entry_for(start, self.identities.clone(), 0);
             waiter.registration = Some(locked.add(entry)?);
         }

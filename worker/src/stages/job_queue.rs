@@ -33,7 +33,8 @@ struct Pool {
 
 struct Setup {
     runner: JobRunner,
-    /// Those of the tenant. A thread that queues a job need not have them.
+    /// The rights with which this namespace's steps run. New threads get these, because the thread
+    /// that queues a job may have different ones.
     rights: Arc<StepRights>,
     threads_max: usize,
 }

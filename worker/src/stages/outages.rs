@@ -162,7 +162,8 @@ impl Workspaces {
                 }
                 report = Some(reason);
             } else {
-                // Without this, the trial would wait for itself.
+                // Withdraw this trial's report first. `is_crowded_out` looks for any waiting
+                // upload, and would otherwise find our own and keep this trial retrying.
                 report = None;
                 if !self.is_crowded_out(&error) {
                     return Err(error);

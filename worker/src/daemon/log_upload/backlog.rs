@@ -1,4 +1,6 @@
-//! Which part of this worker's log segments is not in the store yet, and deletion of the rest.
+//! Tracks how much of each log segment has reached the cluster's store, and deletes the segments
+//! that are fully stored. A *segment* is a numbered file of step output. It consists of *chunks*,
+//! each of which belongs to one attempt, identified by its fence.
 //!
 //! This is known only in memory. The next daemon sends the remaining segments again, and readers
 //! skip what is then stored twice.
@@ -101,7 +103,8 @@ impl LogBacklog {
         for segment in segments_in(&self.directory)? {
             let offset = offset_of(segment);
             let unread_bytes = self.length_of(segment)?.saturating_sub(offset);
-            // A short rest may be only a part of a chunk, which a killed daemon has left.
+            // A short remainder may be an incomplete chunk that a killed daemon has left, so it has
+            // to be read. One that fills a whole message is taken to hold a chunk without reading.
             let is_certain = unread_bytes >= LOG_UPLOAD_BYTES_MAX as u64
                 && !lock(&self.corrupt).contains(&segment);
             if is_certain || !self.read_chunks(segment, offset)?.is_empty() {
@@ -193,6 +196,8 @@ impl LogBacklog {
                     break;
                 }
                 Err(error) => {
+                    // Overwrite a corrupt chunk in the buffer with a placeholder, so that the
+                    // chunks after it keep their offsets and can still be uploaded.
                     if matches!(error, EnvelopeError::Corrupt { .. })
                         && let Some(placeholder) = chunk::placeholder_for(rest)
                     {

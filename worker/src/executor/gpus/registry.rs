@@ -129,6 +129,7 @@ impl LockedRegistry<'_> {
                 continue;
             };
 
+            // An owner keeps its entry locked, so getting the lock means that the entry is stale.
             if try_lock(&file)? {
                 // This fails for the file of another user, whose next run removes it.
                 let _ = rustix::fs::unlinkat(&self.directory, &name, AtFlags::empty());
@@ -183,6 +184,7 @@ fn open_directory() -> io::Result<File> {
         let flags = rustix::fs::RenameFlags::NOREPLACE;
         match rustix::fs::renameat_with(here, fresh.path(), here, DIRECTORY, flags) {
             Ok(()) => drop(fresh.keep()),
+            // Another run has created the directory first.
             Err(Errno::EXIST) => {}
             Err(errno) => return Err(errno.into()),
         }
