@@ -166,7 +166,8 @@ impl RestoredCluster {
         }
         self.create_log(&staged)?;
 
-        // Not every file system can exchange two directories, so `refuse_interrupted` guards the gap.
+        // Not every file system can swap two directories atomically. A crash between these renames
+        // leaves no log in place, which `refuse_interrupted` detects at the next start.
         rename_durably(log_dir, old_log_dir)?;
         rename_durably(&staged, log_dir)
     }

@@ -101,7 +101,7 @@ pub fn expire(backend: &impl RunBackend, cutoff: WallTime) -> Result<usize, Erro
 pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
     let now = clock::wall();
     let sweep = backend.begin_sweep()?;
-    // The search reads all runs, so it waits until it can achieve something.
+    // Searching for references reads all runs, so skip it while none of the blobs can be deleted.
     if sweep.unused(blobs, now)?.is_empty() {
         return Ok(blobs.to_vec());
     }
@@ -114,7 +114,8 @@ pub fn delete_deferred(backend: &impl RunBackend, blobs: &[Digest]) -> Result<Ve
     let blobs = without_unlogged_trees(backend, blobs, &BTreeSet::new())?;
     let mut garbage = Garbage::new(backend, blobs)?;
     if let Err(error) = delete(backend, &*sweep, &mut garbage, now) {
-        // The next attempt could not find the chunks of the lists that this one has deleted.
+        // This attempt may have deleted the chunk list of a large file, but not yet its chunks.
+        // Record the chunks themselves, because the next attempt cannot find them without the list.
         let mut chunks = garbage.unfinished();
         chunks.retain(|blob| !deferred.contains(blob));
         if !chunks.is_empty() {

@@ -56,7 +56,8 @@ impl RememberedEntries {
             slots.by_key.clear();
         }
         if slots.by_key.len() >= REMEMBERED_MAX {
-            // Only the slots that are in use stay.
+            // Keep the slots that a call is using. Otherwise a second call for the same key would
+            // get a new lock, and the two could overwrite each other's additions.
             slots.by_key.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
         slots.by_key.entry(key).or_default().clone()

@@ -260,7 +260,8 @@ pub fn finish_pending(
 
     let state = backup::load_file(&pending)?;
     let cluster = restore::new_cluster_id()?;
-    // A store that has never had an owner is about to get the contents of the data directory.
+    // Only a store that a cluster has owned needs a takeover. An unused store is about to be filled
+    // from the data directory, so in that case the state is compared with that directory.
     let inherited = match store {
         Some(store) if runtime.block_on(store.has_owner())? => {
             require_takeover(store, data_dir)?;
@@ -351,7 +352,8 @@ pub fn recover(force: bool, may_take_over: bool, data_dir: &Path) -> Result<(), 
     // The log comes last, so that it can never start without being reconciled.
     set_takeover(data_dir, may_take_over)?;
     let pending = data_dir.join(PENDING_FILE);
-    // If an earlier restore is still pending, its backup is the state from before both.
+    // If an earlier restore is still pending, keep its backup: the first start needs the state from
+    // before both that restore and this recovery.
     if !pending.exists() {
         let file = backup::write_backup(state.freeze(), &data_dir.join("backup"))?;
         restore::rename_durably(&file, &pending)?;

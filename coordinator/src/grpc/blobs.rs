@@ -114,6 +114,8 @@ impl BlobService for BlobGrpc {
         let request = request.into_inner();
         let blobs = digests(&request.digests).map_err(malformed_status)?;
         self.pin(caller, request.owner, &blobs).await?;
+        // Look only after pinning. Otherwise garbage collection could delete a blob that was just
+        // reported as present, and that the caller therefore does not upload.
         let missing = self.blobs.find_missing(&blobs).await;
         let digests = digest_bytes(missing.map_err(status_with_host)?);
         Ok(Response::new(v1::FindMissingBlobsResponse { digests }))

@@ -209,6 +209,8 @@ impl Backups {
         let frozen = self.driver.freeze()?;
         let index = frozen.last_applied();
         let position = self.position_of(&frozen)?;
+        // A restore uses the last name, so a backup that sorts before an existing one would be
+        // ignored. A name that starts with `position` is not ahead: it is of the same log entry.
         if let Some(newest) = older.last()
             && *newest > position
             && !newest.starts_with(&position)

@@ -35,7 +35,7 @@ impl BlobGrpc {
         let Some(pins) = self.blobs.pins() else {
             return Ok(());
         };
-        // No lease has the number 0.
+        // A worker sends its fence (lease number), which is never 0. So 0 means a client's upload.
         if owner.fence == 0 {
             return pins.pin_for_upload(owner.upload_id, blobs).await;
         }

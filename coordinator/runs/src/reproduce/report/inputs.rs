@@ -1,5 +1,5 @@
-//! Checks what the steps of a reproduction have read: was it what the original found, and not what
-//! the original has left?
+//! Checks that the steps of a reproduction read the same inputs as the original run, and not files
+//! that the original run produced.
 //!
 //! A step that finds the original's `/data/model.pkl` and skips its training would seem to
 //! reproduce perfectly. Such an input is *contaminated*. Each input in a step's trace is compared
