@@ -178,7 +178,7 @@ pub(crate) mod tests {
         ClusterBlobs::open(
             &directory,
             Some(shared),
-            &DiskBudget::new(dir, None),
+            &DiskBudget::new(dir.path(), None),
             runtime.handle(),
         )
         .unwrap();

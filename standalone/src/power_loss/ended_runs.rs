@@ -69,17 +69,19 @@ pub(crate) fn note_end(
 pub(crate) fn start_last_sync(project: &Project, record: &RunRecord) {
     // Without this sync, a retry after a reboot only repeats more steps than it has to.
     if let Ok(Some(paths)) = Paths::of(project, record)
-        && let Err(error) = spawn_sync(&paths.status)
+        && let Err(error) = spawn_sync(project.root(), &paths.status)
     {
         tracing::debug!(%error, "cannot start the last sync of the run");
     }
 }
 
-fn spawn_sync(status: &Path) -> io::Result<()> {
+fn spawn_sync(root: &Path, status: &Path) -> io::Result<()> {
     // The child gets the open file, because the path may belong to a new run by the time it ends.
     let status = File::options().append(true).open(status)?;
     let mut child = Command::new("/bin/sh")
-        .args(["-c", "/bin/sync && echo synced"])
+        // Only the sync of one file system, with `-f`, reports data that could not be written.
+        .args(["-c", r#"/bin/sync -f "$0" && /bin/sync && echo synced"#])
+        .arg(root)
         .env_clear()
         .current_dir("/")
         .process_group(0)
