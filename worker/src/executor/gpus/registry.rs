@@ -114,6 +114,13 @@ impl GpuRegistry {
     }
 }
 
+fn is_out_of_resources(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)
+    )
+}
+
 impl LockedRegistry<'_> {
     /// The entries of the runs that compete with this one. Removes those that no longer count.
     pub fn other_entries(&self) -> io::Result<Vec<Entry>> {
@@ -124,9 +131,12 @@ impl LockedRegistry<'_> {
             if !name.starts_with(ENTRY_PREFIX) {
                 continue;
             }
-            // Every entry is a regular file that everybody can read.
-            let Ok(file) = regular_file::open(&found.path()) else {
-                continue;
+            let file = match regular_file::open(&found.path()) {
+                Ok(file) => file,
+                // Skipping a real entry would make another run's GPU look free.
+                Err(error) if is_out_of_resources(&error) => return Err(error),
+                // This is not an entry, since those are regular files that everybody can read.
+                Err(_) => continue,
             };
 
             // An owner keeps its entry locked, so getting the lock means that the entry is stale.
