@@ -25,11 +25,13 @@ def test_a_follower_outlasts_an_outage(bed):
         start.open()
         follower.wait_until(lambda: follower.log.stat().st_size >= 25 * MB, "live output")
         wait_until(doctor_names_the_logs, "`doctor` to report the logs")
-    end.open()
+        end.open()
+        bed.wait(run_id)
 
     wait_until(lambda: not follower.is_running(), "`logs --follow` to end")
-    is_intact = follower.log.read_bytes() == expected
-    assert is_intact
+    shown = follower.log.read_bytes()
+    is_intact = shown == expected
+    assert is_intact, f"{len(shown)} of {len(expected)} bytes, ending with {shown[-300:]!r}"
 
 
 def test_unstored_output_survives_the_loss_of_its_worker_with_the_leader(bed):

@@ -132,6 +132,8 @@ struct PollSummary {
     has_new_output: bool,
     /// Whether the end of an attempt is about to be recorded.
     is_ending: bool,
+    /// Whether there is output to follow that cannot be read until the store is back.
+    is_waiting_for_store: bool,
 }
 
 /// Why a follower continues after a poll.
@@ -152,19 +154,23 @@ impl LogFollower {
             let PollSummary {
                 has_new_output,
                 is_ending,
-            } = self.send_output(has_run_ended)?;
+                is_waiting_for_store,
+            } = self.send_output()?;
             let is_step_finished = self.has_step_ended && self.open.is_empty();
             // Even without `follow`, wait for an ending attempt. Its output cannot be read until its
             // end is recorded.
             let expects_more = self.query.follow || is_ending;
             let is_finished = has_run_ended || is_step_finished || !expects_more;
-            if is_finished && !has_new_output {
+            if is_finished && !has_new_output && !is_waiting_for_store {
                 return Ok(());
             }
 
             // While output flows, poll again at once.
             let wakeup = if has_new_output {
                 events.try_recv().map_or(Wakeup::Poll, Wakeup::Event)
+            } else if has_run_ended {
+                // No more events will come, and their closed channel would end each wait at once.
+                self.wait(&never())?
             } else {
                 self.wait(events)?
             };
@@ -316,10 +322,10 @@ impl LogFollower {
     }
 
     /// Sends new output of all open attempts.
-    fn send_output(&mut self, has_run_ended: bool) -> Result<PollSummary, StreamEnd> {
-        // A follower outlasts an outage of the store, as the run does. Metrics have no offset, so a
-        // repeated read would send them twice.
-        let waits_for_store = self.query.follow && !has_run_ended && !self.query.include_metrics;
+    fn send_output(&mut self) -> Result<PollSummary, StreamEnd> {
+        // A follower outlasts an outage of the store, even if the run ends meanwhile. Metrics have
+        // no offset, so a repeated read would send them twice.
+        let waits_for_store = self.query.follow && !self.query.include_metrics;
         let mut has_new_output = false;
         let mut is_ending = false;
         let mut finished = Vec::new();
@@ -360,6 +366,7 @@ impl LogFollower {
         if !merge.flush() {
             return Err(StreamEnd::ClientGone);
         }
+        let is_waiting_for_store = waits_for_store && store_error.is_some();
         // A client that does not wait gets all available output first, and then the error.
         if let Some(error) = store_error
             && !self.query.follow
@@ -374,6 +381,7 @@ impl LogFollower {
         Ok(PollSummary {
             has_new_output,
             is_ending,
+            is_waiting_for_store,
         })
     }
 }

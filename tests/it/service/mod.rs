@@ -47,8 +47,7 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
     dagmar_client::connection::install_crypto_provider();
-    let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
-    let service = Arc::new(Client::connect(&addresses, &credentials).unwrap());
+    let service = connect(&cluster.address);
     test(&Target {
         project: &cluster.project,
         service,
@@ -56,7 +55,17 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     });
 }
 
+fn connect(address: &str) -> Arc<dyn RunService> {
+    let (addresses, credentials) = contexts::find(address, None).unwrap();
+    Arc::new(Client::connect(&addresses, &credentials).unwrap())
+}
+
 impl Target<'_> {
+    /// The same service; on a cluster, through a client of its own.
+    pub fn another_client(&self) -> Arc<dyn RunService> {
+        self.address.map_or_else(|| self.service.clone(), connect)
+    }
+
     /// Runs the CLI against the same service.
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
         let on = self

@@ -141,11 +141,11 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
         };
 
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
-        // A blob that is never submitted.
+        // A blob that is never submitted. It stays pinned until its client has gone.
         let blob = dagmar_common::ids::Digest::of(b"orphan");
         let content = b"orphan";
         target
-            .service
+            .another_client()
             .upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec()))
             .unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
