@@ -201,6 +201,12 @@ async fn find(from: &impl BlobTransport, blob: Digest) -> Result<Found, Error> {
     })
 }
 
+enum Piece {
+    /// The piece with this index is in the file.
+    Written(usize),
+    Corrupt(Error),
+}
+
 /// A file that is downloaded in pieces: its chunks if it has a list, or else ranges of one object.
 #[derive(Clone)]
 struct LargeFile {
@@ -253,17 +259,34 @@ impl LargeFile {
         let indexes = Vec::from_iter(0..chunk_count(self.size));
         let write = |index| async move {
             let _request = REQUESTS.acquire().await;
-            let bytes = self.piece(from, index).await?;
+            let bytes = match self.piece(from, index).await {
+                Ok(bytes) => bytes,
+                Err(error) if error.code == Code::Damaged => return Ok(Piece::Corrupt(error)),
+                Err(error) => return Err(error),
+            };
             let offset = chunk_range(self.size, index).start;
             write_at(file.clone(), path, bytes, offset).await?;
-            Ok(index)
+            Ok(Piece::Written(index))
         };
-        for_each_concurrent(CONCURRENT_REQUESTS, &indexes, write, |index| {
-            // If the receiver has failed, it reports its own error.
-            let _ = on_written.send(index);
+
+        // Continue after a corrupt chunk, so that the other corrupt ones are deleted too. The
+        // upload that repairs the file skips every chunk that exists.
+        let mut corruption = None;
+        let result = for_each_concurrent(CONCURRENT_REQUESTS, &indexes, write, |piece| {
+            match piece {
+                Piece::Written(index) => {
+                    // If the receiver has failed, it reports its own error.
+                    let _ = on_written.send(index);
+                }
+                Piece::Corrupt(error) => corruption = Some(error),
+            }
             Ok(())
         })
-        .await
+        .await;
+        match corruption {
+            Some(error) => Err(error),
+            None => result,
+        }
     }
 
     /// Hashes the file as far as it has no gaps, while the rest is still arriving. The pieces are

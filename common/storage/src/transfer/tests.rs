@@ -217,6 +217,22 @@ async fn a_corrupt_chunk_is_deleted_and_is_then_missing_until_the_next_upload() 
 }
 
 #[tokio::test]
+async fn one_upload_repairs_several_corrupt_chunks() {
+    let route = Route::new();
+    let content = chunks(b"abc");
+    let blob = route.upload(&content).await.unwrap();
+    // The short object fails first, because it is hashed faster.
+    let first = route.object("blobs", Digest::of(&chunks(b"a")));
+    fs::write(first, "short").unwrap();
+    let last = route.object("blobs", Digest::of(&chunks(b"c")));
+    fs::write(last, chunks(b"x")).unwrap();
+    assert_eq!(route.fetch(blob).await, Err(Code::Damaged));
+
+    route.upload(&content).await.unwrap();
+    assert_eq!(route.fetch(blob).await, Ok(()));
+}
+
+#[tokio::test]
 async fn a_large_blob_of_an_earlier_version_is_reused_and_verified() {
     let route = Route::new();
     let content = chunks(b"abc");
