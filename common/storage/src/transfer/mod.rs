@@ -35,9 +35,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Long enough for a dropped connection or a throttled request. Callers wait out real outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(3);
-/// The minimum number of attempts, even if the retry period is over. On a slow link, a single
-/// attempt can take longer than that period.
-const ATTEMPTS_MIN: u32 = 3;
+/// One stalled attempt can use up the whole period, so a request also gets a minimum of attempts.
+const ATTEMPTS_MIN: u32 = 7;
+/// It gives up sooner if this many of them were slow, since the caller has waited long enough.
+const SLOW_ATTEMPTS_MIN: u32 = 3;
+const SLOW_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// Limits how many pieces of files this process has read into memory only to hash them.
 static HASHERS: Semaphore = Semaphore::const_new(4);
@@ -114,19 +116,27 @@ where
 {
     let mut first_failure = None;
     let mut failures = 0;
+    let mut slow_failures = 0;
     let mut pause = FIRST_PAUSE;
+    let pause_max = period.clamp(FIRST_PAUSE, PAUSE_MAX);
     loop {
+        let started_at = Instant::now();
         let error = match attempt().await {
             Err(error) if is_outage(&error) => error,
             result => return result,
         };
+
         failures += 1;
+        if started_at.elapsed() >= SLOW_ATTEMPT {
+            slow_failures += 1;
+        }
+        let has_tried_enough = failures >= ATTEMPTS_MIN || slow_failures >= SLOW_ATTEMPTS_MIN;
         let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
-        if failures >= ATTEMPTS_MIN && failing_for >= period {
+        if has_tried_enough && failing_for >= period {
             return Err(error);
         }
         sleep(pause).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        pause = pause_max.min(pause * 2);
     }
 }
 
