@@ -246,7 +246,9 @@ fn check_is_private(url: &str) -> Result<(), Error> {
 fn warn_fallback(error: &Error) {
     let details = error.details.join("; ");
     tracing::warn!(
-        "{error} ({details}); using presigned URLs or sending files through the coordinator instead"
+        cause = format!("{error} ({details})"),
+        "no direct access to the store, which is normal for a worker without credentials; using \
+         presigned URLs or sending files through the coordinator instead"
     );
 }
 
