@@ -104,15 +104,21 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
 
 /// The reason for a refusal. The call has no message, so it has no effect if it is admitted.
 async fn refusal(mut connection: Connection, path: &str, namespace: &str) -> Option<String> {
-    let request = http::Request::post(path).header("content-type", "application/grpc");
-    let request = request
-        .header(NAMESPACE_HEADER, namespace)
-        .body(Body::empty())
-        .unwrap();
-    poll_fn(|context| connection.poll_ready(context))
-        .await
-        .unwrap();
-    let status = Status::from_header_map(connection.call(request).await.unwrap().headers())?;
+    let mut call = async || {
+        let request = http::Request::post(path)
+            .header("content-type", "application/grpc")
+            .header(NAMESPACE_HEADER, namespace)
+            .body(Body::empty())
+            .unwrap();
+        poll_fn(|context| connection.poll_ready(context)).await?;
+        connection.call(request).await
+    };
+    // A connection without credentials is closed after 30 seconds, possibly during a call.
+    let response = match call().await {
+        Ok(response) => response,
+        Err(_) => call().await.unwrap(),
+    };
+    let status = Status::from_header_map(response.headers())?;
     (status.code() == Code::PermissionDenied).then(|| status.message().replace(namespace, "NAME"))
 }
 

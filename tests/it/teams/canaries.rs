@@ -81,6 +81,8 @@ fn no_method_shows_or_changes_another_namespace() {
     let token = succeed(&cluster, "token create admin --for eve --namespace etl -q");
     for (rule, body) in METHODS
         .iter()
+        // This call has no content, and stays open until its client ends it.
+        .filter(|rule| !rule.path.ends_with("/HoldPins"))
         .flat_map(|rule| REQUESTS.map(|body| (rule, body)))
     {
         let at_home = call(&cluster, &token, "etl", rule.path, body);
