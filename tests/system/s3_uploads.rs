@@ -33,7 +33,7 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
         "one",
         &["run", "--run-id", "two", "-p", "text=held-file", "--on", on],
     );
-    assert_exit(removed, 0, &["5 files were kept"]);
+    assert_exit(removed, 0, &["kept because a live run may need"]);
     assert_exit(output, 0, &[]);
     assert_complete("two");
 
@@ -56,9 +56,9 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
     ];
     assert_exit(project.dagmar(&local), 1, &[]);
 
-    let (sent, _) = remove_during("three", &["send", "four", on]);
-    assert!(
-        sent.err.contains("were deleted during the upload"),
-        "{sent:?}"
-    );
+    let (sent, removed) = remove_during("three", &["send", "four", on]);
+    assert_exit(removed, 0, &[]);
+    assert!(!sent.err.contains("were deleted"), "{sent:?}");
+    assert_exit(cluster.dagmar(&["wait", "four"]), 1, &[]);
+    assert_complete("four");
 }
