@@ -442,6 +442,9 @@ fn a_store_that_steps_could_read_is_closed_or_else_refused() {
     teams.0.settings.store = Some(format!("file://{}", store.path("").display()));
     teams.0.start_coordinator();
     teams.shell("etl/closed", &format!("! ls {}", store.path("").display()));
+
+    // The coordinator closes the store whenever it first serves a namespace.
+    assert_success(teams.0.dagmar(&["ls", "--namespace", "ml"]));
     set_mode(&store.path(""), 0o755);
     teams.submit("ml/open", json!({"command": "true"}));
     teams.await_text("why", "ml/open", "could read the files of other namespaces");
