@@ -20,7 +20,11 @@ pub enum FieldEffect {
     Input,
     /// The field affects the result, but is derived from earlier steps and changes only if they do.
     Inherited,
-    /// The field affects where and when the task runs and whether it succeeds, but not its result.
+    /// The field says how the task is executed, which can show in its result: `cpus` sets the number
+    /// of threads. It is part of the cache key, but a retry keeps the results from before a change.
+    Execution,
+    /// The field affects when the task runs and whether it succeeds, but not its result. Guarantee
+    /// C23 covers a program that looks up its limits.
     Policy,
     /// The field affects only how the task is recorded, compared or reused.
     Observation,
@@ -44,6 +48,11 @@ impl FieldEffect {
     /// Whether a change of such a field makes an earlier result of the step outdated.
     pub fn redefines_step(self) -> bool {
         matches!(self, FieldEffect::Computation | FieldEffect::Input)
+    }
+
+    /// Whether such a field says how, where or when the step runs, and not what it computes.
+    pub fn is_operational(self) -> bool {
+        matches!(self, FieldEffect::Execution | FieldEffect::Policy)
     }
 }
 
@@ -157,7 +166,7 @@ fn is_unset(value: &Json) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::FieldEffect::{Computation, Inherited, Input, Observation, Policy};
+    use super::FieldEffect::{Computation, Execution, Inherited, Input, Observation, Policy};
     use super::*;
     use crate::code_identity::PINNED_IMAGE_VARIABLE;
     use crate::graph::{
@@ -273,11 +282,11 @@ mod tests {
                 timeout: None,
             });
         });
-        check("resources.gpus", Policy, |task| {
+        check("resources.gpus", Execution, |task| {
             task.placement.amounts = vec![("gpus".into(), 1)];
         });
         check("pool", Policy, |task| task.pool = Some("db".into()));
-        check("reuse", Policy, |task| function(task).is_resident = true);
+        check("reuse", Execution, |task| function(task).is_resident = true);
         check("cache", Observation, |task| {
             task.cache = Some(CachePolicy::default());
         });

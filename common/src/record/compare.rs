@@ -95,7 +95,7 @@ impl DefinitionChange {
 
     /// Whether the key only says how a step is scheduled, and when it is stopped or repeated.
     pub fn is_policy(&self) -> bool {
-        self.effect == FieldEffect::Policy
+        self.effect.is_operational()
     }
 }
 

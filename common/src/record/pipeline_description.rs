@@ -256,7 +256,7 @@ fn describe_condition(
 
 fn describe_task(task: &Task, attributes: &mut StepAttributes) {
     for field in task.fields() {
-        if field.effect.redefines_step() || field.effect == FieldEffect::Policy {
+        if field.effect.redefines_step() || field.effect.is_operational() {
             let name = field.name();
             let attribute = StepAttribute {
                 text: describe_field(&field),

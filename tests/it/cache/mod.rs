@@ -1,10 +1,15 @@
 //! Reusing the results of earlier runs.
 
+pub mod command;
 pub mod display;
+pub mod force;
 pub mod hits;
 pub mod inputs;
+pub mod keys;
 pub mod ordinary_projects;
+pub mod own_files;
 pub mod policies;
 pub mod python_edits;
 pub mod random_edits;
+pub mod side_files;
 pub mod use_cached;

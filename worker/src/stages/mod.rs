@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 pub use attempts::{Attempt, Attempts};
-pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
+pub use cache::{CacheForecaster, CachePrediction, ExecutorLink};
 pub use catalog_get::select_artifacts;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
@@ -376,6 +376,13 @@ impl Stages {
     /// Only the first call has an effect.
     pub fn link_executor(&self, executor: ExecutorLink) {
         self.workspaces.cache.executor.get_or_init(|| executor);
+    }
+
+    /// Tells the cache that a step is about to run. For a step with `cache`, its lookup does that.
+    pub fn note_start(&self, start: &StartTrial) {
+        if start.task.cache.is_none() {
+            self.workspaces.begin_execution(start);
+        }
     }
 
     /// Makes the cache look at the host again, which a process may have changed.

@@ -96,6 +96,16 @@ impl ThreadCounts {
     }
 }
 
+/// A text that changes with any number that a program may take for the CPUs of this host: those
+/// that are online, those on which it may run, and those that its cgroup may keep busy. None of them
+/// depends on what else is running.
+pub fn describe_host_cpus() -> String {
+    let online = std::fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
+    let allowed = rustix::thread::sched_getaffinity(None).map_or(0, |cpus| cpus.count());
+    let usable = std::thread::available_parallelism().map_or(0, usize::from);
+    format!("{} {allowed} {usable}", online.trim())
+}
+
 pub fn is_variable(name: &[u8]) -> bool {
     THREAD_COUNTS
         .iter()

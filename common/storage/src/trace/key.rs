@@ -20,7 +20,7 @@ pub struct StepKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum KeyPart {
-    /// The stable name of the project.
+    /// The name of the project. Only the traces of Dagmar 0.1 have it.
     Project,
     /// A part of the step's definition, named as in a pipeline file: `run`, `env`, `returns`.
     Definition(String),
@@ -36,6 +36,14 @@ pub enum KeyPart {
     Variable(String),
     /// Salted.
     Secret(String),
+    /// The absolute path of the project, for a step that runs in place. Programs write it into
+    /// manifests and other results.
+    Directory,
+    /// How many CPUs a program finds on its machine. Many libraries start a thread for each, and
+    /// the order in which threads add up numbers changes the sum.
+    HostCpus,
+    /// A key of the step that says how it is executed, such as `resources.cpus`.
+    Setting(String),
 }
 
 /// Keeps anybody who reads a trace from guessing a secret from its hash. Each catalog has its own,
@@ -80,6 +88,25 @@ impl KeyPart {
         matches!(self, KeyPart::Variable(_) | KeyPart::Secret(_))
     }
 
+    /// Whether the part says under which circumstances a step ran, and not what it was asked to
+    /// compute. A new run reuses no result from other circumstances. A retry keeps such results,
+    /// because people change the circumstances to make the failed step succeed.
+    pub fn is_circumstance(&self) -> bool {
+        match self {
+            KeyPart::Project
+            | KeyPart::Variable(_)
+            | KeyPart::Secret(_)
+            | KeyPart::Directory
+            | KeyPart::HostCpus
+            | KeyPart::Setting(_) => true,
+            KeyPart::Definition(_)
+            | KeyPart::Image
+            | KeyPart::Value(_)
+            | KeyPart::ValueNames
+            | KeyPart::Artifacts(_) => false,
+        }
+    }
+
     /// These strings are hashed into cache keys, so changing one invalidates cached results.
     fn kind_and_name(&self) -> (&'static str, &str) {
         match self {
@@ -91,6 +118,9 @@ impl KeyPart {
             KeyPart::Artifacts(pattern) => ("artifacts", pattern),
             KeyPart::Variable(name) => ("variable", name),
             KeyPart::Secret(name) => ("secret", name),
+            KeyPart::Directory => ("directory", ""),
+            KeyPart::HostCpus => ("host cpus", ""),
+            KeyPart::Setting(name) => ("setting", name),
         }
     }
 }
@@ -99,13 +129,15 @@ impl fmt::Display for KeyPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KeyPart::Project => f.write_str("the project"),
-            KeyPart::Definition(name) => write!(f, "the step's `{name}`"),
+            KeyPart::Definition(name) | KeyPart::Setting(name) => write!(f, "the step's `{name}`"),
             KeyPart::Image => f.write_str("the container image"),
             KeyPart::Value(name) => write!(f, "parameter {name}"),
             KeyPart::ValueNames => f.write_str("the set of parameters"),
             KeyPart::Artifacts(pattern) => write!(f, "artifact {pattern}"),
             KeyPart::Variable(name) => write!(f, "variable {name}"),
             KeyPart::Secret(name) => write!(f, "secret {name}"),
+            KeyPart::Directory => f.write_str("the project's directory"),
+            KeyPart::HostCpus => f.write_str("the number of CPUs of the machine"),
         }
     }
 }

@@ -7,17 +7,19 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use dagmar_common::error::Error;
-use dagmar_common::lease::{OutputValue, StartTrial};
+use dagmar_common::lease::{OutputValue, Reuse, StartTrial};
 use dagmar_storage::trace::{KeyPart, StepKey};
 use dagmar_storage::{ResultCache, code_snapshot};
 
 use super::ExecutorLink;
 use super::key::{Trial, secrets_in_key};
 use super::lookup::{Lookup, outputs_of};
+use super::miss_reason::MissReason;
 use super::view::{PredictedFiles, StepView};
 use crate::stages::select_artifacts;
 use crate::stages::workspaces::Workspaces;
 use crate::task::pass_env::PassEnvRules;
+use crate::task::thread_counts;
 
 /// What a step with `cache: true` would do.
 pub enum CachePrediction {
@@ -46,7 +48,7 @@ impl CacheForecaster {
         let workspaces = Workspaces::in_place(project, &blobs.with_file_name("workspaces"), blobs);
         let inherited = workspaces
             .environment
-            .get_or_init(|| std::env::vars_os().collect())
+            .get_or_init(|| thread_counts::own_environment().collect())
             .clone();
         let mut pass_env = PassEnvRules::default();
         pass_env.withhold_shell(&inherited);
@@ -69,9 +71,9 @@ impl CacheForecaster {
         secrets.fetch_missing(&start.task, &workspaces.root, environment);
     }
 
-    /// The variables and secrets that differ between a recorded key and the current key of a trial.
+    /// The [circumstances](KeyPart::is_circumstance) in which a trial differs from a recorded key.
     /// A secret that [`Self::fetch_secrets`] has not fetched counts as absent.
-    pub fn changed_variables(
+    pub fn changed_circumstances(
         &self,
         start: &StartTrial,
         recorded: &StepKey,
@@ -87,7 +89,7 @@ impl CacheForecaster {
         let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
         let changed = recorded.differences(&current.key);
         Ok(changed
-            .filter(|part| part.is_salted() && **part != failures)
+            .filter(|part| part.is_circumstance() && **part != failures)
             .cloned()
             .collect())
     }
@@ -102,6 +104,9 @@ impl CacheForecaster {
     /// Looks a step up, and remembers for later steps which files it would fetch or restore. Fails
     /// if the step's files or values cannot be read.
     pub fn predict(&mut self, start: &StartTrial) -> Result<CachePrediction, Error> {
+        if start.reuse == Reuse::Nothing {
+            return Ok(CachePrediction::Miss(vec![MissReason::Forced.to_string()]));
+        }
         let workspaces = &self.workspaces;
         if !self.has_salt()? {
             return Ok(CachePrediction::Miss(Vec::new()));
@@ -152,7 +157,10 @@ impl CacheForecaster {
                 let reason = "a hit needs a copy of a file that it would overwrite";
                 return Ok(CachePrediction::Unknown(reason.to_owned()));
             }
-            Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
+            Lookup::Miss(miss) => {
+                let reasons = miss.reasons.iter().map(ToString::to_string);
+                return Ok(CachePrediction::Miss(reasons.collect()));
+            }
         };
 
         let store = workspaces.store()?;

@@ -1,7 +1,11 @@
 //! The key of a trial.
 //!
-//! Its *fixed* parts are known before the step runs: the project, the definition, variables and
-//! secrets. A [`Selector`] names the others, such as the parameters that a function has asked for.
+//! Its *fixed* parts are known before the step runs: the definition, variables, secrets, the
+//! directory and the number of CPUs. A [`Selector`] names the others, such as the parameters that a
+//! function has asked for.
+//!
+//! The name of the project is not a part: no step can see it, and it changes with the git remote or
+//! the host. Guarantee C23 lists what a step can see, and a key leaves out nevertheless.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,68 +34,18 @@ use dagmar_tracer::Observed;
 use serde_json::{Value as Json, json};
 use sha2::{Digest as _, Sha256};
 
+use super::canonical;
 use super::memo::{Fresh, RunMemo, StepMemo};
+use super::session_variables::is_session_variable;
 use crate::container::{local_image_id, secret_files};
 use crate::stages::Attempt;
 use crate::stages::attempts::DataRequests;
 use crate::stages::catalog_get::parse_pattern;
 use crate::stages::workspaces::Workspaces;
 use crate::task::environment::{ParameterFile, gets_variables};
-use crate::task::{parameters, secrets, variables};
+use crate::task::make_flags::without_jobserver_address;
+use crate::task::{parameters, secrets, thread_counts, variables};
 use crate::virtual_environment::{self, VirtualEnvironment};
-
-/// Inherited variables that are never part of a key, because they describe the session or the run
-/// in which Dagmar was started. `*` matches any text.
-///
-/// All others count, because reading a variable is not a system call that the tracer could see.
-pub const SESSION_VARIABLES: &[&str] = &[
-    // The shell.
-    "PWD",
-    "OLDPWD",
-    "SHLVL",
-    "_",
-    "PS1",
-    "DIRENV_*",
-    "STARSHIP_*",
-    // The terminal.
-    "TERM",
-    "TERM_*",
-    "TERMINFO",
-    "COLORTERM",
-    "GPG_TTY",
-    "TMUX*",
-    "STY",
-    "WINDOWID",
-    "ALACRITTY_*",
-    "GNOME_TERMINAL_*",
-    "ITERM_*",
-    "KITTY_*",
-    "KONSOLE_*",
-    "VSCODE_*",
-    "WEZTERM_*",
-    "WT_SESSION",
-    "ZELLIJ*",
-    // The Jupyter kernel.
-    "JPY_PARENT_PID",
-    "JPY_SESSION_NAME",
-    // The login.
-    "SSH_*",
-    "DISPLAY",
-    "WAYLAND_DISPLAY",
-    "XAUTHORITY",
-    "XDG_SESSION_*",
-    "DBUS_SESSION_BUS_ADDRESS",
-    "WSL_INTEROP",
-    // systemd.
-    "INVOCATION_ID",
-    "JOURNAL_STREAM",
-    "SYSTEMD_EXEC_PID",
-    // Dagmar's settings, and the identifiers of runs and spans.
-    "DAGMAR_*",
-    "RUNNABLE_RETRY_RUN_ID",
-    "TRACEPARENT",
-    "TRACESTATE",
-];
 
 /// Stands for a missing value, since no JSON text has this hash.
 const ABSENT: Digest = Digest([0; 32]);
@@ -156,7 +110,12 @@ impl<'a> Trial<'a> {
 
     /// The key of the entry with the latest results of the step at a path, whatever their keys.
     pub fn history_entry(&self, path: &str) -> Digest {
-        digest_of(&json!(["history", &*self.start.project, path]))
+        // Many projects share the cache of a cluster, and their steps can have the same names.
+        let project = match self.workspaces.remote {
+            Some(_) => &*self.start.project,
+            None => "",
+        };
+        digest_of(&json!(["history", project, path]))
     }
 
     pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {
@@ -198,7 +157,13 @@ impl<'a> Trial<'a> {
         let task = &start.task;
         let environment = workspaces.worker_variables();
         let mut parts = definition(task);
-        parts.insert(KeyPart::Project, Digest::of(start.project.as_bytes()));
+        parts.extend(execution_parts(task));
+
+        // A copy has another path in every attempt, so no result can rely on that path.
+        if self.is_in_place() {
+            let directory = Digest::of(canonical(project).as_os_str().as_bytes());
+            parts.insert(KeyPart::Directory, directory);
+        }
 
         // The requirements are in the key because no trace has them: the worker reads them, not the
         // step.
@@ -208,19 +173,11 @@ impl<'a> Trial<'a> {
         parts.extend(self.secret_parts(project, environment));
 
         if task.environment.container.is_some() {
-            // A container inherits no variables. These files appear empty in it, which no trace shows.
+            // These files appear empty in a container, which no trace shows.
             let hidden = secret_files(task).collect();
             parts.insert(definition_part("secrets"), digest_of(&hidden));
-        } else {
-            let declared = variables::declared_by(task);
-            for (name, hash) in self.inherited_variables() {
-                let is_given =
-                    !declared.contains(name) && workspaces.is_inherited(task, name.as_ref());
-                if is_given && !is_ignored(task, name) {
-                    parts.insert(KeyPart::Variable(name.clone()), *hash);
-                }
-            }
         }
+        parts.extend(self.variable_parts());
 
         if let Some(preceding) = &start.preceding_steps {
             let hash = digest_of(&json!([&*preceding.state, &*preceding.failures]));
@@ -238,7 +195,7 @@ impl<'a> Trial<'a> {
         Ok(FixedKey {
             task: task.clone(),
             digest: key.digest(|_| true),
-            selectors_entry: key.digest(|part| *part == KeyPart::Project || *part == command),
+            selectors_entry: key.digest(|part| *part == command),
             key,
         })
     }
@@ -285,23 +242,38 @@ impl<'a> Trial<'a> {
             .collect()
     }
 
+    /// The variables that the step inherits from its worker.
+    fn variable_parts(&self) -> Vec<(KeyPart, Digest)> {
+        let task = &self.start.task;
+        let declared = variables::declared_by(task);
+        let mut parts = Vec::new();
+        for (name, hash) in self.inherited_variables() {
+            // A container gets only a few of the host's variables, such as the thread counts.
+            let reaches_step =
+                task.environment.container.is_none() || variables::is_always_passed(name);
+            let is_replaced =
+                declared.contains(name) || !self.workspaces.is_inherited(task, name.as_ref());
+            if reaches_step && !is_replaced && !is_ignored(task, name) {
+                parts.push((KeyPart::Variable(name.clone()), *hash));
+            }
+        }
+        parts
+    }
+
     fn inherited_variables(&self) -> &BTreeMap<String, Digest> {
-        let cache = &self.workspaces.cache;
-        cache.variables.get_or_init(|| {
-            let inherited = cache
-                .executor
-                .get()
-                .into_iter()
-                .flat_map(|executor| &executor.inherited);
-            let hashed = inherited.map(|(name, value)| {
-                (
-                    name.to_string_lossy().into_owned(),
-                    self.salt.hash(value.as_bytes()),
-                )
-            });
-            hashed
-                .filter(|(name, _)| !variables::is_reserved(name) && !is_session_variable(name))
-                .collect()
+        let workspaces = self.workspaces;
+        workspaces.cache.variables.get_or_init(|| {
+            let mut hashes = BTreeMap::new();
+            for (name, value) in workspaces.cache.inherited() {
+                let value = without_jobserver_address(name, value);
+                let value = workspaces.worker_paths().value_in_key(name, &value);
+                let name = name.to_string_lossy().into_owned();
+                // No step inherits a reserved variable.
+                if !variables::is_reserved(&name) && !is_session_variable(&name) {
+                    hashes.insert(name, self.salt.hash(value.as_bytes()));
+                }
+            }
+            hashes
         })
     }
 
@@ -423,6 +395,7 @@ impl<'a> Trial<'a> {
     fn given_values(&self) -> parameters::Parameters {
         let mut given = parameters::Parameters::new();
         parameters::for_each_given(self.start, &mut |name, value| {
+            // Artifacts reach a step as files, which count through its trace.
             if !OutputKind::File.matches(name) {
                 given.insert(name.clone(), value.clone());
             }
@@ -540,6 +513,39 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
         let hash = digest_of(&json!(policy.ignored_variables));
         parts.insert(definition_part("cache.ignore_env"), hash);
     }
+    // A trace lacks the ignored files, so it says nothing about a step for which they count.
+    if !task.ignored_paths().is_empty() {
+        let hash = digest_of(&json!(task.ignored_paths()));
+        parts.insert(definition_part("cache.ignore"), hash);
+    }
+    parts
+}
+
+/// The key parts for how a task is executed.
+///
+/// They determine its thread counts: Dagmar's defaults follow from `cpus`, and a library that
+/// ignores them counts the CPUs of the host. Counts that a user sets are ordinary variables.
+fn execution_parts(task: &Task) -> BTreeMap<KeyPart, Digest> {
+    let mut parts = BTreeMap::new();
+    for field in task.fields() {
+        if field.effect == FieldEffect::Execution {
+            let hash = Digest::of(field.value.raw_json().as_bytes());
+            parts.insert(KeyPart::Setting(field.name()), hash);
+        }
+    }
+
+    // Only the exact name has this effect, so that a broad pattern does not have it by accident.
+    let ignores_threads = task
+        .cache
+        .iter()
+        .flat_map(|policy| &policy.ignored_variables)
+        .any(|pattern| pattern == thread_counts::DEFAULTS);
+    if ignores_threads {
+        parts.remove(&KeyPart::Setting("resources.cpus".to_owned()));
+    } else {
+        let cpus = thread_counts::describe_host_cpus();
+        parts.insert(KeyPart::HostCpus, Digest::of(cpus.as_bytes()));
+    }
     parts
 }
 
@@ -561,12 +567,6 @@ fn definition_part(name: &str) -> KeyPart {
 /// way.
 fn digest_of(json: &Json) -> Digest {
     Digest::of(json.to_string().as_bytes())
-}
-
-fn is_session_variable(name: &str) -> bool {
-    SESSION_VARIABLES
-        .iter()
-        .any(|pattern| matches(pattern, name))
 }
 
 fn is_ignored(task: &Task, variable: &str) -> bool {

@@ -11,7 +11,7 @@ use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
-    FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace, TracedPath,
+    FileState, FileView, Input, KeyPart, Observation, SharedInputs, StepKey, Trace, TracedPath,
     TracedResult, Write,
 };
 use dagmar_tracer::Observed;
@@ -94,7 +94,6 @@ fn a_key_has_the_definition_and_not_the_policy() {
     let plain = key(&workspaces, &cached(|_| ()), &nothing);
     let mut renamed = cached(|task| {
         task.max_attempts = 9;
-        task.resources.cpu_millis = 4_000;
         task.environment.env = vec![
             ("MLFLOW_DAGMAR_RUN".into(), "1".into()),
             ("MLFLOW_RUN_ID".into(), "1".into()),
@@ -112,10 +111,48 @@ fn a_key_has_the_definition_and_not_the_policy() {
         },
         &nothing,
     );
-    assert_eq!(
-        differences(&plain, &edited),
-        ["the project", "the step's `env.MODE`"]
-    );
+    assert_eq!(differences(&plain, &edited), ["the step's `env.MODE`"]);
+}
+
+#[test]
+fn cpus_count_unless_the_thread_count_is_ignored_by_name() {
+    let dir = TempDir::new().unwrap();
+    let workspaces = worker(&dir, &[]);
+    for (ignored, counts) in [("*", true), ("DAGMAR_THREADS", false)] {
+        let [one, four] = [1_000, 4_000].map(|cpu_millis| {
+            let start = cached(|task| {
+                task.resources.cpu_millis = cpu_millis;
+                task.cache.as_mut().unwrap().ignored_variables = vec![ignored.to_owned()];
+            });
+            key(&workspaces, &start, &Observed::default())
+        });
+        assert_eq!(one != four, counts);
+        assert_eq!(one.parts.contains_key(&KeyPart::HostCpus), counts);
+    }
+}
+
+#[test]
+fn only_a_step_in_place_is_bound_to_its_directory() {
+    let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+    let changes = |start: &StartTrial| {
+        let key_in = |dir| key(&worker(dir, &[]), start, &Observed::default());
+        differences(&key_in(&dirs[0]), &key_in(&dirs[1]))
+    };
+    let mut start = cached(|_| ());
+    assert_eq!(changes(&start), ["the project's directory"]);
+    start.code_snapshot = Some(Digest::default());
+    assert_eq!(changes(&start), [""; 0]);
+}
+
+#[test]
+fn a_container_is_keyed_on_the_thread_counts_of_its_host() {
+    let dir = TempDir::new().unwrap();
+    let start = cached(|task| task.environment.container = Some("image@sha256:1".into()));
+    let [one, two] = ["1", "2"].map(|value| {
+        let variables = [("OMP_NUM_THREADS", value), ("STAGE", value)];
+        key(&worker(&dir, &variables), &start, &Observed::default())
+    });
+    assert_eq!(differences(&one, &two), ["variable OMP_NUM_THREADS"]);
 }
 
 #[test]
@@ -356,7 +393,7 @@ fn a_long_log_is_replayed_without_its_middle() {
     let range = logs.finish(Fence(1), 0, false).location.unwrap();
     logs.flush_sealed();
 
-    let blob = log::capture(&logs, &range).unwrap();
+    let blob = log::capture(&logs, &range, &Task::default()).unwrap();
     let range = log::replay(&logs, Fence(2), &blob).unwrap().unwrap();
     let mut replayed = Vec::new();
     let mut omitted = 0;

@@ -48,13 +48,17 @@ impl<'a> StepView<'a> {
 impl FileView for StepView<'_> {
     fn state(&self, path: &TracedPath) -> Option<FileState> {
         let predicted = self.predicted.and_then(|predicted| predicted.state(path));
-        predicted.or_else(|| run_as::impersonate(|| self.files.state(path)))
+        let location = self.trial.workspaces.worker_paths().locate(path);
+        predicted.or_else(|| run_as::impersonate(|| self.files.state(&location)))
     }
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
         let predicted = match self.predicted {
             Some(predicted) if path.is_in_project() => predicted,
-            _ => return run_as::impersonate(|| self.files.list(path)),
+            _ => {
+                let location = self.trial.workspaces.worker_paths().locate(path);
+                return run_as::impersonate(|| self.files.list(&location));
+            }
         };
         let on_disk = self.files.project.join(path.as_path());
         let is_on_disk = !predicted.is_copy && on_disk.is_dir();
