@@ -130,8 +130,8 @@ fn decide(backend: &StandaloneBackend, state: &State, run: RunNo, node: u32) -> 
     }
 }
 
-/// The variables and secrets in a key that a task would now get with other values.
-pub(crate) fn changed_variables(
+/// The [circumstances](KeyPart::is_circumstance) in a key that would now differ for a task.
+pub(crate) fn changed_circumstances(
     backend: &StandaloneBackend,
     submission: &Submission,
     task: &Task,
@@ -144,14 +144,14 @@ pub(crate) fn changed_variables(
         cache.fetch_secrets(&start);
     }
 
-    // If the current key cannot be computed, any variable or secret (the salted parts of a key) may
-    // have changed. Reporting one of them is enough to keep the result from being reused.
-    let mut changed: Vec<KeyPart> = match cache.changed_variables(&start, key) {
+    // If the current key cannot be computed, any circumstance may have changed. Reporting one of
+    // them is enough to keep the result from being reused.
+    let mut changed: Vec<KeyPart> = match cache.changed_circumstances(&start, key) {
         Ok(changed) => changed,
         Err(_) => key
             .parts
             .keys()
-            .filter(|part| part.is_salted())
+            .filter(|part| part.is_circumstance())
             .take(1)
             .cloned()
             .collect(),

@@ -73,14 +73,14 @@ impl WorkingTree for StandaloneBackend {
             .flatten()
     }
 
-    fn changed_variables(
+    fn changed_circumstances(
         &self,
         submission: &Submission,
         task: &Task,
         key: &StepKey,
         secrets: SecretLookups,
     ) -> Vec<KeyPart> {
-        cache_forecast::changed_variables(self, submission, task, key, secrets)
+        cache_forecast::changed_circumstances(self, submission, task, key, secrets)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {

@@ -42,9 +42,9 @@ pub trait WorkingTree: LocalWorker {
     /// has been traced yet.
     fn salt(&self) -> Option<Salt>;
 
-    /// The variables and secrets in a key that the task would now get with other values. Secrets
-    /// that must not be looked up are left out.
-    fn changed_variables(
+    /// The [circumstances](KeyPart::is_circumstance) in a key that would now differ for the task.
+    /// Secrets that must not be looked up are left out.
+    fn changed_circumstances(
         &self,
         submission: &Submission,
         task: &Task,

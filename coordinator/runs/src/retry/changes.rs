@@ -18,6 +18,8 @@ use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
 use dagmar_common::ids::Digest;
+use dagmar_common::ignored_paths::IgnoredPaths;
+use dagmar_common::limits::IGNORED_PATHS_MAX;
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::compare::{Difference, wildcard_path};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
@@ -53,7 +55,7 @@ pub(crate) enum InvalidationScope {
     Definitions,
     /// In addition, a change of the step's source, image or packages, or of a file in its trace.
     DefinitionsAndInputs,
-    /// For `--use-cached`. In addition, anything else that would make the cache miss, and the loss
+    /// For `--use-cached`. In addition, other circumstances, an expired `ttl`, and the loss
     /// of the result's files. Replacing a step by a stub does not count as a change.
     NewRun,
 }
@@ -69,6 +71,21 @@ pub(crate) struct Findings {
     pub unchecked: BTreeMap<String, TracedPath>,
     /// The tasks whose results depend on secrets that were not looked up.
     pub unchecked_secrets: BTreeSet<String>,
+}
+
+impl Findings {
+    /// Side files change in every run, so they are not worth listing. They stay if a step without a
+    /// trace may have read them.
+    fn drop_ignored_files(&mut self, graph: &Graph) {
+        if !self.untraced.is_empty() {
+            return;
+        }
+        let patterns = BTreeSet::from_iter(graph.tasks.iter().flat_map(Task::ignored_paths));
+        let patterns = Vec::from_iter(patterns.into_iter().take(IGNORED_PATHS_MAX).cloned());
+        let ignored = IgnoredPaths::new(&patterns);
+        self.changed_files
+            .retain(|file| !ignored.matches(&file.name));
+    }
 }
 
 /// Compares a run with a submission. `graph` is the decoded graph of the submission.
@@ -119,7 +136,7 @@ pub(crate) fn find(
         changed_sources: HashMap::new(),
         source_files: HashMap::new(),
         edited_code: BTreeSet::new(),
-        changed_variables: HashMap::new(),
+        changed_circumstances: HashMap::new(),
         changed_inputs: BTreeMap::new(),
         used_values: BTreeMap::new(),
         earlier_snapshots: BTreeSet::from_iter(run.last_snapshot()),
@@ -138,6 +155,7 @@ pub(crate) fn find(
             .retain(|step, _| tasks.get(step).is_some());
     }
     review.list_changed_files(record, written)?;
+    review.findings.drop_ignored_files(graph);
 
     let changes = review.compare_graphs(backend, graph)?;
     Ok((changes, review.findings))
@@ -162,8 +180,8 @@ struct StepReview<'a> {
     // The items of a map share their task, so these three answers are cached.
     changed_sources: HashMap<SourceKey<'a>, bool>,
     source_files: HashMap<SourceKey<'a>, Vec<PathBuf>>,
-    /// By the task and the hash of its recorded variables.
-    changed_variables: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
+    /// By the task and the hash of its recorded circumstances.
+    changed_circumstances: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
 
     /// The source files that were edited during the run, and that an untraced step may have used.
     edited_code: BTreeSet<&'a str>,
@@ -301,7 +319,10 @@ impl<'a> StepReview<'a> {
             return Ok(());
         }
 
-        if trace.is_none() && step.status == NodeStatus::Succeeded {
+        // An outdated trace can show a change, but cannot prove that there was none. A retry keeps
+        // such a step like one without a trace, instead of repeating its side effects.
+        let is_unproven = trace.as_ref().is_none_or(|trace| trace.is_outdated);
+        if is_unproven && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);
             let edits = self.code_edits(step);
@@ -441,14 +462,24 @@ impl<'a> StepReview<'a> {
         };
         let comparison = self.traces.compare(trace, attempt)?;
         let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
+        // The trace cannot tell whether the files that it has left out have changed.
+        for pattern in &trace.ignored.declared {
+            if !task.ignored_paths().contains(pattern) {
+                reasons.push(PlanReason::NotCacheable(format!(
+                    "{pattern} is no longer ignored"
+                )));
+            }
+        }
         let is_new_run = self.scope == InvalidationScope::NewRun;
-        // A doubt is a reason not to trust a trace. A new run is as strict as the cache; a retry
-        // minds only files that changed while the step was running.
-        let counts = |doubt: &&Doubt| is_new_run || matches!(doubt, Doubt::ChangedWhileRunning(_));
+        let counts = |doubt: &&Doubt| invalidates(doubt, self.scope);
         let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
-        if is_new_run {
-            reasons.extend(self.check_host(task, trace));
+        if is_new_run && trace.is_outdated {
+            let reason = "an older version of Dagmar recorded the result";
+            reasons.push(PlanReason::NotCacheable(reason.to_owned()));
+        } else if is_new_run {
+            reasons.extend(self.traces.lost_updates(trace).iter().map(file_changed));
+            reasons.extend(self.check_circumstances(task, trace));
             self.note_unchecked_secrets(step, trace);
 
             // What cannot be verified here is left to the worker's cache lookup, which may still
@@ -482,29 +513,33 @@ impl<'a> StepReview<'a> {
         }
     }
 
-    /// What the cache checks and a retry does not: the network and the caller's environment.
-    fn check_host(&mut self, task: &'a Task, trace: &Trace) -> Vec<PlanReason> {
-        let allows_network = task
-            .cache
-            .as_ref()
-            .is_some_and(|cache| cache.allows_network());
-        let mut reasons = Vec::new();
-        if !allows_network && let Some(address) = trace.connections.first() {
-            reasons.push(format!("the step connected to {address}"));
-        }
-
+    /// What the cache checks and a retry does not, such as the caller's variables.
+    fn check_circumstances(&mut self, task: &'a Task, trace: &Trace) -> Vec<PlanReason> {
         let changed = self
-            .changed_variables
-            .entry((task, trace.key.digest(KeyPart::is_salted)))
+            .changed_circumstances
+            .entry((task, trace.key.digest(KeyPart::is_circumstance)))
             .or_insert_with(|| match self.working_tree {
                 Some(tree) => {
-                    tree.changed_variables(self.submission, task, &trace.key, self.secrets)
+                    tree.changed_circumstances(self.submission, task, &trace.key, self.secrets)
                 }
                 None => Vec::new(),
             });
-        reasons.extend(changed.iter().map(|part| format!("{part} changed")));
+        let reason = |part| PlanReason::NotCacheable(format!("{part} changed"));
+        changed.iter().map(reason).collect()
+    }
+}
 
-        reasons.into_iter().map(PlanReason::NotCacheable).collect()
+/// Whether a doubt about a trace makes its step run again.
+///
+/// The user has asked for the results of this very run, so it does not matter that a step might
+/// compute something else now. For the same reason, use of the network does not count.
+fn invalidates(doubt: &Doubt, scope: InvalidationScope) -> bool {
+    match doubt {
+        Doubt::ChangedWhileRunning(_) => true,
+        // `TraceCheck::lost_updates` checks a modified input.
+        Doubt::ModifiedInput(_) | Doubt::ReadSpecialFile(_) => false,
+        // The trace lacks inputs, or the files of the step are of no use to another run.
+        _ => scope == InvalidationScope::NewRun,
     }
 }
 
@@ -551,7 +586,10 @@ fn changed_outputs(
     let mut steps = BTreeMap::new();
     for (path, write) in written.last_writes(|write| write.has_succeeded) {
         // Other files are restored from the record, so their current state does not matter.
-        let is_only_on_disk = !path.is_in_project() || (is_in_place && !write.is_restorable());
+        let would_roll_back =
+            write.depends_on_earlier_files && files.state(path) != Some(FileState::Absent);
+        let can_restore = write.is_restorable() && !would_roll_back;
+        let is_only_on_disk = !path.is_in_project() || (is_in_place && !can_restore);
         let differs = |now: FileState| write.state.matches(&now, None) == Some(false);
         if is_only_on_disk
             && !matches!(write.origin, WriteOrigin::Update)

@@ -14,8 +14,8 @@ use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
-    Comparison, EntryName, FileState, FileView, Input, Listing, LiveFiles, Observation, Salt,
-    Trace, TracedCode, TracedPath, stored_source,
+    Change, Comparison, EntryName, FileState, FileView, Input, Listing, LiveFiles, Observation,
+    Precondition, Salt, Trace, TracedCode, TracedPath, stored_source,
 };
 use dagmar_storage::tree::{EntryKind, Tree};
 
@@ -154,12 +154,42 @@ impl<'a> TraceCheck<'a> {
         }
     }
 
+    /// The files that a step has updated, and that are no longer as its run left them. An update is
+    /// never repeated from a record, so only running the step brings it back.
+    pub fn lost_updates(&self, trace: &Trace) -> Vec<Change> {
+        let mut lost = Vec::new();
+        for path in trace.updated_paths() {
+            let is_valid = if self.files.snapshot_for(path).is_some() {
+                // The step has changed only its own copy. `compare` checks the original, provided
+                // that the trace knows it.
+                let index = trace.inputs.binary_search_by(|input| input.path.cmp(path));
+                index.is_ok()
+            } else {
+                self.is_as_left(path)
+            };
+            if !is_valid {
+                lost.push(Change::Modified(path.clone()));
+            }
+        }
+        lost
+    }
+
+    /// Whether a file is known to have the content of the last write of the run.
+    fn is_as_left(&self, path: &TracedPath) -> bool {
+        match (self.written.states_at(path).last(), self.files.state(path)) {
+            (Some((_, left)), Some(now)) => left.matches(&now, self.salt.as_ref()) == Some(true),
+            _ => false,
+        }
+    }
+
     pub fn compare(
         &mut self,
         trace: &Trace,
         attempt: TracedAttempt<'_>,
     ) -> Result<Comparison, Error> {
+        let visible = trace.ignored.hide_in(self.files);
         let check = InputCheck {
+            visible: &visible,
             code: &trace.code,
             files: self.files,
             written: self.written,
@@ -182,6 +212,10 @@ impl<'a> TraceCheck<'a> {
 
         let mut comparison =
             check.compare_all(trace.inputs.iter().filter(|input| !is_overwritten(input)));
+        comparison.merge(Comparison {
+            changes: check.changed_own_paths(trace),
+            unknown: None,
+        });
         if let Some(blob) = trace.shared_inputs {
             let shared = match self.shared.entry(blob) {
                 Occupied(known) => known.into_mut(),
@@ -196,6 +230,8 @@ impl<'a> TraceCheck<'a> {
 }
 
 struct InputCheck<'a> {
+    /// Like `files`, but its listings lack the entries that the step ignores.
+    visible: &'a dyn FileView,
     code: &'a TracedCode,
     files: &'a CurrentFiles<'a>,
     written: &'a WriteIndex,
@@ -208,7 +244,7 @@ impl InputCheck<'_> {
     fn compare_all<'i>(&self, inputs: impl IntoIterator<Item = &'i Input>) -> Comparison {
         let mut all = Comparison::default();
         for input in inputs {
-            let comparison = Comparison::with_code([input], self.code, self.files, self.salt);
+            let comparison = Comparison::with_code([input], self.code, self.visible, self.salt);
             if comparison.is_unchanged() || self.is_in_neither_snapshot(&input.path) {
                 continue;
             }
@@ -221,6 +257,35 @@ impl InputCheck<'_> {
             }
         }
         all
+    }
+
+    /// The changes that concern the paths which the step itself has written or removed.
+    fn changed_own_paths(&self, trace: &Trace) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for path in trace.updated_paths() {
+            // An updated file is never restored, so only running the step brings it back.
+            let is_lost = self.files.snapshot_for(path).is_none()
+                && self.files.state(path) == Some(FileState::Absent)
+                && !self.was_written_later(path);
+            if is_lost {
+                changes.push(Change::Removed(path.clone()));
+            }
+        }
+
+        for Precondition { path, found } in &trace.preconditions {
+            // In a copy of the project, the step would now find something else there.
+            if let Some(new) = self.files.snapshot_for(path)
+                && let Some(old) = self.attempt.snapshot
+                && !found.is_update()
+            {
+                let now = state_in(new, path.as_path());
+                let is_own = now != FileState::Absent && trace.written_state(path) == Some(&now);
+                if now != state_in(old, path.as_path()) && !is_own {
+                    changes.push(Change::Modified(path.clone()));
+                }
+            }
+        }
+        changes
     }
 
     /// Compares only the entries that no step has written.
@@ -247,7 +312,7 @@ impl InputCheck<'_> {
             path: path.clone(),
             observed: Observation::Listing(listing),
         };
-        Comparison::of([&input], self.files, self.salt)
+        Comparison::of([&input], self.visible, self.salt)
     }
 
     /// Whether a path is in no version of the project, so that the step got it in another way, for
