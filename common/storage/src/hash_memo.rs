@@ -23,6 +23,7 @@ use dagmar_common::data::{FileContent, FileLocation, Pack};
 use dagmar_common::encoding;
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::ids::Digest;
+use dagmar_common::time::WallTime;
 use rustix::fs::OFlags;
 
 use crate::files::{self, AtomicFile, Durability};
@@ -69,6 +70,24 @@ impl FileStamp {
             modified: nanoseconds(stat.st_mtime, stat.st_mtime_nsec as i64),
             changed: nanoseconds(stat.st_ctime, stat.st_ctime_nsec as i64),
         }
+    }
+
+    /// Whether the stamps differ at most in the time of the last status change, as they do after a
+    /// hard link was made or removed. An edit that restores the modification time looks the same, so
+    /// only hashes can tell whether the content is equal.
+    pub fn equals_except_ctime(self, other: FileStamp) -> bool {
+        FileStamp {
+            changed: other.changed,
+            ..self
+        } == other
+    }
+
+    pub fn is_same_file(self, other: FileStamp) -> bool {
+        self.inode == other.inode
+    }
+
+    pub fn is_modified_since(self, time: WallTime) -> bool {
+        self.modified >= time.0.saturating_mul(1_000)
     }
 
     /// The stamp under which to remember content that is read after `now`. If the file changed so
@@ -220,23 +239,31 @@ impl HashMemo {
 
     /// Remembers one hash at once, so that it survives an interruption.
     pub fn append(&self, stamp: FileStamp, hash: Digest) {
-        let block = Block {
-            boot: boot_id().to_owned(),
-            packs: Vec::new(),
-            files: vec![Record {
+        self.append_all(&[(stamp, hash)]);
+    }
+
+    /// Remembers many hashes in few blocks, which load faster than a block for each.
+    pub fn append_all(&self, hashes: &[(FileStamp, Digest)]) {
+        for chunk in hashes.chunks(BLOCK_FILES_MAX) {
+            let records = chunk.iter().map(|&(stamp, hash)| Record {
                 stamp,
                 hash,
                 slot: None,
-            }],
-        };
-        self.write_with(|path| {
-            let file = File::options()
-                .append(true)
-                .create(true)
-                .mode(0o600)
-                .open(path)?;
-            block.write(&file)
-        });
+            });
+            let block = Block {
+                boot: boot_id().to_owned(),
+                packs: Vec::new(),
+                files: records.collect(),
+            };
+            self.write_with(|path| {
+                let file = File::options()
+                    .append(true)
+                    .create(true)
+                    .mode(0o600)
+                    .open(path)?;
+                block.write(&file)
+            });
+        }
     }
 
     /// Replaces all that is remembered.

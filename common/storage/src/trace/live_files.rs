@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
@@ -22,22 +23,36 @@ use crate::hash;
 use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
 use crate::regular_file::{self, FLAGS, open_outside_proc};
 
-/// The hash of a smaller file is not saved to disk: computing it again is faster than loading it.
-const PERSISTED_BYTES_MIN: u64 = 16 << 10;
-/// When the cache in memory or the one on disk grows beyond this many hashes, it is emptied.
+/// The hashes of smaller files have their own cache on disk, so that a data set of many small files
+/// cannot displace the hashes that are expensive to compute.
+const LARGE_BYTES_MIN: u64 = 16 << 10;
+/// When the cache in memory or that of large files grows beyond this many hashes, it is emptied.
 const RECORDS_MAX: usize = 200_000;
+/// The same for small files. It is enough for the libraries of a project, and loads quickly.
+const SMALL_RECORDS_MAX: usize = 50_000;
+/// How often a file is read, if hard links to it are made or removed during each read.
+const READS_MAX: usize = 3;
 
 /// Hashes files, and reads each version only once. The default remembers nothing on disk.
 #[derive(Default)]
 pub struct FileHashes {
-    /// The cache on disk.
-    memo: HashMemo,
-    /// The contents of `memo`, loaded on first use.
-    persisted: OnceLock<KnownFiles>,
+    large: DiskCache,
+    small: DiskCache,
     /// The hashes that this process has computed.
     recent: Mutex<HashMap<FileStamp, Digest>>,
-    /// New hashes that wait for [`FileHashes::save`]. None if they are written at once.
-    unsaved: Option<Mutex<Vec<(FileStamp, Digest)>>>,
+    /// Whether the hash of a large file is written without waiting for [`FileHashes::save`].
+    saves_at_once: bool,
+}
+
+#[derive(Default)]
+struct DiskCache {
+    memo: HashMemo,
+    records_max: usize,
+    /// The contents of `memo`, loaded on first use.
+    known: OnceLock<KnownFiles>,
+    unsaved: Mutex<Vec<(FileStamp, Digest)>>,
+    /// The number of hashes that this process has added.
+    added: AtomicUsize,
 }
 
 /// The files of a step that runs in `project`, read with the rights of the calling thread.
@@ -56,7 +71,9 @@ impl FileHashes {
     /// Remembers hashes in `directory`. Call it with the rights of that directory's owner.
     pub fn persisted_in(directory: &Path) -> FileHashes {
         FileHashes {
-            memo: HashMemo::new(directory, Path::new("/")),
+            large: DiskCache::new(directory, "/", RECORDS_MAX),
+            small: DiskCache::new(directory, "small files", SMALL_RECORDS_MAX),
+            saves_at_once: true,
             ..FileHashes::default()
         }
     }
@@ -65,34 +82,43 @@ impl FileHashes {
     /// another user. Only this call and [`save`](Self::save) touch the directory.
     pub fn loaded_from(directory: &Path) -> FileHashes {
         let hashes = FileHashes::persisted_in(directory);
-        // Load the memo now, while the caller still has the rights to read it.
-        hashes.persisted();
+        // Load the caches now, while the caller still has the rights to read them.
+        hashes.large.known();
+        hashes.small.known();
         FileHashes {
-            unsaved: Some(Mutex::default()),
+            saves_at_once: false,
             ..hashes
         }
     }
 
     /// Writes the hashes that are new since the last call.
     pub fn save(&self) {
-        let Some(unsaved) = &self.unsaved else { return };
-        let unsaved = std::mem::take(&mut *unsaved.lock().unwrap_or_else(PoisonError::into_inner));
-        for (stamp, hash) in unsaved {
-            self.memo.append(stamp, hash);
-        }
+        self.large.save();
+        self.small.save();
+    }
+
+    /// The hash that a file had when it had this stamp, if it is remembered.
+    pub fn remembered(&self, stamp: FileStamp) -> Option<Digest> {
+        let recent = lock(&self.recent).get(&stamp).copied();
+        recent.or_else(|| self.disk_cache(stamp).known().hash(stamp))
     }
 
     /// The state of a path, with the metadata that belongs to it. Fails if the file is being
     /// written.
     pub fn state(&self, path: &Path) -> io::Result<(FileState, Option<Metadata>)> {
-        let metadata = match fs::symlink_metadata(path) {
-            Ok(metadata) => metadata,
-            Err(error) => return state_of_error(error).map(|state| (state, None)),
-        };
-        let state = self
-            .state_of_existing(path, &metadata)
-            .or_else(state_of_error)?;
-        Ok((state, Some(metadata)))
+        let mut reads = 1;
+        loop {
+            let metadata = match fs::symlink_metadata(path) {
+                Ok(metadata) => metadata,
+                Err(error) => return state_of_error(error).map(|state| (state, None)),
+            };
+            match self.state_of_existing(path, &metadata) {
+                Err(error) if error.kind() == ErrorKind::Interrupted && reads < READS_MAX => {
+                    reads += 1
+                }
+                state => return Ok((state.or_else(state_of_error)?, Some(metadata))),
+            }
+        }
     }
 
     fn state_of_existing(&self, path: &Path, metadata: &Metadata) -> io::Result<FileState> {
@@ -115,20 +141,22 @@ impl FileHashes {
 
     fn hash(&self, path: &Path, metadata: &Metadata) -> io::Result<Digest> {
         let stamp = FileStamp::of(metadata);
-        if let Some(known) = self.recent().get(&stamp) {
-            return Ok(*known);
-        }
-        if stamp.size >= PERSISTED_BYTES_MIN
-            && let Some(known) = self.persisted().hash(stamp)
-        {
+        if let Some(known) = self.remembered(stamp) {
             return Ok(known);
         }
 
         let started_at = SystemTime::now();
         let file = regular_file::checked(open_outside_proc(path, FLAGS)?.into())?;
-        let digest = hash(file.try_clone()?)?;
-        if FileStamp::of(&file.metadata()?) != stamp {
-            return Err(io::Error::other("the file changed while it was read"));
+        let digest = hash(&file)?;
+        let stamp_after = FileStamp::of(&file.metadata()?);
+        if stamp_after != stamp {
+            // If the file has only got a new hard link, another read will succeed.
+            let kind = if stamp_after.equals_except_ctime(stamp) {
+                ErrorKind::Interrupted
+            } else {
+                ErrorKind::Other
+            };
+            return Err(io::Error::new(kind, "the file changed while it was read"));
         }
 
         // File times are coarse, so a file that was just written can change again and keep its
@@ -141,37 +169,62 @@ impl FileHashes {
     }
 
     fn remember(&self, stamp: FileStamp, digest: Digest) {
-        let mut recent = self.recent();
+        let mut recent = lock(&self.recent);
         if recent.len() >= RECORDS_MAX {
             recent.clear();
         }
         let is_new = recent.insert(stamp, digest).is_none();
-        if is_new && stamp.size >= PERSISTED_BYTES_MIN {
-            match &self.unsaved {
-                Some(unsaved) => {
-                    unsaved
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push((stamp, digest));
-                }
-                None => self.memo.append(stamp, digest),
-            }
+        if is_new {
+            self.disk_cache(stamp).add(stamp, digest);
+        }
+        if self.saves_at_once {
+            self.large.save();
         }
     }
 
-    fn persisted(&self) -> &KnownFiles {
-        self.persisted.get_or_init(|| {
+    fn disk_cache(&self, stamp: FileStamp) -> &DiskCache {
+        if stamp.size >= LARGE_BYTES_MIN {
+            &self.large
+        } else {
+            &self.small
+        }
+    }
+}
+
+impl DiskCache {
+    fn new(directory: &Path, name: &str, records_max: usize) -> DiskCache {
+        DiskCache {
+            memo: HashMemo::new(directory, Path::new(name)),
+            records_max,
+            ..DiskCache::default()
+        }
+    }
+
+    fn known(&self) -> &KnownFiles {
+        self.known.get_or_init(|| {
             let known = self.memo.load();
-            if known.count() > RECORDS_MAX {
+            if known.count() > self.records_max {
                 self.memo.replace(std::iter::empty());
             }
             known
         })
     }
 
-    fn recent(&self) -> MutexGuard<'_, HashMap<FileStamp, Digest>> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn add(&self, stamp: FileStamp, hash: Digest) {
+        // Only loading empties the file, so a worker that runs for months must stop adding to it.
+        if self.added.fetch_add(1, Ordering::Relaxed) < self.records_max {
+            lock(&self.unsaved).push((stamp, hash));
+        }
     }
+
+    fn save(&self) {
+        let unsaved = std::mem::take(&mut *lock(&self.unsaved));
+        self.memo.append_all(&unsaved);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn state_of_error(error: io::Error) -> io::Result<FileState> {
@@ -223,4 +276,26 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
     }
     names.sort_unstable();
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_hashes_of_small_and_large_files_reach_the_next_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let hash = Digest::of(b"content");
+        for size in [1, LARGE_BYTES_MIN] {
+            let mut stamp = FileStamp::default();
+            stamp.size = size;
+            let remembered = || FileHashes::loaded_from(directory.path()).remembered(stamp);
+
+            let hashes = FileHashes::loaded_from(directory.path());
+            hashes.remember(stamp, hash);
+            assert_eq!(remembered(), None);
+            hashes.save();
+            assert_eq!(remembered(), Some(hash));
+        }
+    }
 }
