@@ -63,6 +63,7 @@ pub enum Call {
         to: PathArgument,
     },
     Bind,
+    Listen,
     Accept,
     /// The indices of the address and its length. A call without an address is not traced.
     Connect {
@@ -71,6 +72,8 @@ pub enum Call {
     },
     /// The second argument points to a `struct msghdr`.
     SendMessage,
+    /// The second argument points to an array of `struct mmsghdr`, and the third is its length.
+    SendMessages,
     /// A call after which the tracer no longer knows what paths mean, or which calls are made.
     Escape(&'static str),
 }
@@ -154,6 +157,7 @@ const COMMON: &[(c_long, Call)] = &[
         },
     ),
     (libc::SYS_bind, Call::Bind),
+    (libc::SYS_listen, Call::Listen),
     (libc::SYS_accept, Call::Accept),
     (libc::SYS_accept4, Call::Accept),
     (
@@ -171,7 +175,7 @@ const COMMON: &[(c_long, Call)] = &[
         },
     ),
     (libc::SYS_sendmsg, Call::SendMessage),
-    (libc::SYS_sendmmsg, Call::SendMessage),
+    (libc::SYS_sendmmsg, Call::SendMessages),
     (libc::SYS_chroot, Call::Escape("chroot")),
     (libc::SYS_pivot_root, Call::Escape("pivot_root")),
     (libc::SYS_mount, Call::Escape("mount")),

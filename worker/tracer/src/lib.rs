@@ -13,6 +13,7 @@
 //! | `ignore` | the thread's next traced call is not an input |
 //! | `packages` | the thread's next listing only looks for package metadata |
 //! | `path-files` | the thread's next listing only looks for Python's `.pth` files |
+//! | `search/NAME/…//PATH` | the thread will look up these names in the absolute `PATH`, until one exists |
 //! | `value/NAME` | the step has looked up this parameter |
 //! | `values` | the step has seen all parameters |
 //! | `module/SHA256/PATH` | the step has imported this source from the absolute `PATH` |
@@ -22,18 +23,29 @@
 //! | `own/PATH` | nothing at or below the absolute `PATH` is an input of later items |
 //! | `end` | the item has ended; its report is written before the lookup returns |
 //!
+//! Each stop costs two context switches. A program can avoid the stop for a lookup that it has
+//! announced, or for a file that is no input: see `UNOBSERVED` in `seccomp_filter`.
+//!
 //! A resident process serves one item after another. The report of an item has its own writes, and
 //! everything else that the process has done so far (decision 0071).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod attached;
+mod bytecode;
 mod calls;
+mod hard_links;
 mod network;
 mod observe;
+mod other_writers;
 mod paths;
+mod preconditions;
 mod recorder;
 pub mod report;
+mod runtime_files;
 mod seccomp_filter;
+mod side_files;
+mod sockets;
 mod tracee;
 mod tracer;
 
@@ -41,9 +53,12 @@ use std::ffi::OsString;
 
 use std::process::ExitCode;
 
+use attached::Interaction;
 pub use observe::{Layout, Observed, observe};
 use recorder::Recorder;
 use report::Report;
+pub use side_files::{FileUpdate, IgnoreRules, SideFiles};
+pub use tracer::exit_like;
 
 /// The first argument that makes a program a tracer.
 pub const ARGUMENT: &str = "__trace";
@@ -56,16 +71,34 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// Like [`main`], for a tracer that sees other paths than its worker, as in a container. `translate`
 /// changes each report before it is written.
 pub fn main_with(
+    arguments: impl Iterator<Item = OsString>,
+    translate: &dyn Fn(&mut Report),
+) -> ExitCode {
+    run(arguments, translate, None)
+}
+
+/// Like [`main`], for an [`attached`] command.
+pub fn main_attached(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    run(arguments, &|_| {}, Some(Interaction::watch()))
+}
+
+fn run(
     mut arguments: impl Iterator<Item = OsString>,
     translate: &dyn Fn(&mut Report),
+    interaction: Option<Interaction>,
 ) -> ExitCode {
     let (Some(report_path), Some(program)) = (arguments.next(), arguments.next()) else {
         eprintln!("`{ARGUMENT}` is for internal use and needs a report file and a command");
         return ExitCode::from(2);
     };
     let recorder = Recorder::new(report_path.into(), translate);
-    match tracer::run(recorder, &program, &arguments.collect::<Vec<_>>()) {
-        Ok(status) => tracer::exit_like(status),
+    match tracer::run(
+        recorder,
+        &program,
+        &arguments.collect::<Vec<_>>(),
+        interaction,
+    ) {
+        Ok(status) => exit_like(status),
         Err(error) => {
             eprintln!("dagmar: cannot start `{}`: {error}", program.display());
             ExitCode::from(tracer::CANNOT_EXECUTE)

@@ -1,12 +1,19 @@
 //! Which connections leave a step. Its processes may talk to each other freely.
+//!
+//! A client often starts before its server, as that of a Jupyter kernel does, and tries until the
+//! server is there. So a connection that was refused does not count if the step listens on that port
+//! at some time. One that may have reached somebody else's server always counts (decision 0137).
+//!
+//! Unlike the calls on files, some of these are judged by their result. The tracer then stops the
+//! thread a second time, and calls [`Network::on_return`].
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
-use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use crate::sockets::{self, Protocol, Socket, TableEntry};
 use crate::tracee::Tracee;
 
 /// Sockets of the C library: caches of users and hosts, and the system log.
@@ -18,6 +25,8 @@ const SYSTEM_SOCKETS: [&str; 4] = [
 ];
 /// More addresses add nothing to the reason why a step is not cached.
 const CONNECTIONS_MAX: usize = 100;
+/// A refused connection to any further address counts as network use.
+const REFUSED_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
@@ -34,11 +43,51 @@ pub enum Address {
 #[derive(Default)]
 pub struct Network {
     connections: BTreeSet<String>,
-    /// The inodes of the step's bound internet sockets.
+    /// The addresses on this host at which the step has found no server.
+    refused: BTreeSet<SocketAddr>,
+    /// The inodes of the sockets that the step has bound, or on which it has listened.
     bound: HashSet<u64>,
     bound_abstract: HashSet<Vec<u8>>,
-    has_accepted: bool,
-    has_connected_to_itself: bool,
+    /// The step's listening sockets, by inode.
+    listeners: HashMap<u64, Server>,
+    /// Has an entry for every server that the step has had.
+    clients: HashMap<Server, Clients>,
+    /// The calls that have begun, and whose result is needed.
+    pending: HashMap<Tracee, PendingCall>,
+}
+
+/// Where the step listens for connections.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Server {
+    TcpPort(u16),
+    /// All other sockets, such as Unix sockets.
+    Other,
+}
+
+#[derive(Default)]
+struct Clients {
+    /// The inodes of the step's own sockets that have connected to the server.
+    own: HashSet<u64>,
+    /// How many connections the server has accepted, from anybody.
+    accepted: usize,
+}
+
+enum PendingCall {
+    BindAbstract(Vec<u8>),
+    Listen(Socket),
+    Accept(Server),
+    /// A TCP connection to an address on this host, which had no server when the call began.
+    Connect(Socket, SocketAddr),
+    ConnectToOwnUnixSocket(Socket),
+}
+
+/// Who has a server at an address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    Nobody,
+    Step,
+    /// At least one of the sockets there is not the step's.
+    Outsider,
 }
 
 impl Address {
@@ -76,92 +125,203 @@ pub fn is_system_socket(path: &Path) -> bool {
 }
 
 impl Network {
-    pub fn bind(&mut self, thread: Tracee, socket: i32, address: Address) {
-        match address {
-            Address::Internet(_) => self.bound.extend(inode_of(thread, socket)),
-            Address::Abstract(name) => {
-                self.bound_abstract.insert(name);
-            }
-            _ => {}
+    pub fn bind(&mut self, socket: Socket, address: Address) {
+        self.bound.insert(socket.inode);
+        // The call fails if somebody else has the name.
+        if let Address::Abstract(name) = address {
+            self.pending
+                .insert(socket.thread, PendingCall::BindAbstract(name));
         }
     }
 
-    pub fn accept(&mut self, thread: Tracee, socket: i32) {
-        self.has_accepted |=
-            inode_of(thread, socket).is_some_and(|inode| self.bound.contains(&inode));
+    pub fn listen(&mut self, socket: Socket) {
+        // The kernel binds the socket if the step has not.
+        self.bound.insert(socket.inode);
+        self.pending
+            .insert(socket.thread, PendingCall::Listen(socket));
+    }
+
+    pub fn accept(&mut self, socket: Socket) {
+        let server = self.listeners.get(&socket.inode).unwrap_or(&Server::Other);
+        self.pending
+            .insert(socket.thread, PendingCall::Accept(*server));
     }
 
     /// Sockets with a path are files, and not handled here.
-    pub fn connect(&mut self, thread: Tracee, address: Address) {
-        let name = match address {
-            // The C library sorts addresses by connecting to them without sending anything.
-            Address::Internet(address) if address.port() == 0 => return,
-            Address::Internet(address) if self.is_own(thread, address) => {
-                self.has_connected_to_itself = true;
-                return;
+    pub fn connect(&mut self, socket: Socket, address: Address) {
+        match address {
+            Address::Internet(address) => self.connect_to_ip(socket, address),
+            Address::Abstract(name) if self.bound_abstract.contains(&name) => {
+                self.connect_to_own_unix_socket(socket);
             }
-            Address::Internet(address) => address.to_string(),
-            Address::Abstract(name) if self.bound_abstract.contains(&name) => return,
-            Address::Abstract(name) => format!("@{}", name.escape_ascii()),
-            Address::Other(family) => format!("an address of family {family}"),
-            Address::Path(_) | Address::Local => return,
+            Address::Abstract(name) => self.add(format!("@{}", name.escape_ascii())),
+            Address::Other(family) => self.add(format!("an address of family {family}")),
+            Address::Path(_) | Address::Local => {}
+        }
+    }
+
+    pub fn connect_to_own_unix_socket(&mut self, socket: Socket) {
+        self.pending
+            .insert(socket.thread, PendingCall::ConnectToOwnUnixSocket(socket));
+    }
+
+    fn connect_to_ip(&mut self, socket: Socket, address: SocketAddr) {
+        let name = address.to_string();
+        // Reading the kernel's tables takes milliseconds, and could not take this address back.
+        if self.connections.contains(&name) {
+            return;
+        }
+        let Some(protocol) = socket.protocol() else {
+            return self.add(name);
         };
+        // The C library sorts addresses by connecting to them without sending anything.
+        if protocol == Protocol::Udp && address.port() == 0 {
+            return;
+        }
+        if !is_this_host(address) {
+            return self.add(name);
+        }
+
+        let table = sockets::table(socket.thread, protocol);
+        let owner = table.map_or(Owner::Outsider, |table| self.owner(&table, address));
+        match (owner, protocol) {
+            (Owner::Step, Protocol::Tcp) => {
+                self.add_own_client(Server::TcpPort(address.port()), socket)
+            }
+            (Owner::Step, Protocol::Udp) => {}
+            // A server may be just starting, or the firewall may forward the port to a container.
+            (Owner::Nobody, Protocol::Tcp) => {
+                self.pending
+                    .insert(socket.thread, PendingCall::Connect(socket, address));
+            }
+            // No result tells whether a datagram has reached anybody.
+            (Owner::Nobody, Protocol::Udp) | (Owner::Outsider, _) => self.add(name),
+        }
+    }
+
+    pub fn awaits_return(&self, thread: Tracee) -> bool {
+        self.pending.contains_key(&thread)
+    }
+
+    /// `result` is the negated error number if the call has failed.
+    pub fn on_return(&mut self, thread: Tracee, result: i64) {
+        let Some(call) = self.pending.remove(&thread) else {
+            return;
+        };
+        match call {
+            PendingCall::Connect(socket, address) => self.end_connect(socket, address, result),
+            _ if result < 0 => {}
+            PendingCall::BindAbstract(name) => {
+                self.bound_abstract.insert(name);
+            }
+            PendingCall::Listen(socket) => {
+                let server = tcp_port(socket).map_or(Server::Other, Server::TcpPort);
+                self.listeners.insert(socket.inode, server);
+                self.clients.entry(server).or_default();
+            }
+            PendingCall::Accept(server) => self.clients.entry(server).or_default().accepted += 1,
+            PendingCall::ConnectToOwnUnixSocket(socket) => {
+                self.add_own_client(Server::Other, socket)
+            }
+        }
+    }
+
+    /// Gives up waiting for the result of the thread's call.
+    pub fn abandon_call(&mut self, thread: Tracee) {
+        if let Some(PendingCall::Connect(_, address)) = self.pending.remove(&thread) {
+            self.add(address.to_string());
+        }
+    }
+
+    fn end_connect(&mut self, socket: Socket, address: SocketAddr, result: i64) {
+        let error = i32::try_from(-result).unwrap_or_default();
+        // The last two are the errors for `::1` on a host without IPv6.
+        if [libc::ECONNREFUSED, libc::EADDRNOTAVAIL, libc::ENETUNREACH].contains(&error) {
+            return self.add_refused(address);
+        }
+        let Ok(table) = sockets::table(socket.thread, Protocol::Tcp) else {
+            return self.add(address.to_string());
+        };
+
+        // A call that does not block reports no refusal. Within one host the refusal has arrived by
+        // now, and has taken the socket out of the table.
+        let is_listed = table.iter().any(|entry| entry.inode == socket.inode);
+        let is_refused = error == libc::EINPROGRESS && !is_listed;
+        match self.owner(&table, address) {
+            // The step's server has started during the call.
+            Owner::Step => self.add_own_client(Server::TcpPort(address.port()), socket),
+            Owner::Nobody if is_refused => self.add_refused(address),
+            Owner::Nobody | Owner::Outsider => self.add(address.to_string()),
+        }
+    }
+
+    fn owner(&self, table: &[TableEntry], address: SocketAddr) -> Owner {
+        let mut owner = Owner::Nobody;
+        for entry in table.iter().filter(|entry| entry.serves(address)) {
+            if !self.bound.contains(&entry.inode) {
+                return Owner::Outsider;
+            }
+            owner = Owner::Step;
+        }
+        owner
+    }
+
+    fn add_own_client(&mut self, server: Server, socket: Socket) {
+        self.clients
+            .entry(server)
+            .or_default()
+            .own
+            .insert(socket.inode);
+    }
+
+    fn add_refused(&mut self, address: SocketAddr) {
+        if self.refused.len() < REFUSED_MAX {
+            self.refused.insert(address);
+        } else {
+            self.add(address.to_string());
+        }
+    }
+
+    fn add(&mut self, connection: String) {
         if self.connections.len() < CONNECTIONS_MAX {
-            self.connections.insert(name);
+            self.connections.insert(connection);
         }
     }
 
-    /// Whether one of the step's sockets is bound to this address. The kernel may have chosen the
-    /// port, so the socket is looked up in /proc.
-    fn is_own(&self, thread: Tracee, address: SocketAddr) -> bool {
-        if self.bound.is_empty() {
-            return false;
-        }
-        // Binding succeeds only for an address of one of this host's interfaces.
-        let is_this_host = address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
-        if !is_this_host {
-            return false;
-        }
-
-        let port = format!(":{:04X}", address.port());
-        for table in ["net/tcp", "net/tcp6", "net/udp", "net/udp6"] {
-            if let Ok(text) = fs::read_to_string(thread.proc_path(table))
-                && text.lines().any(|line| self.is_own_socket(line, &port))
-            {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Whether a line of a socket table in /proc has one of the step's sockets on this port.
-    fn is_own_socket(&self, line: &str, port: &str) -> bool {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (Some(local_address), Some(inode)) = (fields.get(1), fields.get(9)) else {
-            return false;
-        };
-        local_address.ends_with(port)
-            && inode.parse().is_ok_and(|inode| self.bound.contains(&inode))
-    }
-
+    /// The step's network use so far.
     pub fn connections(&self) -> BTreeSet<String> {
         let mut connections = self.connections.clone();
-        // The peer of an `accept` is not known. If the step never connected to itself, assume that
-        // the peer is outside.
-        if self.has_accepted && !self.has_connected_to_itself {
+
+        // The step has learned that somebody else's server is down, which can change.
+        let is_foreign =
+            |address: &&SocketAddr| !self.clients.contains_key(&Server::TcpPort(address.port()));
+        let refused = self.refused.iter().filter(is_foreign).take(CONNECTIONS_MAX);
+        connections.extend(refused.map(SocketAddr::to_string));
+
+        // Without its result, a call may have reached anybody.
+        for call in self.pending.values() {
+            if let PendingCall::Connect(_, address) = call {
+                connections.insert(address.to_string());
+            }
+        }
+
+        let has_outsider = |clients: &Clients| clients.accepted > clients.own.len();
+        if self.clients.values().any(has_outsider) {
             connections.insert("an incoming connection".to_owned());
         }
         connections
     }
 }
 
-fn inode_of(thread: Tracee, socket: i32) -> Option<u64> {
-    thread
-        .descriptor(socket)
-        .ok()?
-        .to_str()?
-        .strip_prefix("socket:[")?
-        .strip_suffix(']')?
-        .parse()
-        .ok()
+fn is_this_host(address: SocketAddr) -> bool {
+    let ip = address.ip();
+    // Binding succeeds for the addresses of this host's interfaces, but also for multicast groups.
+    ip.is_loopback() || (!ip.is_multicast() && UdpSocket::bind((ip, 0)).is_ok())
+}
+
+/// The port on which a socket listens, which the kernel may have chosen.
+fn tcp_port(socket: Socket) -> Option<u16> {
+    let table = sockets::table(socket.thread, socket.protocol()?).ok()?;
+    let entry = table.iter().find(|entry| entry.inode == socket.inode)?;
+    Some(entry.local.port())
 }

@@ -14,15 +14,18 @@ use std::path::{Path, PathBuf};
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
-    BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, ListingFilter,
-    Observation, TracedPath, Write, list_directory,
+    Doubt, EntryName, FileHashes, FileState, Input, Listing, ListingFilter, Observation,
+    Precondition, Prior, TracedPath, Write, list_directory,
 };
 use dagmar_storage::{BlobSource, Charge};
 
+use crate::bytecode;
+use crate::hard_links;
+use crate::paths::HASHED_BEFORE_BYTES_MAX;
+use crate::preconditions::ChangedPath;
 use crate::report::{Access, Found, Report, Seen};
-
-/// The starts of names that runtimes use for their own bookkeeping: Java's, in /tmp.
-const RUNTIME_FILES: [&str; 2] = ["hsperfdata_", ".java_pid"];
+use crate::runtime_files::{is_java_process_file, is_sqlite_index};
+use crate::side_files::{IgnoreRules, SideFiles};
 
 /// The directories around a step. All paths are canonical.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +43,9 @@ pub struct Layout {
     pub fresh_directory: Option<PathBuf>,
     /// The private directory with the homes of runs, where other steps may have left files.
     pub homes: Option<PathBuf>,
+    /// When the run started, if its steps share the project instead of having a copy each.
+    pub in_place_since: Option<WallTime>,
+    pub ignore: IgnoreRules,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -48,6 +54,8 @@ pub struct Observed {
     pub inputs: Vec<Input>,
     /// Sorted by path.
     pub writes: Vec<Write>,
+    /// Sorted by path.
+    pub preconditions: Vec<Precondition>,
     pub connections: Vec<String>,
     pub doubts: Vec<Doubt>,
     /// The parameters that the step has announced.
@@ -61,6 +69,7 @@ pub struct Observed {
     pub started_at: Option<WallTime>,
     /// The private files that the step has opened for reading, such as `$DAGMAR_PARAMETERS`.
     pub private_reads: Vec<PathBuf>,
+    pub side_files: SideFiles,
     /// The memory of the report from which this was made.
     pub charge: Charge,
 }
@@ -74,7 +83,7 @@ pub fn observe(
     hashes: &FileHashes,
     source: &dyn BlobSource,
 ) -> Observed {
-    let report = Report::read(report, source).unwrap_or_else(|error| Report {
+    let mut report = Report::read(report, source).unwrap_or_else(|error| Report {
         gap: Some(format!("cannot read the tracer's report: {error}")),
         ..Report::default()
     });
@@ -94,10 +103,13 @@ pub fn observe(
         artifacts: report.artifacts,
         called: report.called,
         started_at: report.started_at,
+        side_files: SideFiles::extract(&mut report.accesses, layout),
         charge: report.charge,
         ..Observed::default()
     };
-    let accesses = observed.select_accesses(report.accesses, layout);
+    let mut accesses = observed.select_accesses(report.accesses, layout);
+    bytecode::remove_derived(&mut accesses, &layout.project);
+    hard_links::add_earlier_hashes(&mut accesses, hashes);
 
     let mut observer = Observer {
         layout,
@@ -118,6 +130,7 @@ pub fn observe(
     let mut observed = observer.observed;
     observed.inputs.sort();
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
+    observed.preconditions.sort_by(|a, b| a.path.cmp(&b.path));
     observed
 }
 
@@ -159,25 +172,14 @@ fn has_read_existing_file(access: &Access) -> bool {
     access.seen == Seen::Content && matches!(access.before, Found::File { .. })
 }
 
-/// Whether a file is the shared memory of SQLite's write-ahead log. Every reader changes it, and it
-/// holds nothing that the log does not.
-fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -> bool {
-    let database = path.as_path().as_os_str().as_bytes().strip_suffix(b"-shm");
-    database.is_some_and(|database| {
-        accesses.contains_key(&TracedPath::new(OsStr::from_bytes(
-            &[database, b"-wal"].concat(),
-        )))
-    })
-}
-
 impl Layout {
-    fn is_in_homes(&self, path: &Path) -> bool {
+    pub(crate) fn is_in_homes(&self, path: &Path) -> bool {
         self.homes
             .as_ref()
             .is_some_and(|homes| path.starts_with(homes))
     }
 
-    fn is_private(&self, path: &Path) -> bool {
+    pub(crate) fn is_private(&self, path: &Path) -> bool {
         let project_root = self.fresh_directory.as_ref().unwrap_or(&self.project);
         let is_in_project = path.starts_with(project_root);
         self.private
@@ -191,9 +193,8 @@ impl Layout {
         path.starts_with(directory) && !(is_in_project && self.project.starts_with(directory))
     }
 
-    fn can_be_input_or_write(&self, path: &Path, access: &Access) -> bool {
-        let path_in_project = path.strip_prefix(&self.project).ok();
-        let is_in_project = path_in_project.is_some();
+    pub(crate) fn can_be_input_or_write(&self, path: &Path, access: &Access) -> bool {
+        let is_in_project = path.starts_with(&self.project);
         let is_state = self
             .state
             .as_ref()
@@ -201,7 +202,7 @@ impl Layout {
         if is_state && !has_read_existing_file(access) {
             return false;
         }
-        if path_in_project.unwrap_or(path).iter().any(is_noise) {
+        if !is_in_project && is_java_process_file(path) {
             return false;
         }
 
@@ -214,14 +215,6 @@ impl Layout {
     }
 }
 
-/// Whether a name belongs to the bookkeeping of a runtime, such as Python's bytecode.
-fn is_noise(name: &OsStr) -> bool {
-    name == BYTECODE_DIR
-        || RUNTIME_FILES
-            .iter()
-            .any(|prefix| name.as_bytes().starts_with(prefix.as_bytes()))
-}
-
 /// A path after the step has ended.
 struct Current {
     state: FileState,
@@ -229,6 +222,11 @@ struct Current {
 }
 
 impl Current {
+    fn is_only_relinked(&self, access: &Access) -> bool {
+        let stamp = self.metadata.as_ref().map(FileStamp::of);
+        stamp.is_some_and(|stamp| hard_links::is_only_relinked(access, &self.state, stamp))
+    }
+
     fn matches(&self, found: &Found) -> bool {
         match (found, &self.state) {
             (Found::File { stamp, .. }, _) => {
@@ -263,6 +261,7 @@ impl<'a> Observer<'a> {
         // `after` is set if the step may have changed the path.
         match &access.after {
             None => self.add_unmodified(path, access, current),
+            Some(Found::SharedFile) => self.add_modified(path, access, current),
             Some(after) if !current.matches(after) => {
                 self.add_doubt(Doubt::ChangedWhileRunning, path)
             }
@@ -287,7 +286,7 @@ impl<'a> Observer<'a> {
             return;
         }
 
-        if current.matches(&access.before) {
+        if current.matches(&access.before) || current.is_only_relinked(access) {
             self.add_input(path, Observation::State(current.state));
         } else {
             self.add_doubt(Doubt::ChangedWhileRunning, path);
@@ -303,21 +302,20 @@ impl<'a> Observer<'a> {
         // The step has looked for the path, and later only removed it: a flag file, for example.
         let was_consumed = access.seen == Seen::Metadata && !was_written && is_gone;
 
+        let mut is_update = false;
         match &access.before {
-            Found::File { .. } if uses_old_content || was_consumed => match file_before(access) {
-                Some(old) if old == current.state => {
-                    // Rewritten with the same content, so there is no write to restore.
-                    self.add_input(path, Observation::State(old));
-                    return;
-                }
-                Some(old) => {
-                    if uses_old_content && old.hash() != current.state.hash() {
-                        self.add_doubt(Doubt::ModifiedInput, path);
+            Found::File { .. } if uses_old_content || was_consumed => {
+                let old = file_before(access);
+                if let Some(old) = &old {
+                    self.add_input(path, Observation::State(old.clone()));
+                    if *old == current.state {
+                        // Rewritten with the same content, so there is no write to restore.
+                        return;
                     }
-                    self.add_input(path, Observation::State(old));
                 }
-                None => self.add_doubt(Doubt::ModifiedInput, path),
-            },
+                let is_same_content = old.is_some_and(|old| old.hash() == current.state.hash());
+                is_update = uses_old_content && !is_same_content;
+            }
             // The step has followed or moved the link.
             Found::Link(target) if access.was_read() => {
                 self.add_input(path, Observation::State(FileState::Link(target.clone())));
@@ -327,29 +325,83 @@ impl<'a> Observer<'a> {
             }
             Found::Absent => {
                 self.add_earlier_absence(path, access, &current);
-                if was_written && is_gone {
-                    // A temporary file leaves no write to restore.
-                    return;
-                }
+                let has_content = matches!(current.state, FileState::File { size: 1.., .. });
+                is_update = was_edited_in_place && has_content;
             }
             _ => {}
         }
 
-        self.add_write(path, current);
+        if is_update {
+            self.add_update(path, access);
+        } else if let Some(found) = self.prior(path, access, &current) {
+            self.add_precondition(path, found);
+        }
+        let is_temporary = access.before == Found::Absent && was_written && is_gone;
+        if !is_temporary {
+            self.add_write(path, current);
+        }
     }
 
     /// For a path that the step has created: records an input if an existing file would have made a
     /// difference.
     fn add_earlier_absence(&mut self, path: &TracedPath, access: &Access, current: &Current) {
-        if access.is_updated {
+        let written = current.state.hash();
+        let is_rewritten = access.is_owned() && written.is_some();
+        if access.is_updated && !is_rewritten {
             // After `>> log`, for example, earlier content would have become part of the result.
             self.add_input(path, Observation::AbsentOrEmpty);
-        } else if access.seen > Seen::Nothing
-            && let Some(written) = current.state.hash()
+        } else if let Some(written) = written
+            && (access.is_updated || access.seen > Seen::Nothing)
         {
             // The step looked first, and might have used a file instead of writing its own.
             self.add_input(path, Observation::AbsentOrOwn(written));
         }
+    }
+
+    /// Records that the step has changed a file after reading it, or has appended to it.
+    fn add_update(&mut self, path: &TracedPath, access: &Access) {
+        if self.is_only_writer(access) {
+            self.add_precondition(path, Prior::Content);
+        } else {
+            self.add_doubt(Doubt::ModifiedInput, path);
+        }
+    }
+
+    fn is_only_writer(&self, access: &Access) -> bool {
+        let Found::File { stamp, .. } = access.before else {
+            return true;
+        };
+        if access.after == Some(Found::SharedFile) {
+            return false;
+        }
+        // The hash is missing if the file is large, or if somebody changed it after the step read it.
+        let is_hashed = access.hash_before.is_some();
+        match self.layout.in_place_since {
+            // The time reveals earlier steps of the run, even those without a trace.
+            Some(run_start) if stamp.is_modified_since(run_start) => false,
+            // In place, only the content after the update is ever compared.
+            Some(_) => is_hashed || stamp.size > HASHED_BEFORE_BYTES_MAX,
+            None => is_hashed,
+        }
+    }
+
+    fn prior(&self, path: &TracedPath, access: &Access, current: &Current) -> Option<Prior> {
+        let parent = path.as_path().parent();
+        let changed = ChangedPath {
+            accesses: self.accesses,
+            path,
+            access,
+            left: &current.state,
+            is_in_recreated_directory: parent.is_some_and(|parent| self.is_recreated(parent)),
+        };
+        changed.prior()
+    }
+
+    fn add_precondition(&mut self, path: &TracedPath, found: Prior) {
+        let path = self.relative(path);
+        self.observed
+            .preconditions
+            .push(Precondition { path, found });
     }
 
     fn add_write(&mut self, path: &TracedPath, current: Current) {
@@ -429,6 +481,12 @@ impl<'a> Observer<'a> {
 
         let all_names: BTreeSet<&EntryName> = listed.iter().chain(&present).collect();
         for name in all_names {
+            if self
+                .layout
+                .is_ignored(&path.join(name), name.is_directory())
+            {
+                continue;
+            }
             let was_listed = listed.binary_search(name).is_ok();
             let exists = present.binary_search(name).is_ok();
             if !listing.counts(name) {
@@ -503,7 +561,7 @@ impl<'a> Observer<'a> {
 }
 
 /// The file that the step first found at a path. None unless the tracer has hashed it in time.
-fn file_before(access: &Access) -> Option<FileState> {
+pub fn file_before(access: &Access) -> Option<FileState> {
     let Found::File {
         stamp,
         is_executable,

@@ -21,12 +21,13 @@ use dagmar_storage::tree::LINKS_MAX;
 use dagmar_storage::{hash, regular_file};
 use libc::c_int;
 
+use crate::other_writers::OtherWriters;
 use crate::report::{Access, Found, Seen};
 use crate::tracee::Tracee;
 
-/// A larger file is not hashed before the step changes it. Its metadata then decides whether it has
-/// changed.
-const HASHED_BEFORE_BYTES_MAX: u64 = 8 << 20;
+/// A larger file is not hashed before the step may change it, since even a query opens its database
+/// for writing. Its earlier content is then known only if the worker remembers the hash.
+pub const HASHED_BEFORE_BYTES_MAX: u64 = 256 << 20;
 /// As in Linux.
 const SHEBANG_BYTES_MAX: u64 = 256;
 const INTERPRETERS_MAX: usize = 4;
@@ -38,6 +39,7 @@ pub struct Paths {
     /// By absolute path without links.
     assumed_reads: HashMap<OsString, AssumedRead>,
     probes: HashMap<Tracee, Probe>,
+    other_writers: OtherWriters,
 }
 
 /// The path that a thread has just looked up, once or several times in a row. See
@@ -100,8 +102,9 @@ impl Paths {
             last_link
         };
 
-        let mut start = base.to_owned();
-        let mut unresolved = path.to_owned();
+        let (start, unresolved) = self.split_at_known_directory(path).unwrap_or((base, path));
+        let mut start = start.to_owned();
+        let mut unresolved = unresolved.to_owned();
         for _ in 0..=LINKS_MAX {
             match self.walk(thread, start, &unresolved, last_link)? {
                 Walked::ToEnd(resolved) => return (!is_virtual(&resolved)).then_some(resolved),
@@ -112,6 +115,19 @@ impl Paths {
             }
         }
         None
+    }
+
+    /// Splits a path into its directory and its last name, if the directory needs no resolving.
+    /// Recorded paths are absolute and have no links, and most calls are in a recorded directory.
+    fn split_at_known_directory<'p>(&self, path: &'p Path) -> Option<(&'p Path, &'p Path)> {
+        let bytes = path.as_os_str().as_bytes();
+        let slash = bytes.iter().rposition(|byte| *byte == b'/')?;
+        let directory = OsStr::from_bytes(&bytes[..slash]);
+        let name = OsStr::from_bytes(&bytes[slash + 1..]);
+
+        let access = self.accesses.get(directory)?;
+        let is_known = access.before == Found::Directory && !access.is_mutated();
+        is_known.then(|| (Path::new(directory), Path::new(name)))
     }
 
     /// Walks along `path` until it ends or a link has to be followed. None if it leads to no file.
@@ -199,6 +215,13 @@ impl Paths {
         }
     }
 
+    /// Whether the step has found a file or a directory at a path, and has left it alone.
+    pub fn is_known_to_exist(&self, path: &Path) -> bool {
+        self.accesses.get(path.as_os_str()).is_some_and(|access| {
+            matches!(access.before, Found::File { .. } | Found::Directory) && !access.is_mutated()
+        })
+    }
+
     /// The record of a path. The first call for a path notes what is there.
     pub fn access(&mut self, path: &Path) -> &mut Access {
         self.accesses
@@ -214,7 +237,7 @@ impl Paths {
         }
         let access = self.access(path);
         if access.is_owned() {
-            access.is_read_back |= seen == Seen::Content;
+            access.is_read_back |= seen == Seen::Content || access.before == Found::Directory;
         } else {
             access.seen = access.seen.max(seen);
         }
@@ -276,14 +299,27 @@ impl Paths {
             Found::Absent if has(libc::O_TRUNC) => self.replace(thread, path),
             Found::Absent => self.update(path),
             _ if has(libc::O_CREAT) && has(libc::O_EXCL) => self.see(path, Seen::Metadata),
-            Found::File { .. } if has(libc::O_TRUNC) => self.replace(thread, path),
-            Found::File { .. } => {
+            Found::File { .. } if has(libc::O_TRUNC) => {
+                // Without O_CREAT, the call also tells the step that the file exists.
+                if !has(libc::O_CREAT) {
+                    self.see(path, Seen::Metadata);
+                }
+                self.replace(thread, path);
+            }
+            found @ Found::File { .. } => {
+                // A file that has changed since the step first saw it is its own, or shared already.
+                if self.access(path).before == found {
+                    self.other_writers.watch(path);
+                }
                 self.update(path);
                 if mode != libc::O_WRONLY {
                     self.assume_read(thread, path);
                 }
             }
             _ => self.see(path, Seen::Content),
+        }
+        if mode != libc::O_RDONLY {
+            self.other_writers.note_own_open(path);
         }
     }
 
@@ -343,6 +379,14 @@ impl Paths {
         }
     }
 
+    /// Records that a file gets another name, through which it can be read and changed.
+    pub fn link_to(&mut self, path: &Path) {
+        self.see(path, Seen::Content);
+        self.update_existing(path);
+        // The link changes the file's stamp, so only a hash can show that the content is the same.
+        record_hash_before_up_to(u64::MAX, path, self.access(path));
+    }
+
     /// Records a change that keeps nothing of the old content.
     pub fn replace(&mut self, thread: Tracee, path: &Path) {
         self.discard(thread, path).is_replaced = true;
@@ -350,14 +394,14 @@ impl Paths {
 
     /// Like [`Self::replace`], for a call that fails if the path exists.
     pub fn create(&mut self, thread: Tracee, path: &Path) {
-        match self.found(path) {
-            Found::Absent => self.replace(thread, path),
-            _ => self.see(path, Seen::Metadata),
+        self.see(path, Seen::Metadata);
+        if self.found(path) == Found::Absent {
+            self.replace(thread, path);
         }
     }
 
-    /// An existing directory counts as created too: the step ends up with a directory either way,
-    /// so its earlier existence is not an input.
+    /// An existing directory counts as created too: the step ends up with a directory either way.
+    /// `preconditions` decides whether its earlier existence matters.
     pub fn make_directory(&mut self, thread: Tracee, path: &Path) {
         match self.found(path) {
             Found::Absent | Found::Directory => self.replace(thread, path),
@@ -366,18 +410,13 @@ impl Paths {
     }
 
     /// Records a removal. `rm -f` looks a path up directly before it removes it, and such a lookup
-    /// does not make the path an input. After an earlier lookup the step may have acted on what it
-    /// found, so the file is hashed while it still exists.
+    /// tells the step no more than the removal itself: whether the path existed.
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
         let probe = self.probes.remove(&thread);
         let was_only_probed = probe.is_some_and(|probe| probe.is_first_sight && probe.path == path);
         let access = self.access(path);
-        if access.seen == Seen::Metadata && !access.is_owned() {
-            if was_only_probed {
-                access.seen = Seen::Nothing;
-            } else {
-                record_hash_before(path, access);
-            }
+        if was_only_probed && access.seen == Seen::Metadata && !access.is_owned() {
+            access.seen = Seen::Nothing;
         }
         self.discard(thread, path).is_removed = true;
     }
@@ -431,7 +470,7 @@ impl Paths {
         moves
     }
 
-    /// Called before the step replaces or removes a path. If the old content is an input, this is
+    /// Called before the step replaces or removes a path. If it has looked at the file, this is
     /// the last chance to hash it.
     fn discard(&mut self, thread: Tracee, path: &Path) -> &mut Access {
         if let Some(assumed) = self.assumed_reads.remove(path.as_os_str())
@@ -442,17 +481,23 @@ impl Paths {
         }
 
         let access = self.access(path);
-        if !access.is_owned() && access.seen == Seen::Content {
+        if !access.is_owned() && access.seen > Seen::Nothing {
             record_hash_before(path, access);
         }
         access
     }
 
     /// The accesses for a report, with the current state of each path that may have changed.
-    pub fn accesses(&self) -> BTreeMap<TracedPath, Access> {
+    pub fn accesses(&mut self) -> BTreeMap<TracedPath, Access> {
+        let unshared = self.other_writers.take_unshared_files();
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
-            let after = access.is_mutated().then(|| Found::at(path.as_ref()));
+            let mut after = access.is_mutated().then(|| Found::at(path.as_ref()));
+            if let Some(left) = &after
+                && may_have_other_writer(access, left, unshared.contains(Path::new(path)))
+            {
+                after = Some(Found::SharedFile);
+            }
             (
                 TracedPath::new(path),
                 Access {
@@ -507,9 +552,27 @@ impl Paths {
     }
 }
 
+/// Whether another process may have changed a file whose earlier content the step has kept or used.
+/// `is_unshared` says that only the step has opened the file for writing.
+fn may_have_other_writer(access: &Access, after: &Found, is_unshared: bool) -> bool {
+    let Found::File { stamp: old, .. } = access.before else {
+        return false;
+    };
+    let Found::File { stamp: new, .. } = *after else {
+        return !access.is_owned();
+    };
+    let is_written_by_others = !is_unshared && !old.equals_except_ctime(new);
+    if access.is_owned() {
+        access.is_updated && access.was_read() && is_written_by_others
+    } else {
+        // Renaming another file to this path needs no opening.
+        is_written_by_others || !old.is_same_file(new)
+    }
+}
+
 /// Appends `name` as `thread` means it: read by the tracer, `/proc/self` would name the tracer.
 fn push_name(directory: &mut PathBuf, name: &OsStr, thread: Tracee) {
-    if directory.as_path() == Path::new("/proc") && (name == "self" || name == "thread-self") {
+    if (name == "self" || name == "thread-self") && directory.as_path() == Path::new("/proc") {
         directory.push(thread.0.to_string());
     } else {
         directory.push(name);
@@ -557,9 +620,15 @@ fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) ->
     }
 }
 
+/// Whether a resolved path describes the machine or a process, instead of holding data.
 fn is_virtual(path: &Path) -> bool {
-    let is_device = path.starts_with("/dev") && !path.starts_with("/dev/shm");
-    is_device || path.starts_with("/proc") || path.starts_with("/sys")
+    // This runs for every component of every path, where `Path::starts_with` is too slow.
+    let is_in = |directory: &[u8]| {
+        let rest = path.as_os_str().as_bytes().strip_prefix(directory);
+        matches!(rest, Some([] | [b'/', ..]))
+    };
+    let is_device = is_in(b"/dev") && !is_in(b"/dev/shm");
+    is_device || is_in(b"/proc") || is_in(b"/sys")
 }
 
 /// The target of a link in /proc, unless it is a pipe, a socket or a deleted file.
@@ -571,9 +640,14 @@ pub fn real_target(target: PathBuf) -> Option<PathBuf> {
 /// Hashes a file that the step is about to change, if it still is the one that the step first
 /// found.
 fn record_hash_before(path: &Path, access: &mut Access) {
+    record_hash_before_up_to(HASHED_BEFORE_BYTES_MAX, path, access);
+}
+
+fn record_hash_before_up_to(bytes_max: u64, path: &Path, access: &mut Access) {
     if let Found::File { stamp, .. } = access.before
         && access.hash_before.is_none()
-        && stamp.size <= HASHED_BEFORE_BYTES_MAX
+        && stamp.size <= bytes_max
+        && Found::at(path) == access.before
         && let Ok(digest) = regular_file::open(path).and_then(hash)
         && Found::at(path) == access.before
     {

@@ -21,6 +21,7 @@ use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
 use crate::report::{Found, Report, Seen};
 use crate::seccomp_filter;
+use crate::sockets::Socket;
 use crate::tracee::Tracee;
 
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
@@ -77,6 +78,8 @@ impl<'a> Recorder<'a> {
 
     pub fn on_call(&mut self, thread: Tracee) {
         self.has_seen_call = true;
+        // An earlier thread with this id may have been killed in the middle of a call.
+        self.network.abandon_call(thread);
         if let Err(error) = self.record_current_call(thread) {
             self.note_error(&error);
         }
@@ -90,6 +93,18 @@ impl<'a> Recorder<'a> {
                 self.record(known, Stop { thread, arguments })
             }
             _ => Err(io::Error::other("it was built for another architecture")),
+        }
+    }
+
+    /// Whether the effect of the thread's current call depends on its result.
+    pub fn awaits_return(&self, thread: Tracee) -> bool {
+        self.network.awaits_return(thread)
+    }
+
+    pub fn on_return(&mut self, thread: Tracee) {
+        match thread.return_value() {
+            Ok(result) => self.network.on_return(thread, result),
+            Err(error) => self.note_error(&error),
         }
     }
 
@@ -140,7 +155,13 @@ impl<'a> Recorder<'a> {
 
     fn note_error(&mut self, error: &io::Error) {
         // With these errors the thread is gone, or the kernel refuses the call too.
-        let harmless = [libc::ESRCH, libc::ENOENT, libc::EFAULT, libc::ENAMETOOLONG];
+        let harmless = [
+            libc::ESRCH,
+            libc::ENOENT,
+            libc::EFAULT,
+            libc::ENAMETOOLONG,
+            libc::ENOTSOCK,
+        ];
         if !error
             .raw_os_error()
             .is_some_and(|errno| harmless.contains(&errno))
@@ -159,8 +180,6 @@ impl<'a> Recorder<'a> {
             self.paths.end_probe(thread);
         }
 
-        // Only meaningful for `Bind` and `Accept`.
-        let socket = arguments[0] as c_int;
         match call {
             Call::Open(path, flags) => self.open(stop, path, flags)?,
             Call::LookUp(path) => self.look_up(stop, path)?,
@@ -191,23 +210,17 @@ impl<'a> Recorder<'a> {
                 self.rename(stop, from, to, flags)?;
             }
             Call::HardLink { from, to } => {
-                self.on_path(stop, from, |paths, path| {
-                    paths.see(path, Seen::Content);
-                    // The original can now be changed through its new name.
-                    paths.update_existing(path);
-                })?;
+                self.on_path(stop, from, Paths::link_to)?;
                 self.on_path(stop, to, |paths, path| paths.create(thread, path))?;
             }
-            Call::Bind => self.bind(thread, socket, stop.address(arguments[1], arguments[2])?)?,
-            Call::Accept => self.network.accept(thread, socket),
+            Call::Bind => self.bind(stop, stop.address(arguments[1], arguments[2])?)?,
+            Call::Listen => self.network.listen(stop.socket()?),
+            Call::Accept => self.network.accept(stop.socket()?),
             Call::Connect { address, length } => {
-                self.connect(thread, stop.address(arguments[address], arguments[length])?)?;
+                self.connect(stop, stop.address(arguments[address], arguments[length])?)?;
             }
-            Call::SendMessage => {
-                // A `msghdr` starts with the pointer to the address, and its length.
-                let word = |index: u64| thread.read_word(arguments[1].wrapping_add(8 * index));
-                self.connect(thread, stop.address(word(0)?, word(1)?)?)?;
-            }
+            Call::SendMessage => self.send_message(stop, arguments[1])?,
+            Call::SendMessages => self.send_messages(stop)?,
             Call::Escape(name) => self.note_gap(format!("it has called `{name}`")),
         }
         Ok(())
@@ -242,15 +255,13 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    fn bind(&mut self, thread: Tracee, socket: c_int, address: Address) -> io::Result<()> {
-        match address {
-            Address::Path(path) => {
-                if let Some(path) = self.resolve_socket(thread, &path)? {
-                    self.paths.create(thread, &path);
-                }
-            }
-            address => self.network.bind(thread, socket, address),
+    fn bind(&mut self, stop: Stop, address: Address) -> io::Result<()> {
+        if let Address::Path(path) = &address
+            && let Some(path) = self.resolve_socket(stop.thread, path)?
+        {
+            self.paths.create(stop.thread, &path);
         }
+        self.network.bind(stop.socket()?, address);
         Ok(())
     }
 
@@ -286,6 +297,7 @@ impl<'a> Recorder<'a> {
             b"artifacts" => {
                 self.report.artifacts.insert(text());
             }
+            b"search" => self.search(thread, argument),
             b"module" => self.import(thread, argument),
             b"begin" => self.report_path = Some(absolute_path()),
             b"own" => self.item_paths.push(absolute_path()),
@@ -295,6 +307,27 @@ impl<'a> Recorder<'a> {
                     .end_item(thread, &std::mem::take(&mut self.item_paths));
             }
             _ => {}
+        }
+    }
+
+    /// Records the lookups that a thread has announced as `NAME/NAME//DIRECTORY`.
+    fn search(&mut self, thread: Tracee, announcement: &[u8]) {
+        let Some(end) = announcement.windows(2).position(|pair| pair == b"//") else {
+            return;
+        };
+        let directory = Path::new(OsStr::from_bytes(&announcement[end + 1..]));
+        for name in announcement[..end].split(|byte| *byte == b'/') {
+            let path = directory.join(OsStr::from_bytes(name));
+            let Some(path) = self
+                .paths
+                .resolve(thread, "/".as_ref(), &path, LastLink::Follow)
+            else {
+                continue;
+            };
+            self.paths.see(&path, Seen::Metadata);
+            if self.paths.is_known_to_exist(&path) {
+                break;
+            }
         }
     }
 
@@ -386,9 +419,14 @@ impl<'a> Recorder<'a> {
         let (Some(from), Some(to)) = (from?, to?) else {
             return Ok(());
         };
-        if flags & libc::RENAME_NOREPLACE != 0 && self.paths.found(&to) != Found::Absent {
+        if flags & libc::RENAME_NOREPLACE != 0 {
+            // The call succeeds only if the target is missing, so it also tests that path.
             self.paths.see(&to, Seen::Metadata);
-        } else if flags & libc::RENAME_EXCHANGE != 0 {
+            if self.paths.found(&to) != Found::Absent {
+                return Ok(());
+            }
+        }
+        if flags & libc::RENAME_EXCHANGE != 0 {
             self.paths.exchange(stop.thread, &from, &to);
         } else {
             self.paths.rename(stop.thread, &from, &to);
@@ -396,22 +434,47 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    fn connect(&mut self, thread: Tracee, address: Address) -> io::Result<()> {
-        let Address::Path(path) = &address else {
-            self.network.connect(thread, address);
-            return Ok(());
-        };
+    /// `header` is the location of a `msghdr`, which starts with the pointer to the address and its
+    /// length.
+    fn send_message(&mut self, stop: Stop, header: u64) -> io::Result<()> {
+        let address = stop.thread.read_word(header)?;
+        let length = stop.thread.read_word(header.wrapping_add(8))?;
+        self.connect(stop, stop.address(address, length)?)
+    }
+
+    fn send_messages(&mut self, stop: Stop) -> io::Result<()> {
+        // The kernel sends no more than this in one call.
+        let count = (stop.arguments[2] as u32).min(libc::UIO_MAXIOV as u32);
+        for index in 0..u64::from(count) {
+            let offset = index * size_of::<libc::mmsghdr>() as u64;
+            self.send_message(stop, stop.arguments[1].wrapping_add(offset))?;
+        }
+        Ok(())
+    }
+
+    fn connect(&mut self, stop: Stop, address: Address) -> io::Result<()> {
+        match address {
+            Address::Local => {}
+            Address::Path(path) => self.connect_to_path(stop.socket()?, &path)?,
+            address => self.network.connect(stop.socket()?, address),
+        }
+        Ok(())
+    }
+
+    fn connect_to_path(&mut self, socket: Socket, path: &Path) -> io::Result<()> {
         if is_system_socket(path) {
             return Ok(());
         }
-        let Some(path) = self.resolve_socket(thread, path)? else {
+        let Some(path) = self.resolve_socket(socket.thread, path)? else {
             return Ok(());
         };
 
         if self.paths.found(&path) != Found::Special {
             // No socket is there, so the call fails and amounts to a lookup.
             self.paths.see(&path, Seen::Metadata);
-        } else if !self.paths.access(&path).is_owned() && !is_system_socket(&path) {
+        } else if self.paths.access(&path).is_owned() {
+            self.network.connect_to_own_unix_socket(socket);
+        } else if !is_system_socket(&path) {
             self.report.sockets.insert(TracedPath::new(path));
         }
         Ok(())
@@ -419,6 +482,11 @@ impl<'a> Recorder<'a> {
 }
 
 impl Stop {
+    /// The first argument of a call that works on a socket.
+    fn socket(self) -> io::Result<Socket> {
+        Socket::of(self.thread, self.arguments[0] as c_int)
+    }
+
     /// Empty if the call refers to its descriptor.
     fn path(self, argument: PathArgument) -> io::Result<PathBuf> {
         match argument.path.map(|index| self.arguments[index]) {

@@ -19,10 +19,30 @@ pub const ARCHITECTURE: u32 = 0;
 /// The calls of the x32 ABI have this bit.
 const X32_CALLS: u32 = 0x4000_0000;
 
+/// A call that opens or looks up a path relative to this descriptor is not traced. No process can
+/// have such a descriptor, and the kernel ignores it if the path is absolute. Python's import hooks
+/// in `_dagmar_imports.py` have the same constant.
+const UNOBSERVED: u32 = 0x7fff_ffda;
+
 /// Installs the filter for this process and all that it starts. Without an attached tracer the
 /// traced calls then fail.
 pub fn install() -> io::Result<()> {
-    let mut instructions = program();
+    install_program(program())
+}
+
+/// Installs a second filter, which stops a process when it reads from descriptor 0.
+pub fn install_for_stdin() -> io::Result<()> {
+    install_program(vec![
+        load(offset_of!(libc::seccomp_data, nr)),
+        skip_unless(BPF_JEQ, libc::SYS_read as u32, 3),
+        load(offset_of!(libc::seccomp_data, args)),
+        skip_unless(BPF_JEQ, 0, 1),
+        verdict(libc::SECCOMP_RET_TRACE),
+        verdict(libc::SECCOMP_RET_ALLOW),
+    ])
+}
+
+fn install_program(mut instructions: Vec<sock_filter>) -> io::Result<()> {
     let program = libc::sock_fprog {
         len: instructions.len() as u16,
         filter: instructions.as_mut_ptr(),
@@ -71,14 +91,11 @@ fn program() -> Vec<sock_filter> {
     for (number, call) in calls::all() {
         let action = match call {
             // `send` is `sendto` with an address of length 0, and must cost nothing.
-            Call::Connect {
-                length: length_index,
-                ..
-            } => {
-                // An argument has 64 bits and BPF loads 32, which are enough for this length.
-                let low_half = offset_of!(libc::seccomp_data, args) + 8 * length_index;
-                vec![load(low_half), skip_unless(BPF_JEQ, 0, 1), allow, trace]
-            }
+            Call::Connect { length, .. } => trace_unless(length, 0),
+            Call::Open(path, _) | Call::LookUp(path) => match path.directory {
+                Some(directory) => trace_unless(directory, UNOBSERVED),
+                None => vec![trace],
+            },
             _ => vec![trace],
         };
         program.push(skip_unless(BPF_JEQ, number as u32, action.len() as u8));
@@ -86,6 +103,18 @@ fn program() -> Vec<sock_filter> {
     }
     program.push(allow);
     program
+}
+
+/// Traces the call unless the argument with this index has this value.
+fn trace_unless(argument: usize, value: u32) -> Vec<sock_filter> {
+    // An argument has 64 bits and BPF loads 32, which are enough for a length or a descriptor.
+    let low_half = offset_of!(libc::seccomp_data, args) + 8 * argument;
+    vec![
+        load(low_half),
+        skip_unless(BPF_JEQ, value, 1),
+        verdict(libc::SECCOMP_RET_ALLOW),
+        verdict(libc::SECCOMP_RET_TRACE),
+    ]
 }
 
 fn load(offset: usize) -> sock_filter {

@@ -42,6 +42,7 @@ impl Tracee {
             | libc::PTRACE_O_TRACEVFORK
             | libc::PTRACE_O_TRACECLONE
             | libc::PTRACE_O_TRACEEXEC
+            | libc::PTRACE_O_TRACESYSGOOD
             | libc::PTRACE_O_EXITKILL;
         // SAFETY: the request takes no pointer.
         unsafe { self.request(SEIZE, 0, options as usize) }
@@ -51,6 +52,19 @@ impl Tracee {
     pub fn resume(self, signal: c_int) {
         // SAFETY: the request takes no pointer. It fails only if the thread has been killed.
         let _ = unsafe { self.request(libc::PTRACE_CONT as c_long, 0, signal as usize) };
+    }
+
+    /// Lets the thread make its call, and stops it again when the call returns.
+    pub fn resume_until_return(self) {
+        // SAFETY: as in `resume`.
+        let _ = unsafe { self.request(libc::PTRACE_SYSCALL as c_long, 0, 0) };
+    }
+
+    /// At the stop after [`Self::resume_until_return`]: the result of the call, which is the
+    /// negated error number if it has failed.
+    pub fn return_value(self) -> io::Result<i64> {
+        // The kernel's struct is a union, in which the result takes the place of the number.
+        Ok(self.system_call()?.number as i64)
     }
 
     /// Leaves a thread stopped by job control, so that SIGCONT continues it.

@@ -12,8 +12,9 @@ use dagmar_supervisor::limits::LINGER_US;
 use dagmar_supervisor::procfs;
 use dagmar_supervisor::variables::apply_deferred;
 use libc::c_int;
-use rustix::process::{self, DumpableBehavior, Signal, set_dumpable_behavior};
+use rustix::process::{self, DumpableBehavior, Pid, Signal, set_dumpable_behavior};
 
+use crate::attached::{Interaction, forward_signals_to, is_output_awaited};
 use crate::recorder::Recorder;
 use crate::seccomp_filter;
 use crate::tracee::Tracee;
@@ -23,9 +24,11 @@ pub const CANNOT_EXECUTE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
 const PTRACE_EVENT_STOP: c_int = 128;
+/// Takes the place of the signal when a thread stops because its call returns.
+const RETURN_STOP: c_int = libc::SIGTRAP | 0x80;
 /// Signals that are sent to the whole process group. The command gets them too, so the tracer only
 /// has to survive them.
-const GROUP_SIGNALS: [c_int; 6] = [
+pub const GROUP_SIGNALS: [c_int; 6] = [
     libc::SIGHUP,
     libc::SIGINT,
     libc::SIGQUIT,
@@ -39,10 +42,12 @@ const TICK_US: u64 = 25_000;
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
 
 /// Runs a command to its end. If it cannot be traced, it still runs, and the report says so.
+/// `interaction` is present if the command is attached to the user's streams.
 pub fn run(
     mut recorder: Recorder<'_>,
     program: &OsStr,
     arguments: &[OsString],
+    interaction: Option<Interaction>,
 ) -> io::Result<ExitStatus> {
     // The child waits on this pipe until we have attached. With the filter installed but no tracer,
     // its traced calls would fail.
@@ -52,13 +57,17 @@ pub fn run(
         ..0 => return Err(io::Error::last_os_error()),
         0 => {
             drop(notify);
-            execute(attached, program, arguments)
+            execute(attached, program, arguments, interaction.as_ref())
         }
         pid => Tracee(pid),
     };
 
-    for signal in GROUP_SIGNALS {
-        catch(signal);
+    if interaction.is_some() {
+        forward_signals_to(child);
+    } else {
+        for signal in GROUP_SIGNALS {
+            catch(signal);
+        }
     }
     catch(libc::SIGALRM);
 
@@ -68,17 +77,28 @@ pub fn run(
     }
 
     drop(notify);
-    let status = follow(child, &mut recorder)?;
+    let status = follow(child, &mut recorder, interaction.as_ref())?;
+    if let Some(interaction) = interaction {
+        interaction.finish(&mut recorder);
+    }
     recorder.write_report();
     Ok(status)
 }
 
 /// Runs in the child. `attached` yields a byte if the tracer has attached, and closes without one
 /// if it could not.
-fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) -> ! {
+fn execute(
+    mut attached: PipeReader,
+    program: &OsStr,
+    arguments: &[OsString],
+    interaction: Option<&Interaction>,
+) -> ! {
     if attached.read_exact(&mut [0]).is_ok() {
         // The tracer notices a failure, since it sees no call.
         let _ = seccomp_filter::install();
+        if let Some(interaction) = interaction {
+            let _ = interaction.install_filter();
+        }
     }
     #[allow(
         clippy::disallowed_methods,
@@ -113,13 +133,30 @@ struct CommandExit {
 ///
 /// Processes that outlive the command die with the tracer, so it waits for them as long as the
 /// supervisor would: for [`LINGER_US`], or after SIGTERM until the supervisor kills it.
-fn follow(command: Tracee, recorder: &mut Recorder<'_>) -> io::Result<ExitStatus> {
+fn follow(
+    command: Tracee,
+    recorder: &mut Recorder<'_>,
+    interaction: Option<&Interaction>,
+) -> io::Result<ExitStatus> {
     let mut command_exit: Option<CommandExit> = None;
     loop {
         if let Some(exit) = command_exit
             && exit.at.elapsed() >= Duration::from_micros(LINGER_US)
             && !IS_TERMINATING.load(Ordering::Relaxed)
         {
+            // A reader of the output would wait for these processes too, so check again later.
+            if interaction.is_some() && is_output_awaited() {
+                command_exit = Some(CommandExit {
+                    at: Instant::now(),
+                    ..exit
+                });
+                continue;
+            }
+            // Without Dagmar these processes would have continued, so the user has to know.
+            if interaction.is_some() && exit.status.success() {
+                eprintln!("dagmar: killed the processes that the command left running");
+                recorder.note_gap("it left processes running".to_owned());
+            }
             return Ok(exit.status);
         }
 
@@ -130,7 +167,7 @@ fn follow(command: Tracee, recorder: &mut Recorder<'_>) -> io::Result<ExitStatus
             Err(error) => return command_exit.map(|exit| exit.status).ok_or(error),
         };
         if libc::WIFSTOPPED(status) {
-            on_stop(thread, status, recorder);
+            on_stop(thread, status, recorder, interaction);
         } else if thread == command {
             command_exit = Some(CommandExit {
                 status: ExitStatus::from_raw(status),
@@ -150,15 +187,23 @@ fn follow(command: Tracee, recorder: &mut Recorder<'_>) -> io::Result<ExitStatus
 /// Signals the processes that have left the group, as `timeout` does, and thus missed its SIGTERM.
 /// The supervisor would do that only after the tracer has ended, which kills them.
 fn terminate_tracees_outside_group() {
-    let traced_by_us = format!("\nTracerPid:\t{}\n", std::process::id());
-    for pid in procfs::all_pids().filter_map(procfs::to_pid) {
-        let status = fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-        let is_tracee = String::from_utf8_lossy(&status).contains(&traced_by_us);
-        if is_tracee && process::getpgid(Some(pid)) != Ok(process::getpgrp()) {
+    for pid in all_tracees() {
+        if process::getpgid(Some(pid)) != Ok(process::getpgrp()) {
             // An error means that it has ended.
             let _ = process::kill_process(pid, Signal::TERM);
         }
     }
+}
+
+pub fn all_tracees() -> impl Iterator<Item = Pid> {
+    let traced_by_us = format!("\nTracerPid:\t{}\n", std::process::id());
+    let is_tracee = move |pid: &Pid| {
+        let status = fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
+        String::from_utf8_lossy(&status).contains(&traced_by_us)
+    };
+    procfs::all_pids()
+        .filter_map(procfs::to_pid)
+        .filter(is_tracee)
 }
 
 /// The next thread that stops or ends, with its wait status.
@@ -171,10 +216,24 @@ fn wait_for_any_thread() -> io::Result<(Tracee, c_int)> {
     }
 }
 
-fn on_stop(thread: Tracee, status: c_int, recorder: &mut Recorder<'_>) {
+fn on_stop(
+    thread: Tracee,
+    status: c_int,
+    recorder: &mut Recorder<'_>,
+    interaction: Option<&Interaction>,
+) {
     // The high bits hold the ptrace event; 0 means that a signal is about to be delivered.
     match (status >> 16, libc::WSTOPSIG(status)) {
-        (libc::PTRACE_EVENT_SECCOMP, _) => recorder.on_call(thread),
+        (libc::PTRACE_EVENT_SECCOMP, _) => {
+            if interaction.is_some_and(|interaction| interaction.handle_call(thread, recorder)) {
+                return thread.resume(0);
+            }
+            recorder.on_call(thread);
+            if recorder.awaits_return(thread) {
+                return thread.resume_until_return();
+            }
+        }
+        (0, RETURN_STOP) => recorder.on_return(thread),
         (libc::PTRACE_EVENT_EXEC, _) => recorder.on_exec(thread),
         // A group-stop, as after SIGSTOP. Resuming the thread would undo job control.
         (PTRACE_EVENT_STOP, signal) if signal != libc::SIGTRAP => return thread.keep_stopped(),

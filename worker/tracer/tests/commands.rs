@@ -7,7 +7,9 @@ use std::io::{Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Output, Stdio};
 
-use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
+use dagmar_common::ids::Digest;
+use dagmar_storage::hash_memo::{FileStamp, HashMemo};
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Precondition, Prior};
 use dagmar_tracer::{Layout, Observed, observe};
 use libtest_mimic::{Arguments, Trial};
 use tempfile::TempDir;
@@ -56,13 +58,13 @@ const CASES: &[(&str, &str, &str, &str)] = &[
         "renamed_directory",
         "",
         "mkdir t; echo 1 >t/a; mv t d",
-        "wrote d, wrote d/a",
+        "d: [], wrote d, wrote d/a",
     ),
     (
         "moved_input",
         "echo 1 >a",
         "mv a b",
-        "a: file, deleted a, wrote b, modified a",
+        "a: file, b: absent or own, deleted a, wrote b, updated a",
     ),
     ("deleted", "echo 1 >a", "rm -f a b", "deleted a, deleted b"),
     ("flag", "echo 1 >a", "test -f a; rm a", "a: file, deleted a"),
@@ -80,27 +82,39 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "sqlite_index",
-        "touch d-wal d-shm",
+        "printf 'SQLite format 3\\0' >d; touch d-wal d-shm",
         "cat d-wal d-shm; echo 1 >>d-shm",
         "d-wal: file",
+    ),
+    (
+        "named_like_an_sqlite_index",
+        "seq 20 >d; touch d-wal d-shm",
+        "cat d-wal d-shm",
+        "d-shm: file, d-wal: file",
+    ),
+    (
+        "named_like_a_java_file",
+        "touch hsperfdata_a",
+        "cat hsperfdata_a",
+        "hsperfdata_a: file",
     ),
     (
         "appended",
         "echo 1 >a",
         "echo 2 >>a",
-        "a: file, wrote a, modified a",
+        "a: file, wrote a, updated a",
     ),
     (
         "appended_to_nothing",
         "",
         "echo 2 >>a",
-        "a: absent or empty, wrote a",
+        "a: absent or empty, wrote a, updated a",
     ),
     (
         "edited",
         "echo 1 >a",
         "x=$(cat a); echo 2 >a",
-        "a: file, wrote a, modified a",
+        "a: file, wrote a, updated a",
     ),
     (
         "rewritten_equally",
@@ -119,7 +133,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
         "truncated_after_reading",
         "echo 1 >a",
         "cat <>a; echo 2 >a",
-        "a: file, wrote a, modified a",
+        "a: file, wrote a, updated a",
     ),
     (
         "made_executable",
@@ -192,6 +206,29 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ),
 ];
 
+/// A script that prepares the project, the step, and what it knew of the paths that it changed.
+const PRECONDITIONS: &[(&str, &str, &str)] = &[
+    ("", "echo 1 >a", ""),
+    ("touch a", "echo 1 >a", ""),
+    ("", ": >>a", ""),
+    ("", "test -e a || echo 1 >a", "a: absent"),
+    ("touch a", "test -e a; echo 1 >a", "a: file"),
+    ("touch b", "sort -o a b", "a: absent"),
+    ("", "ln -s b a", "a: absent"),
+    ("ln -s b a", "readlink a; rm a; ln -s c a", "a: link"),
+    ("", ": >t; mv -n t a", "a: absent, t: absent"),
+    ("", "echo *; : >a", "a: absent"),
+    ("", ": >a; echo *", ""),
+    ("touch a", "echo *; echo 1 >a", "a: present"),
+    ("touch a", "rm -f a b", "a: present, b: absent"),
+    ("", "mkdir d; : >d/a", "d: absent"),
+    ("", "mkdir d; : >d/a; rm -r d", "d: absent"),
+    ("mkdir d", "mkdir d || : >d/a", "d: present"),
+    ("mkdir d", "mkdir -p d; : >e", "d: present"),
+    ("mkdir d", "mkdir -p d; : >d/a", ""),
+    ("mkdir d; touch d/a", "rm -r d; mkdir d", "d: directory"),
+];
+
 /// Python programs, and the connections that leave them.
 const CONNECTIONS: &[(&str, &str, &[&str])] = &[
     (
@@ -220,6 +257,125 @@ const CONNECTIONS: &[(&str, &str, &[&str])] = &[
         &[],
     ),
     ("absent_path", "socket(AF_UNIX).connect_ex('s')", &[]),
+    (
+        "address_sorting",
+        "socket(type=SOCK_DGRAM).connect_ex(('127.0.0.1', 0))",
+        &[],
+    ),
+];
+
+/// Comes before each program of `SERVERS`. The tracer does not see the call that `outside` makes, so
+/// that socket stands for one of another process. `held` keeps the port from other tests.
+const SERVER_HELPERS: &str = "
+import os
+from socket import *
+def outside(call, *arguments):
+    os.access('/dev/null/dagmar/ignore', os.F_OK)
+    call(*arguments)
+def shared():
+    s = socket()
+    s.setsockopt(SOL_SOCKET, SO_REUSEPORT, 1)
+    return s
+def own(ip='127.0.0.1'):
+    s = shared(); s.bind((ip, port)); s.listen()
+    return s
+def foreign():
+    s = shared(); outside(s.bind, address); outside(s.listen)
+    return s
+def connect(flags=0):
+    s = socket(type=SOCK_STREAM | flags); s.connect_ex(address)
+    return s
+held = shared(); outside(held.bind, ('127.0.0.1', 0))
+_, port = address = held.getsockname()
+name = f'\\0dagmar-{port}'
+print(port, end='')
+";
+
+/// Python programs with servers, and their network use.
+const SERVERS: &[(&str, &str, &str)] = &[
+    (
+        "port_opened_later",
+        "connect(); s = own(); c = connect(); s.accept()",
+        "",
+    ),
+    (
+        "port_opened_later_without_blocking",
+        "connect(SOCK_NONBLOCK); own()",
+        "",
+    ),
+    ("port_closed_earlier", "own().close(); connect()", ""),
+    (
+        "port_never_opened",
+        "connect(SOCK_NONBLOCK); create_server(('127.0.0.1', 0))",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_only_bound",
+        "connect(); shared().bind(address)",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_taken_over",
+        "s = foreign(); connect(); s.close(); s = own(); connect()",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_taken_over_without_blocking",
+        "s = foreign(); connect(SOCK_NONBLOCK); s.close(); own()",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_given_away",
+        "own().close(); s = foreign(); connect()",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_shared",
+        "s = own(), foreign(); connect()",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_of_another_address",
+        "s = own('127.0.0.2'), foreign(); connect()",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "port_of_another_protocol",
+        "s = own(); socket(type=SOCK_DGRAM).sendto(b'', address)",
+        "127.0.0.1:PORT",
+    ),
+    (
+        "own_datagram",
+        "s = socket(type=SOCK_DGRAM); s.bind(('127.0.0.1', 0)); s.sendto(b'', s.getsockname())",
+        "",
+    ),
+    (
+        "outside_client_beside_an_own_one",
+        "s = own(); c = connect(); outside(socket().connect, address); s.accept(); s.accept()",
+        "an incoming connection",
+    ),
+    (
+        "no_client",
+        "s = own(); s.setblocking(False)\ntry: s.accept()\nexcept BlockingIOError: pass",
+        "",
+    ),
+    (
+        "own_abstract_name",
+        "s = socket(AF_UNIX); s.bind(name); s.listen(); socket(AF_UNIX).connect(name); s.accept()",
+        "",
+    ),
+    (
+        "outside_client_of_a_path",
+        "s = socket(AF_UNIX); s.bind('s'); s.listen(); outside(socket(AF_UNIX).connect, 's'); s.accept()",
+        "an incoming connection",
+    ),
+    (
+        "abstract_name_in_use",
+        "s = socket(AF_UNIX); outside(s.bind, name)
+try: socket(AF_UNIX).bind(name)
+except OSError: socket(AF_UNIX).connect_ex(name)",
+        "@dagmar-PORT",
+    ),
 ];
 
 /// A name, a script that prepares the project, the Python code of a resident process before its
@@ -265,7 +421,7 @@ const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
         "touch a",
         &["read('a')", "write('a')", ""],
         &[
-            "a: file, wrote a, modified a",
+            "a: file, wrote a, updated a",
             "a changed while the step ran",
         ],
     ),
@@ -349,6 +505,16 @@ fn main() -> ExitCode {
             assert_eq!(observed.connections, *expected);
         })
     });
+    let servers = SERVERS.iter().map(|(name, program, expected)| {
+        test(name, move || {
+            let (observed, output) = python(&format!("{SERVER_HELPERS}{program}"));
+            let port = String::from_utf8(output.stdout).unwrap();
+            assert_eq!(
+                observed.connections.join(", "),
+                expected.replace("PORT", &port)
+            );
+        })
+    });
     let residents = RESIDENTS.iter().map(|(name, setup, code, expected)| {
         test(name, move || {
             assert_eq!(
@@ -358,6 +524,10 @@ fn main() -> ExitCode {
         })
     });
     let others = [
+        test(
+            "a_step_depends_on_the_paths_that_it_tests",
+            a_step_depends_on_the_paths_that_it_tests,
+        ),
         test(
             "items_inherit_announcements_and_connections",
             items_inherit_announcements_and_connections,
@@ -370,6 +540,14 @@ fn main() -> ExitCode {
             "the_exit_status_is_that_of_the_command",
             the_exit_status_is_that_of_the_command,
         ),
+        test(
+            "a_hard_link_is_no_change_if_an_earlier_hash_matches",
+            a_hard_link_is_no_change_if_an_earlier_hash_matches,
+        ),
+        test(
+            "a_search_is_recorded_up_to_its_first_find",
+            a_search_is_recorded_up_to_its_first_find,
+        ),
         test("signals_disturb_no_call", signals_disturb_no_call),
         test("announcements_are_recorded", announcements_are_recorded),
         test(
@@ -379,6 +557,7 @@ fn main() -> ExitCode {
     ];
     let tests = files
         .chain(network)
+        .chain(servers)
         .chain(residents)
         .chain(others)
         .collect();
@@ -392,6 +571,75 @@ fn the_exit_status_is_that_of_the_command() {
         Some(15)
     );
     assert_eq!(trace("", &["no-such-program"]).1.status.code(), Some(127));
+}
+
+fn a_hard_link_is_no_change_if_an_earlier_hash_matches() {
+    let changed = "a changed while the step ran";
+    for (step, meanwhile, is_remembered, expected) in [
+        ("cat a", "ln a b", true, "a: file"),
+        ("cat a", "rm twin", true, "a: file"),
+        ("cat a", "ln a b", false, changed),
+        ("cat a; ln twin own/b", "", false, "a: file, twin: file"),
+        ("cat a", "echo 2 >a; touch -d @1 a; ln a b", true, changed),
+        ("cat a", "echo 2 >a; echo 1 >a", true, changed),
+        ("cat a", "chmod +x a", true, changed),
+    ] {
+        // File times are coarse, so the loop waits for their next tick.
+        let project = Project::new(
+            "mkdir own; echo 1 >a; touch -d @1 a; ln a twin; touch t
+             until touch u; test u -nt t; do :; done",
+        );
+        let directory = &project.layout.project;
+        let memos = directory.with_file_name("hashes");
+        if is_remembered {
+            // `FileHashes` itself would not remember a file that is this young.
+            let stamp = FileStamp::of(&directory.join("a").metadata().unwrap());
+            HashMemo::new(&memos, "small files".as_ref()).append(stamp, Digest::of(b"1\n"));
+        }
+
+        let output = project.tracer(&["sh", "-ec", step]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let status = Command::new("sh")
+            .args(["-ec", meanwhile])
+            .current_dir(directory)
+            .status();
+        assert!(status.unwrap().success());
+
+        let report = directory.with_file_name("report");
+        let hashes = FileHashes::loaded_from(&memos);
+        let observed = observe(&report, &project.layout, &hashes, &dagmar_storage::NoBlobs);
+        assert_eq!(summary(&observed), expected, "{step}; {meanwhile}");
+    }
+}
+
+fn a_search_is_recorded_up_to_its_first_find() {
+    let program = "
+import os
+os.access(f'/dev/null/dagmar/search/a/b/c/d/{os.getcwd()}', os.F_OK)
+os.stat(os.path.abspath('d'), dir_fd=0x7FFFFFDA)";
+    let (observed, output) = trace("ln -s nowhere b; touch c d", &["python3", "-Ic", program]);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(
+        summary(&observed),
+        "a: absent, b: link, c: file, nowhere: absent"
+    );
+}
+
+fn a_step_depends_on_the_paths_that_it_tests() {
+    for (setup, step, expected) in PRECONDITIONS {
+        let (observed, _) = trace(setup, &["sh", "-ec", step]);
+        let mut described = Vec::new();
+        for Precondition { path, found } in &observed.preconditions {
+            let kind = match found {
+                Prior::State(FileState::File { .. }) => "file".to_owned(),
+                Prior::State(FileState::Link(_)) => "link".to_owned(),
+                Prior::State(state) => format!("{state:?}"),
+                other => format!("{other:?}"),
+            };
+            described.push(format!("{path}: {}", kind.to_lowercase()));
+        }
+        assert_eq!(described.join(", "), *expected, "{setup}: {step}");
+    }
 }
 
 fn signals_disturb_no_call() {
@@ -610,8 +858,14 @@ fn summary(observed: &Observed) -> String {
         Doubt::ReadSpecialFile(path) => format!("special {path}"),
         other => other.to_string(),
     });
+    let updates = observed
+        .preconditions
+        .iter()
+        .filter(|precondition| precondition.found.is_update())
+        .map(|precondition| format!("updated {}", precondition.path));
     inputs
         .chain(writes)
+        .chain(updates)
         .chain(doubts)
         .collect::<Vec<_>>()
         .join(", ")
