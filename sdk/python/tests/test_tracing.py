@@ -70,6 +70,31 @@ def test_imports_list_no_directories(project: Project) -> None:
     assert calls == ["list package", "list package/__pycache__"]
 
 
+def test_the_finder_agrees_with_pythons_own(project: Project) -> None:
+    for path in ["a/__init__.py", "a.py", "b/data", "b.py", "c/data", "d", "d.py", "e.py/data"]:
+        project.write(f"lib/{path}")
+    for path in ["f.so", "f.py", "g.pyc", "h/__init__.py/data"]:
+        project.write(f"lib/{path}")
+    script = """
+        import os, pkgutil
+        from importlib import machinery as m
+        # The last path is too long for an announcement.
+        for directory in ["lib", os.path.abspath("lib") + "/", "lib" + "/../lib" * 200]:
+            ours = pkgutil.get_importer(directory)
+            theirs = m.FileFinder(
+                directory,
+                (m.ExtensionFileLoader, m.EXTENSION_SUFFIXES),
+                (m.SourceFileLoader, m.SOURCE_SUFFIXES),
+                (m.SourcelessFileLoader, m.BYTECODE_SUFFIXES),
+            )
+            assert type(ours) is not type(theirs)
+            for name in [*"abcdefghi", "parent.a", "a/__init__", ""]:
+                assert ours.find_spec(name) == theirs.find_spec(name), name
+    """
+    project.write("script.py", script)
+    python(project, "script.py")
+
+
 def test_searches_for_package_metadata_are_announced(project: Project) -> None:
     project.write("demo-1.5.dist-info/METADATA", "Name: demo\nVersion: 1.5\n")
     script = "import importlib.metadata as it; print(it.version('demo'))"

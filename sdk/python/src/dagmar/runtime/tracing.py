@@ -123,7 +123,7 @@ def _read_module(path: str) -> bytes:
     # This lookup is observed, so a missing file is an input.
     real_path = os.path.realpath(path)
     ignore_next_call()
-    source, _ = read(path)
+    source = read(path)
     announce(b"module/" + sha256(source).hexdigest().encode() + os.fsencode(real_path))
     _SOURCES[path] = source
     return source

@@ -5,15 +5,13 @@ changes in the interpreter (decision 0108).
 """
 
 import _imp
-import _io
 import marshal
 import posix
 import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from os import stat_result
+    from collections.abc import Callable, Iterator
     from types import CodeType, FrameType
     from typing import Any
 
@@ -31,11 +29,24 @@ _HAS_FLAGS = hasattr(_imp, "source_hash")
 _TIMESTAMP = b"\0\0\0\0" if _HAS_FLAGS else b""
 _UNCHECKED_HASH, _CHECKED_HASH = b"\1\0\0\0", b"\3\0\0\0"
 
+#: The tracer neither stops nor records a call with this `dir_fd`. The kernel ignores the number if
+#: the path is absolute. `worker/tracer/src/seccomp_filter.rs` has the same constant.
+_UNOBSERVED = 0x7FFFFFDA
+#: A path is limited to 4,096 bytes, and a character has up to four.
+_PATH_CHARS_MAX = 1000
+#: As in the module `stat`, which is not built in.
+_S_IFMT = 0o170000
+_S_IFDIR = 0o040000
+_S_IFREG = 0o100000
+_READ_BYTES = 64 << 10
+
 #: Reads the source of a project module. Only the SDK sets it, in the process of a function or a
 #: notebook. In any other Python a module is an ordinary input.
 read_project_module: "Callable[[str], bytes] | None" = None
 
 _is_installed = False
+#: The file that the latest search for a module has found, and that the tracer has thus recorded.
+_last_found = ""
 
 
 def announce(message: bytes) -> None:
@@ -71,25 +82,88 @@ def install() -> None:
         sys.addaudithook(_audit)
 
 
-# Directory listings
-
-
-class _Entries:
-    """Stands for the listing of a directory, which any new file would change."""
-
-    def __init__(self, directory: str) -> None:
-        self._prefix = directory + "/"
-
-    def __contains__(self, name: str) -> bool:
-        is_name = name != "" and "/" not in name and "\0" not in name
-        return is_name and posix.access(self._prefix + name, posix.F_OK)
+# The search for a module
 
 
 class FileFinder(machinery.FileFinder):  # type: ignore[misc]
-    """Looks up the candidates for a module instead of listing their directory."""
+    """Looks up the candidates for a module, where Python's own finder lists their directory.
 
-    def _fill_cache(self) -> None:
-        self._path_cache = _Entries(self.path or ".")
+    Any new file would change that listing. Both finders prefer a package to a module, and a module
+    to a part of a namespace package.
+    """
+
+    def find_spec(self, fullname: str, target: "Any" = None) -> "Any":
+        name = fullname.rpartition(".")[2]
+        if name == "" or "/" in name or "\0" in name:
+            return None
+        package = machinery._path_join(self.path, name)
+        modules = {name + suffix: loader for suffix, loader in self._loaders}
+
+        namespace = None
+        for entry, kind in _existing(self.path, [name, *modules]):
+            if entry == name and kind == _S_IFDIR:
+                spec = self._find_package(fullname, package, target)
+                if spec is not None:
+                    return spec
+                namespace = machinery._bootstrap.ModuleSpec(fullname, None)
+                namespace.submodule_search_locations = [package]
+            elif entry in modules and kind == _S_IFREG:
+                path = machinery._path_join(self.path, entry)
+                return self._get_spec(modules[entry], fullname, path, None, target)
+        return namespace
+
+    def _find_package(self, fullname: str, directory: str, target: "Any") -> "Any":
+        modules = {"__init__" + suffix: loader for suffix, loader in self._loaders}
+        for entry, kind in _existing(directory, list(modules)):
+            if kind == _S_IFREG:
+                path = machinery._path_join(directory, entry)
+                return self._get_spec(modules[entry], fullname, path, [directory], target)
+        return None
+
+
+def _existing(directory: str, names: "list[str]") -> "Iterator[tuple[str, int]]":
+    """Yields those of the names that exist in a directory, each with its file type.
+
+    A stop in the tracer costs many times more than a lookup. So one announcement makes the tracer
+    record all lookups up to the first that succeeds, and the lookups themselves do not stop.
+    """
+    global _last_found
+    try:
+        directory = _absolute(directory)
+    except FileNotFoundError:
+        # The working directory has been deleted.
+        return
+
+    is_announced = False
+    for index, name in enumerate(names):
+        if not is_announced:
+            is_announced = _announce_search(directory, names[index:])
+        path = f"{directory}/{name}"
+        try:
+            mode = posix.stat(path, dir_fd=_UNOBSERVED if is_announced else None).st_mode
+        except OSError:
+            continue
+        _last_found = path
+        yield name, mode & _S_IFMT
+        # The tracer has not looked beyond this name.
+        is_announced = False
+
+
+def _announce_search(directory: str, names: "list[str]") -> bool:
+    """Returns False if the announcement would be too long."""
+    # This is text, because the first search is for the module that defines the encodings.
+    path = f"/dev/null/dagmar/search/{'/'.join(names)}/{directory}"
+    if len(path) > _PATH_CHARS_MAX:
+        return False
+    posix.access(path, posix.F_OK)
+    return True
+
+
+def _absolute(path: str) -> str:
+    return path if path.startswith("/") else f"{posix.getcwd()}/{path}"
+
+
+# Directory listings
 
 
 def _audit(event: str, arguments: "tuple[Any, ...]") -> None:
@@ -129,10 +203,13 @@ def is_library(path: str) -> bool:
     return is_package or path.startswith(_LIBRARY_PREFIXES)
 
 
-def read(path: str) -> "tuple[bytes, stat_result]":
-    """The content of a file, and its status after the read."""
-    with _io.FileIO(path) as file:
-        return file.readall(), posix.fstat(file.fileno())
+def read(path: str, dir_fd: "int | None" = None) -> bytes:
+    """The content of a file. A file object would call `fstat`, which can stop in the tracer."""
+    descriptor = posix.open(path, posix.O_RDONLY, dir_fd=dir_fd)
+    try:
+        return b"".join(iter(lambda: posix.read(descriptor, _READ_BYTES), b""))
+    finally:
+        posix.close(descriptor)
 
 
 def _get_code(loader: "Any", fullname: str) -> "CodeType":
@@ -150,8 +227,11 @@ def _get_code(loader: "Any", fullname: str) -> "CodeType":
 def _library_code(path: str) -> "CodeType | None":
     """The bytecode of a file, if it was compiled after the last change of that file."""
     try:
-        bytecode, compiled = read(machinery.cache_from_source(path))
-        source = posix.stat(path)
+        cache = _absolute(machinery.cache_from_source(path))
+        compiled = posix.stat(cache, dir_fd=_UNOBSERVED)
+        bytecode = read(cache, _UNOBSERVED)
+        # This lookup makes the source an input, unless the search for the module has done so.
+        source = posix.stat(path, dir_fd=_UNOBSERVED if path == _last_found else None)
     except OSError:
         return None
     stamp = [
@@ -169,7 +249,7 @@ def _checked_code(loader: "Any", path: str, source: bytes, uses_cache: bool = Tr
     cache, magic = machinery.cache_from_source(path), machinery.MAGIC_NUMBER
     source_hash = _imp.source_hash(int.from_bytes(magic, "little"), source)
     try:
-        bytecode = read(cache)[0]
+        bytecode = read(_absolute(cache), _UNOBSERVED)
     except OSError:
         bytecode = b""
     header = magic + _CHECKED_HASH + source_hash
