@@ -8,7 +8,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::lease::ExitReason;
 use dagmar_common::time::WallTime;
-use dagmar_golden::frozen;
+use dagmar_golden::{frozen, released};
 
 use crate::BlobSource;
 use crate::replay::{RecordedResults, RecordedStep};
@@ -115,10 +115,10 @@ fn code() -> TracedCode {
     TracedCode::of(entry, &inputs, &view, |_| false)
 }
 
-#[test]
-fn a_trace_is_stable() {
+/// A trace with all that the first version could hold.
+fn first_trace() -> Trace {
     let path = || TracedPath::new("out");
-    let trace = Trace {
+    Trace {
         key: key(),
         inputs: inputs(),
         shared_inputs: Some(digest(5)),
@@ -143,9 +143,43 @@ fn a_trace_is_stable() {
             returns: vec!["model".into()],
             log: Some(digest(9)),
         }),
-        charge: crate::Charge::default(),
+        ..Trace::default()
+    }
+}
+
+#[test]
+fn a_trace_of_the_first_version_is_read_as_outdated() {
+    let trace = Trace {
+        is_outdated: true,
+        ..first_trace()
     };
-    let golden = OneBlob(frozen("trace-v1.bin", &trace.to_bytes()));
+    let golden = OneBlob(released("trace-v1.bin"));
+    assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
+}
+
+#[test]
+fn a_trace_is_stable() {
+    let mut trace = first_trace();
+    for found in [
+        Prior::State(FileState::Absent),
+        Prior::Present,
+        Prior::Unknown,
+        Prior::Content,
+    ] {
+        let path = TracedPath::new("out");
+        trace.preconditions.push(Precondition { path, found });
+    }
+    for part in [
+        KeyPart::Directory,
+        KeyPart::HostCpus,
+        KeyPart::Setting("reuse".into()),
+    ] {
+        trace.key.parts.insert(part, digest(10));
+    }
+    trace.ignored.patterns.push("logs/**".into());
+    trace.ignored.read.push(TracedPath::new("logs/read"));
+    trace.ignored.written.push(TracedPath::new("logs/written"));
+    let golden = OneBlob(frozen("trace-v2.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
 }
 

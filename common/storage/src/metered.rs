@@ -29,6 +29,15 @@ pub trait MeteredRecord: Encode + Decode<()> {
     const FIELD_BYTES: usize;
 
     fn set_charge(&mut self, charge: Charge);
+
+    /// A record whose format has changed overrides this to read its earlier versions.
+    fn decode_version(
+        _version: u16,
+        body: &[u8],
+        on_field: impl FnMut(usize) -> Result<(), RecordError>,
+    ) -> Result<Self, RecordError> {
+        encoding::decode_metered(body, on_field)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,10 +90,9 @@ pub fn read<T: MeteredRecord>(file: File, source: &dyn BlobSource) -> Result<T, 
     };
     meter.add(file_bytes as usize)?;
     let bytes = regular_file::read(file, file_bytes)?;
-    let (_, body) = envelope::open(T::KIND, T::VERSION, &bytes)?;
+    let (version, body) = envelope::open(T::KIND, T::VERSION, &bytes)?;
 
-    let mut record: T =
-        encoding::decode_metered(body, |length| meter.add(length + T::FIELD_BYTES))?;
+    let mut record = T::decode_version(version, body, |length| meter.add(length + T::FIELD_BYTES))?;
     // The encoded bytes are about to be dropped, so only the decoded record stays charged.
     meter.load.shrink_to(meter.used - file_bytes as usize);
     record.set_charge(meter.load.finish());

@@ -63,6 +63,13 @@ pub struct ResultCache {
 }
 
 impl CacheEntry {
+    pub fn of(result: CachedResult) -> CacheEntry {
+        CacheEntry {
+            results: vec![result],
+            selectors: Vec::new(),
+        }
+    }
+
     /// None if the bytes are damaged.
     pub fn from_bytes(bytes: &[u8]) -> Option<CacheEntry> {
         let (_, body) = envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?;
@@ -154,9 +161,41 @@ impl ResultCache {
         Ok(())
     }
 
+    /// Makes `result` the only one in its entry.
+    pub fn replace(&self, key: Digest, result: CachedResult) -> Result<(), Error> {
+        let _lock = self.lock()?;
+        self.write(key, &CacheEntry::of(result))
+    }
+
+    /// Replaces the `expected` result of an entry. If the entry has another one, somebody else has
+    /// written it meanwhile, and it is emptied.
+    pub fn replace_or_clear(
+        &self,
+        key: Digest,
+        expected: &CachedResult,
+        new: Option<CachedResult>,
+    ) -> Result<(), Error> {
+        let _lock = self.lock()?;
+        match new {
+            Some(new) if self.read(key)?.results.first() == Some(expected) => {
+                self.write(key, &CacheEntry::of(new))
+            }
+            _ => self.remove(key),
+        }
+    }
+
+    pub fn remove(&self, key: Digest) -> Result<(), Error> {
+        files::remove_if_exists(&self.path(key))
+    }
+
+    /// False if nothing was ever written to the cache.
+    pub fn exists(&self) -> bool {
+        self.directory.exists()
+    }
+
     /// See [`CacheEntry::prune`].
     pub fn prune(&self, has_trace: impl Fn(Digest) -> bool) -> Result<(), Error> {
-        if !self.directory.exists() {
+        if !self.exists() {
             return Ok(());
         }
         let _lock = self.lock()?;
@@ -210,7 +249,7 @@ impl ResultCache {
 
     fn write(&self, key: Digest, entry: &CacheEntry) -> Result<(), Error> {
         if entry.is_empty() {
-            files::remove_if_exists(&self.path(key))
+            self.remove(key)
         } else {
             files::replace_unsynced(&self.path(key), &entry.to_bytes())
         }
@@ -251,18 +290,18 @@ mod tests {
         (dir, cache)
     }
 
-    fn add(cache: &ResultCache, trace: u8) {
-        let result = CachedResult {
+    fn result(trace: u8) -> CachedResult {
+        CachedResult {
             trace: Digest([trace; 32]),
             run: RunId::new("run"),
             step: "step".to_owned(),
             started_at: WallTime(1),
             selectors_entry: SELECTORS,
-        };
-        let results = CacheEntry {
-            results: vec![result],
-            selectors: Vec::new(),
-        };
+        }
+    }
+
+    fn add(cache: &ResultCache, trace: u8) {
+        let results = CacheEntry::of(result(trace));
         let selectors = CacheEntry {
             results: Vec::new(),
             selectors: vec![Selector::default()],
@@ -290,6 +329,25 @@ mod tests {
         }
         assert_eq!(traces(&cache), [5, 9, 8, 7, 6, 4, 3, 2]);
         assert_eq!(cache.read(SELECTORS).unwrap().selectors.len(), 1);
+    }
+
+    #[test]
+    fn of_two_overlapping_replacements_neither_stays() {
+        let (_dir, cache) = cache();
+        let begin = |number| cache.replace(KEY, result(number)).unwrap();
+        let end = |number| {
+            cache
+                .replace_or_clear(KEY, &result(number), Some(result(9)))
+                .unwrap();
+            traces(&cache)
+        };
+        assert!(!cache.exists());
+        begin(1);
+        assert_eq!(end(1), [9]);
+
+        begin(1);
+        begin(2);
+        assert!(end(1).is_empty() && end(2).is_empty());
     }
 
     #[test]

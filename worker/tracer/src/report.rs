@@ -52,7 +52,7 @@ pub struct Access {
     /// The step has created the path, or discarded its content.
     pub is_replaced: bool,
     pub is_removed: bool,
-    /// The step has read what it had written itself.
+    /// The step has read what it had written itself, or looked at a directory after `mkdir`.
     pub is_read_back: bool,
     /// What the step left, if it may have changed the path.
     pub after: Option<Found>,
@@ -80,6 +80,8 @@ pub enum Found {
     Link(Vec<u8>),
     Special,
     Unreadable,
+    /// Only in [`Access::after`]: a file that the step has updated, and perhaps another process too.
+    SharedFile,
 }
 
 impl MeteredRecord for Report {

@@ -9,14 +9,19 @@ mod key;
 mod live_files;
 mod path;
 mod restore;
+mod reuse;
+mod side_files;
 #[cfg(test)]
 mod tests;
+mod version_1;
 
 use std::fmt;
+use std::path::Path;
 
 use bincode::{Decode, Encode};
 pub use code::{TracedCode, stored_source};
 pub use compare::{Change, Comparison, FileView};
+use dagmar_common::encoding;
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
@@ -28,13 +33,28 @@ pub use key::{KeyPart, Salt, StepKey};
 pub use live_files::{FileHashes, LiveFiles, list_directory};
 pub use path::{EntryName, TracedPath};
 pub use restore::{Conflict, Restoration};
+pub use reuse::{OwnFiles, Precondition, Prior, ReuseSite};
+pub use side_files::{ChangedFile, ChangedVariable, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
+use version_1::TraceV1;
 
-use crate::metered::{self, MeteredRecord};
+use crate::metered::{self, MeteredRecord, RecordError};
 use crate::tree::Tree;
 use crate::{BlobSource, Charge};
 
-/// Python derives bytecode from the source, so this directory is neither an input nor an output.
+/// Any import may create this directory, so it does not count in listings (guarantee C23).
 pub const BYTECODE_DIR: &str = "__pycache__";
+
+/// Whether a path is a `.pyc` file in [`BYTECODE_DIR`], or the temporary file `NAME.pyc.NUMBER`
+/// through which Python writes one.
+pub fn is_bytecode_file(path: &Path) -> bool {
+    if !path.parent().is_some_and(|dir| dir.ends_with(BYTECODE_DIR)) {
+        return false;
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut extensions = name.split('.').skip(1);
+    extensions.any(|extension| extension == "pyc")
+        && extensions.all(|extension| extension.parse::<u64>().is_ok())
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Trace {
@@ -57,6 +77,13 @@ pub struct Trace {
     pub doubts: Vec<Doubt>,
     /// Present if the attempt has succeeded.
     pub result: Option<TracedResult>,
+    /// What the step knew about paths before it changed them. Sorted by path.
+    pub preconditions: Vec<Precondition>,
+    /// The trace is from a version of Dagmar that observed less, so it never justifies reuse.
+    pub is_outdated: bool,
+    /// What `cache: {ignore: [...]}` has kept out of the other fields.
+    pub ignored: IgnoredFiles,
+    pub clues: Clues,
     /// Reserves the memory of a loaded record. It is not stored.
     pub charge: Charge,
 }
@@ -146,8 +173,8 @@ pub struct Write {
 /// A reason why a step might give another result even though all inputs in its trace are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Doubt {
-    /// The step changed a file that it had read, or appended to it. The input has the old state,
-    /// if that is known.
+    /// The step updated a file that another step or process also wrote, or whose earlier content is
+    /// unknown. An outdated trace has this for every updated file.
     ModifiedInput(TracedPath),
     /// Another process changed an input while the step ran.
     ChangedWhileRunning(TracedPath),
@@ -175,9 +202,21 @@ pub struct TracedResult {
 
 impl MeteredRecord for Trace {
     const KIND: EnvelopeKind = EnvelopeKind::Trace;
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 40;
+
+    fn decode_version(
+        version: u16,
+        body: &[u8],
+        on_field: impl FnMut(usize) -> Result<(), RecordError>,
+    ) -> Result<Trace, RecordError> {
+        if version == 1 {
+            let old: TraceV1 = encoding::decode_metered(body, on_field)?;
+            return Ok(old.into());
+        }
+        encoding::decode_metered(body, on_field)
+    }
 
     fn set_charge(&mut self, charge: Charge) {
         self.charge = charge;
@@ -231,6 +270,25 @@ impl Trace {
             Some(root) => Tree::load_root(source, root),
             None => Ok(Tree::default()),
         }
+    }
+
+    /// The files that the step changed after reading them, or appended to.
+    pub fn updated_paths(&self) -> impl Iterator<Item = &TracedPath> {
+        let doubted = self.doubts.iter().filter_map(|doubt| match doubt {
+            Doubt::ModifiedInput(path) => Some(path),
+            _ => None,
+        });
+        self.preconditions
+            .iter()
+            .filter(|precondition| precondition.found.is_update())
+            .map(|precondition| &precondition.path)
+            .chain(doubted)
+    }
+
+    /// What the step left at a path, if it wrote or deleted it.
+    pub fn written_state(&self, path: &TracedPath) -> Option<&FileState> {
+        let index = self.writes.binary_search_by(|write| write.path.cmp(path));
+        Some(&self.writes[index.ok()?].state)
     }
 
     /// False if the step may have read or written files that the trace does not have.
@@ -290,8 +348,8 @@ impl Listing {
 }
 
 fn is_package_metadata(name: &EntryName) -> bool {
-    // Both `*.dist-info` and `*.egg-info`.
-    name.as_bytes().ends_with(b"-info")
+    // Both `*.dist-info` and `*.egg-info`, which Python finds in any case.
+    name.as_bytes().to_ascii_lowercase().ends_with(b"-info")
 }
 
 impl FileState {
@@ -308,10 +366,7 @@ impl fmt::Display for Doubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Doubt::ModifiedInput(path) => {
-                write!(
-                    f,
-                    "the step changed {path}, which it had read or appended to"
-                )
+                write!(f, "the step changed {path}, and may not be its only writer")
             }
             Doubt::ChangedWhileRunning(path) => write!(f, "{path} changed while the step ran"),
             Doubt::ReadSpecialFile(path) => write!(f, "the step used the pipe or device {path}"),

@@ -15,7 +15,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use thiserror::Error;
 
-use super::{BYTECODE_DIR, FileState, FileView, Salt, TracedPath, Write};
+use super::{BYTECODE_DIR, FileState, FileView, Salt, TracedPath, Write, is_bytecode_file};
 use crate::BlobSource;
 use crate::tree::{Entry, Existing, Tree, Unpacker, escapes_directory};
 
@@ -28,6 +28,16 @@ pub enum Conflict {
     NotStored(TracedPath),
     #[error("cannot check {0}")]
     Unknown(TracedPath),
+    #[error("{0} is not as the step found it before writing there")]
+    NotAsFound(TracedPath),
+    #[error("{0} has changed since the step wrote it")]
+    NotAsLeft(TracedPath),
+    #[error("the step updates {0}, which has changed or is gone")]
+    Updated(TracedPath),
+    #[error("the step updates {0}, and this result is not from its latest execution")]
+    NotLatest(TracedPath),
+    #[error("another step or item of this run has left {0}")]
+    AlreadyUsed(TracedPath),
 }
 
 /// The changes that make a directory look as if a step had just run in it.
@@ -166,8 +176,17 @@ fn check_entries_are_deleted(
     let names = view
         .list(directory)
         .ok_or_else(|| Conflict::Unknown(directory.clone()))?;
-    for name in names.iter().filter(|name| name.as_os_str() != BYTECODE_DIR) {
+    for name in &names {
         let path = directory.join(name);
+        // No trace has the removal of bytecode, which Python can make again.
+        if !name.is_directory() && is_bytecode_file(path.as_path()) {
+            continue;
+        }
+        if name.is_directory() && name.as_os_str() == BYTECODE_DIR {
+            check_entries_are_deleted(&path, sorted_writes, view)?;
+            continue;
+        }
+
         let is_deleted = sorted_writes
             .binary_search_by(|write| write.path.cmp(&path))
             .is_ok_and(|index| sorted_writes[index].state == FileState::Absent);

@@ -1,0 +1,374 @@
+//! Whether a result fits the paths that its step has changed (decision 0135).
+//!
+//! A step often looks at a path before it writes there: it tests whether a model exists, lists a
+//! directory to choose the next version, or reads a table to add rows. What it learned is a
+//! [`Precondition`]. Each such path must now be as the step found it, or as this same result left
+//! it. Anything else may be newer data, which a cache hit would roll back.
+//!
+//! An *update* is a change of a file that the step has read or appended to. It is never repeated in
+//! the working tree. If the updated files are still as the step left them, the step is *up to date*.
+
+use std::collections::BTreeSet;
+
+use bincode::{Decode, Encode};
+
+use super::{Conflict, FileState, FileView, Salt, Trace, TracedPath};
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Precondition {
+    pub path: TracedPath,
+    pub found: Prior,
+}
+
+/// What a step knew about a path before it changed it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Prior {
+    /// The step looked the path up, or made a call whose success depends on what is there.
+    State(FileState),
+    /// The step only learned that the name exists.
+    Present,
+    /// The step looked up a file whose content was not recorded.
+    Unknown,
+    /// The step updated the file. The trace has the content before as an input, and the content
+    /// after as a write.
+    Content,
+}
+
+/// Where a result would be reused.
+#[derive(Clone, Copy)]
+pub struct ReuseSite<'a> {
+    pub view: &'a dyn FileView,
+    pub salt: Option<&'a Salt>,
+    /// False if the step would run in a copy of the project, which is discarded afterwards.
+    pub is_in_place: bool,
+    /// The result is from the latest execution of this step and item, in an earlier run.
+    pub is_latest_execution: bool,
+    /// Another step, item or iteration of this run has produced or reused the result.
+    pub is_used_in_run: bool,
+}
+
+/// The paths that are as a result left them, and no longer as its step found them.
+#[derive(Debug, Default)]
+pub struct OwnFiles<'a> {
+    /// If there are any, the step is up to date.
+    pub updated: Vec<&'a TracedPath>,
+    /// One of them is a file or a link that the step has tested, but not updated.
+    has_tested_file: bool,
+    directories: BTreeSet<&'a TracedPath>,
+}
+
+impl Prior {
+    pub fn is_update(&self) -> bool {
+        *self == Prior::Content
+    }
+
+    fn holds(&self, current: &FileState, salt: Option<&Salt>) -> bool {
+        match self {
+            Prior::State(state) => state.matches(current, salt) == Some(true),
+            Prior::Present => *current != FileState::Absent,
+            Prior::Unknown | Prior::Content => false,
+        }
+    }
+}
+
+impl Trace {
+    /// What the step knew about a path before it changed it.
+    pub fn prior(&self, path: &TracedPath) -> Option<&Prior> {
+        let index = self
+            .preconditions
+            .binary_search_by(|precondition| precondition.path.cmp(path));
+        Some(&self.preconditions[index.ok()?].found)
+    }
+
+    pub fn has_updates(&self) -> bool {
+        self.updated_paths().next().is_some()
+    }
+
+    /// Whether the step has updated this file, as its only writer.
+    pub fn has_updated(&self, path: &TracedPath) -> bool {
+        self.prior(path).is_some_and(Prior::is_update)
+    }
+}
+
+impl<'a> OwnFiles<'a> {
+    /// Checks the preconditions of a trace. The caller compares its inputs, and in place leaves out
+    /// those that the step [has updated](Trace::has_updated).
+    pub fn check(trace: &'a Trace, site: ReuseSite<'_>) -> Result<OwnFiles<'a>, Conflict> {
+        let mut own = OwnFiles::default();
+        for Precondition { path, found } in &trace.preconditions {
+            // Every copy starts with the content before the update, which is an ordinary input.
+            if found.is_update() && !site.is_in_place {
+                continue;
+            }
+            let current = state_at(path, site.view)?;
+            if found.holds(&current, site.salt) {
+                continue;
+            }
+
+            // A deletion does not count: without its flag file, a step may take another branch.
+            let is_as_left = current != FileState::Absent
+                && trace
+                    .written_state(path)
+                    .is_some_and(|left| left.matches(&current, site.salt) == Some(true));
+            if found.is_update() {
+                if !is_as_left {
+                    return Err(Conflict::Updated(path.clone()));
+                }
+                if !site.is_latest_execution {
+                    return Err(Conflict::NotLatest(path.clone()));
+                }
+                own.updated.push(path);
+            } else if !is_as_left {
+                return Err(Conflict::NotAsFound(path.clone()));
+            } else if current == FileState::Directory {
+                own.directories.insert(path);
+            } else {
+                own.has_tested_file = true;
+            }
+
+            // The second iteration of a loop must build on the files of the first one.
+            if site.is_used_in_run {
+                return Err(Conflict::AlreadyUsed(path.clone()));
+            }
+        }
+        Ok(own)
+    }
+
+    /// Checks that a hit may change the `restored` paths. A step that finds its own files might
+    /// skip its work, so a hit then touches nothing. If it would find only its own directories, a
+    /// hit may put back what is missing in them.
+    pub fn check_restoring(
+        &self,
+        restored: &[&TracedPath],
+        trace: &Trace,
+        view: &dyn FileView,
+    ) -> Result<(), Conflict> {
+        let has_own_file = !self.updated.is_empty() || self.has_tested_file;
+        if !has_own_file && self.directories.is_empty() {
+            return Ok(());
+        }
+
+        let mut refilled = BTreeSet::new();
+        for &path in restored {
+            let mut ancestors = path.as_path().ancestors().map(TracedPath::new);
+            let directory = ancestors.find(|ancestor| self.directories.contains(ancestor));
+            if has_own_file || directory.is_none() || state_at(path, view)? != FileState::Absent {
+                return Err(Conflict::NotAsLeft(path.clone()));
+            }
+            refilled.extend(directory);
+        }
+
+        // A directory with other entries may be somebody else's, under the same name.
+        for directory in &refilled {
+            check_has_only_own_entries(directory, trace, view)?;
+        }
+        Ok(())
+    }
+}
+
+fn state_at(path: &TracedPath, view: &dyn FileView) -> Result<FileState, Conflict> {
+    view.state(path)
+        .ok_or_else(|| Conflict::Unknown(path.clone()))
+}
+
+fn check_has_only_own_entries(
+    directory: &TracedPath,
+    trace: &Trace,
+    view: &dyn FileView,
+) -> Result<(), Conflict> {
+    let names = view
+        .list(directory)
+        .ok_or_else(|| Conflict::Unknown(directory.clone()))?;
+    for name in &names {
+        if trace.written_state(&directory.join(name)).is_none() {
+            return Err(Conflict::NotAsFound(directory.clone()));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use dagmar_common::ids::Digest;
+
+    use super::*;
+    use crate::trace::{EntryName, Write};
+
+    const ABSENT: Prior = Prior::State(FileState::Absent);
+
+    /// Paths with their contents: `/` for a directory, `-` for nothing, and `?` if unknown.
+    struct Files<'a>(&'a [(&'a str, &'a str)]);
+
+    impl FileView for Files<'_> {
+        fn state(&self, wanted: &TracedPath) -> Option<FileState> {
+            let found = self.0.iter().find(|(name, _)| path(name) == *wanted);
+            let text = found.map_or("-", |(_, text)| text);
+            (text != "?").then(|| state(text))
+        }
+
+        fn list(&self, directory: &TracedPath) -> Option<Vec<EntryName>> {
+            let paths = self.0.iter().map(|(name, _)| Path::new(name));
+            paths
+                .filter(|path| path.parent() == Some(directory.as_path()))
+                .map(|path| Some(EntryName::new(path.file_name()?, false)))
+                .collect()
+        }
+    }
+
+    fn path(name: &str) -> TracedPath {
+        TracedPath::new(name)
+    }
+
+    fn state(text: &str) -> FileState {
+        match text {
+            "-" => FileState::Absent,
+            "/" => FileState::Directory,
+            _ => FileState::File {
+                hash: Digest::of(text.as_bytes()),
+                size: 1,
+                is_executable: false,
+            },
+        }
+    }
+
+    /// The trace of a step that knew `found` about the path `a`.
+    fn trace(found: Prior, writes: &[(&str, &str)]) -> Trace {
+        let writes = writes.iter().map(|(name, text)| Write {
+            path: path(name),
+            state: state(text),
+            mode: 0,
+        });
+        Trace {
+            preconditions: vec![Precondition {
+                path: path("a"),
+                found,
+            }],
+            writes: writes.collect(),
+            ..Trace::default()
+        }
+    }
+
+    fn site(view: &dyn FileView) -> ReuseSite<'_> {
+        ReuseSite {
+            view,
+            salt: None,
+            is_in_place: true,
+            is_latest_execution: true,
+            is_used_in_run: false,
+        }
+    }
+
+    fn verdict(trace: &Trace, site: ReuseSite<'_>) -> Result<&'static str, Conflict> {
+        let own = OwnFiles::check(trace, site)?;
+        Ok(match (own.updated.len(), own.has_tested_file) {
+            (0, false) => "as found",
+            (0, true) => "as left",
+            _ => "up to date",
+        })
+    }
+
+    #[test]
+    fn a_path_must_be_as_the_step_found_or_left_it() {
+        let other = || Err(Conflict::NotAsFound(path("a")));
+        let changed = || Err(Conflict::Updated(path("a")));
+        let cases = [
+            (ABSENT, "new", "-", Ok("as found")),
+            (ABSENT, "new", "new", Ok("as left")),
+            (ABSENT, "new", "better", other()),
+            (ABSENT, "new", "?", Err(Conflict::Unknown(path("a")))),
+            (ABSENT, "-", "lock", other()),
+            (Prior::State(state("old")), "new", "old", Ok("as found")),
+            (Prior::State(state("old")), "new", "-", other()),
+            (Prior::Present, "-", "flag", Ok("as found")),
+            (Prior::Present, "-", "-", other()),
+            (Prior::Unknown, "new", "new", Ok("as left")),
+            (Prior::Unknown, "new", "old", other()),
+            (Prior::Content, "new", "new", Ok("up to date")),
+            (Prior::Content, "new", "old", changed()),
+            (Prior::Content, "new", "-", changed()),
+            (Prior::Content, "-", "-", changed()),
+        ];
+        for (found, left, now, expected) in cases {
+            let trace = trace(found, &[("a", left)]);
+            let actual = verdict(&trace, site(&Files(&[("a", now)])));
+            assert_eq!(actual, expected, "{now}: {trace:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_latest_execution_is_up_to_date_and_only_once_and_in_place() {
+        let updated = trace(Prior::Content, &[("a", "new")]);
+        let created = trace(ABSENT, &[("a", "new")]);
+        let files = Files(&[("a", "new")]);
+        assert!(updated.has_updates() && !created.has_updates());
+        assert!(updated.has_updated(&path("a")));
+        assert!(!updated.has_updated(&path("b")) && !created.has_updated(&path("a")));
+
+        let mut older = site(&files);
+        older.is_latest_execution = false;
+        assert_eq!(
+            verdict(&updated, older),
+            Err(Conflict::NotLatest(path("a")))
+        );
+        assert_eq!(verdict(&created, older), Ok("as left"));
+
+        let mut copy = site(&files);
+        copy.is_in_place = false;
+        assert_eq!(verdict(&updated, copy), Ok("as found"));
+        assert_eq!(verdict(&created, copy), Ok("as left"));
+
+        let mut used = site(&files);
+        used.is_used_in_run = true;
+        for trace in [&updated, &created] {
+            assert_eq!(verdict(trace, used), Err(Conflict::AlreadyUsed(path("a"))));
+        }
+        used.view = &Files(&[]);
+        assert_eq!(verdict(&created, used), Ok("as found"));
+    }
+
+    fn restore(trace: &Trace, restored: &str, files: &[(&str, &str)]) -> Result<(), Conflict> {
+        let files = Files(files);
+        OwnFiles::check(trace, site(&files))?.check_restoring(&[&path(restored)], trace, &files)
+    }
+
+    #[test]
+    fn a_hit_that_finds_its_own_files_touches_nothing() {
+        let writes = [("a", "done"), ("b", "made")];
+        let created = trace(ABSENT, &writes);
+        let refused = Err(Conflict::NotAsLeft(path("b")));
+        assert_eq!(restore(&created, "b", &[("b", "edited")]), Ok(()));
+        assert_eq!(restore(&created, "b", &[("a", "done")]), refused);
+        assert_eq!(
+            restore(&created, "b", &[("a", "done"), ("b", "edited")]),
+            refused
+        );
+
+        let updated = trace(Prior::Content, &writes);
+        assert_eq!(restore(&updated, "b", &[("a", "done")]), refused);
+    }
+
+    #[test]
+    fn an_own_directory_gets_its_missing_files_unless_it_has_other_entries() {
+        let trace = trace(
+            ABSENT,
+            &[("a", "/"), ("a/x", "1"), ("a/y", "2"), ("b", "3")],
+        );
+        assert_eq!(restore(&trace, "a/x", &[("a", "/"), ("a/y", "2")]), Ok(()));
+
+        let edited = [("a", "/"), ("a/x", "edited")];
+        for name in ["a/x", "b"] {
+            assert_eq!(
+                restore(&trace, name, &edited),
+                Err(Conflict::NotAsLeft(path(name)))
+            );
+        }
+
+        let foreign = [("a", "/"), ("a/z", "4")];
+        assert_eq!(
+            restore(&trace, "a/x", &foreign),
+            Err(Conflict::NotAsFound(path("a")))
+        );
+    }
+}

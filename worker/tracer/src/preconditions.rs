@@ -1,0 +1,96 @@
+//! Finds out what a step knew about each path before it changed it (decision 0135).
+//!
+//! `echo 1 > out` gives the same result whatever was in `out`. But a step that first looks the path
+//! up, lists its directory, or makes a call that can fail, may act on the answer. Its result then
+//! has a precondition. Files whose content the step has used are handled in `observe`.
+
+use std::collections::BTreeMap;
+
+use dagmar_storage::trace::{EntryName, FileState, ListingFilter, Prior, TracedPath};
+
+use crate::observe::file_before;
+use crate::report::{Access, Found, Seen};
+
+/// A path that the step has written or removed.
+pub struct ChangedPath<'a> {
+    /// All accesses of the step, by absolute path.
+    pub accesses: &'a BTreeMap<TracedPath, Access>,
+    pub path: &'a TracedPath,
+    pub access: &'a Access,
+    /// What the step has left there.
+    pub left: &'a FileState,
+    /// The step has removed the directory of the path with all its entries, and made it again.
+    pub is_in_recreated_directory: bool,
+}
+
+impl ChangedPath<'_> {
+    /// None if the step would have done the same whatever was at the path.
+    pub fn prior(&self) -> Option<Prior> {
+        if self.access.before == Found::Absent {
+            return self
+                .has_found_absent()
+                .then_some(Prior::State(FileState::Absent));
+        }
+        if self.is_in_recreated_directory {
+            return None;
+        }
+        if self.access.seen > Seen::Nothing {
+            return Some(self.state_before().map_or(Prior::Unknown, Prior::State));
+        }
+        self.has_found_present().then_some(Prior::Present)
+    }
+
+    fn has_found_absent(&self) -> bool {
+        match self.left {
+            // This is a lock, a temporary file or a failed removal. Of a temporary tree, the root
+            // says it all.
+            FileState::Absent => !self.parent().is_some_and(is_temporary),
+            // `mkdir` would have failed otherwise.
+            FileState::Directory => true,
+            // The step could have read the file between opening and truncating it.
+            _ if self.access.is_updated && self.access.is_owned() => true,
+            _ => self.access.seen > Seen::Nothing || self.was_in_listing() == Some(false),
+        }
+    }
+
+    fn has_found_present(&self) -> bool {
+        // The removal would have failed otherwise.
+        let is_deleted = *self.left == FileState::Absent;
+        let has_failed_to_create = self.access.before == Found::Directory && !self.is_mkdir_p();
+        is_deleted || has_failed_to_create || self.was_in_listing() == Some(true)
+    }
+
+    /// Whether the step only made sure that it has a directory to write to, as `mkdir -p` does:
+    /// after `mkdir` failed, it checked the directory, and changed something in it.
+    fn is_mkdir_p(&self) -> bool {
+        let following = self.accesses.range(self.path..).skip(1);
+        let mut below =
+            following.take_while(|(other, _)| other.as_path().starts_with(self.path.as_path()));
+        self.access.is_read_back && below.any(|(_, access)| access.is_mutated())
+    }
+
+    /// None if the step has not listed the directory of the path.
+    fn was_in_listing(&self) -> Option<bool> {
+        let (filter, names) = self.parent()?.listing.as_ref()?;
+        let name = self.path.as_path().file_name()?;
+        let entry = EntryName::new(name, self.access.before == Found::Directory);
+        (*filter == ListingFilter::All).then(|| names.binary_search(&entry).is_ok())
+    }
+
+    fn parent(&self) -> Option<&Access> {
+        let parent = self.path.as_path().parent()?;
+        self.accesses.get(&TracedPath::new(parent))
+    }
+
+    fn state_before(&self) -> Option<FileState> {
+        match &self.access.before {
+            Found::Directory => Some(FileState::Directory),
+            Found::Link(target) => Some(FileState::Link(target.clone())),
+            _ => file_before(self.access),
+        }
+    }
+}
+
+fn is_temporary(access: &Access) -> bool {
+    access.before == Found::Absent && access.after == Some(Found::Absent)
+}
