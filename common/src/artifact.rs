@@ -36,10 +36,7 @@ const DELIMITERS: [char; 3] = [']', '}', ','];
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
-    let output = CacheStatus::Hit {
-        from: format_step_reference(run, step),
-    }
-    .to_output();
+    let output = CacheStatus::hit(format_step_reference(run, step)).to_output();
     (output.key, output.value)
 }
 

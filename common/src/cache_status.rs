@@ -16,6 +16,9 @@ pub enum CacheStatus {
     Hit {
         /// The step that produced the result.
         from: String,
+        /// Some of the files that the step would update, such as a log. If there are any, the step
+        /// is *up to date*: they are as its latest execution left them, and nothing was touched.
+        up_to_date: Vec<String>,
     },
     Miss {
         /// The earlier result to which the reasons refer; None if there is none.
@@ -24,20 +27,39 @@ pub enum CacheStatus {
         reasons: Vec<String>,
         /// Why the new result cannot be reused either.
         not_stored: Option<String>,
+        /// The trace has observations from which the run may suggest other options for `cache`.
+        has_clues: bool,
     },
 }
 
 impl CacheStatus {
+    /// An ordinary hit, of a step that updates no file.
+    pub fn hit(from: String) -> CacheStatus {
+        let up_to_date = Vec::new();
+        CacheStatus::Hit { from, up_to_date }
+    }
+
     /// The form in outputs and in the run log.
     pub fn to_json(&self) -> serde_json::Value {
         match self {
-            CacheStatus::Hit { from } => json!({ "from": from }),
+            CacheStatus::Hit { from, up_to_date } if up_to_date.is_empty() => {
+                json!({ "from": from })
+            }
+            CacheStatus::Hit { from, up_to_date } => {
+                json!({ "from": from, "up_to_date": up_to_date })
+            }
             CacheStatus::Miss {
                 since,
                 reasons,
                 not_stored,
+                has_clues,
             } => {
-                json!({ "since": since, "reasons": reasons, "not_stored": not_stored })
+                let mut miss =
+                    json!({ "since": since, "reasons": reasons, "not_stored": not_stored });
+                if *has_clues {
+                    miss["has_clues"] = json!(true);
+                }
+                miss
             }
         }
     }
@@ -55,6 +77,16 @@ impl CacheStatus {
         matches!(self, CacheStatus::Hit { .. })
     }
 
+    /// The files to name if the step was up to date, as in `app.log, runs.db`.
+    pub fn up_to_date_files(&self) -> Option<String> {
+        match self {
+            CacheStatus::Hit { up_to_date, .. } if !up_to_date.is_empty() => {
+                Some(up_to_date.join(", "))
+            }
+            _ => None,
+        }
+    }
+
     /// Whether these are the outputs of a cache hit.
     pub fn is_hit_in(outputs: &[(impl AsRef<str>, Value)]) -> bool {
         CacheStatus::find(outputs).is_some_and(|status| status.is_hit())
@@ -63,7 +95,15 @@ impl CacheStatus {
     /// A summary, and its details.
     pub fn explain(&self) -> (String, Vec<String>) {
         match self {
-            CacheStatus::Hit { from } => (
+            CacheStatus::Hit { from, up_to_date } if !up_to_date.is_empty() => {
+                let unchanged = |file| format!("{file} is as the step left it");
+                let details = up_to_date.iter().map(unchanged).collect();
+                (
+                    format!("up to date: nothing has changed since {from}"),
+                    details,
+                )
+            }
+            CacheStatus::Hit { from, .. } => (
                 format!("cache hit: reused the result of {from}"),
                 Vec::new(),
             ),
@@ -85,6 +125,7 @@ impl CacheStatus {
             since,
             reasons,
             not_stored,
+            ..
         } = self
         else {
             return (None, Vec::new());
@@ -120,17 +161,23 @@ impl CacheStatus {
             .find(|(name, _)| OutputKind::CacheStatus.matches(name.as_ref()))?;
         let json = value.to_json();
         let text = |json: &serde_json::Value| Some(json.as_str()?.to_owned());
+        let texts = |json: &serde_json::Value| -> Vec<String> {
+            json.as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(text)
+                .collect()
+        };
         Some(match text(&json["from"]) {
-            Some(from) => CacheStatus::Hit { from },
+            Some(from) => CacheStatus::Hit {
+                from,
+                up_to_date: texts(&json["up_to_date"]),
+            },
             None => CacheStatus::Miss {
                 since: text(&json["since"]),
-                reasons: json["reasons"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(text)
-                    .collect(),
+                reasons: texts(&json["reasons"]),
                 not_stored: text(&json["not_stored"]),
+                has_clues: json["has_clues"] == true,
             },
         })
     }

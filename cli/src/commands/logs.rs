@@ -146,7 +146,7 @@ fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutp
             .path
             .as_ref()
             .is_none_or(|path| is_inside(&step.path, path))
-            && let Some(CacheStatus::Hit { from }) = CacheStatus::find(&step.outputs)
+            && let Some(CacheStatus::Hit { from, .. }) = CacheStatus::find(&step.outputs)
         {
             replayed.insert((step.path.clone(), step.last_attempt()), from);
         }

@@ -5,12 +5,13 @@
 
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::shell_quote;
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunSummary};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::WallTime;
-use dagmar_storage::trace::Trace;
+use dagmar_runs::cache_advice::CacheAdvice;
 
+use super::cache_advice;
 use super::map_items::item_wildcard_name;
 use super::text::{escaped, step_name};
 
@@ -27,11 +28,23 @@ pub struct CacheReport {
     /// At most one entry for each step, even if several of its items were not stored.
     not_stored: Vec<NotStored>,
     has_more_not_stored: bool,
+    /// At most one entry for each step.
+    up_to_date: Vec<UpToDate>,
+}
+
+/// A step that did not run, although running it would have changed files again.
+#[derive(Debug)]
+struct UpToDate {
+    name: String,
+    /// The name without the maps and loops around the step.
+    own_name: String,
+    files: String,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Lookups {
     hits: u64,
+    up_to_date: u64,
     misses: u64,
 }
 
@@ -42,7 +55,6 @@ struct NotStored {
     /// The dot path of the first item.
     path: String,
     reason: String,
-    trace: Option<Digest>,
 }
 
 impl CacheReport {
@@ -84,6 +96,9 @@ impl CacheReport {
         };
 
         self.total.add(&status, count);
+        if let Some(files) = status.up_to_date_files() {
+            self.add_up_to_date(path, &files);
+        }
         let wildcard_name = item_wildcard_name(path);
         if let Some(name) = &wildcard_name {
             self.count_item_lookups(name, &status, count);
@@ -94,7 +109,19 @@ impl CacheReport {
         } = status
         {
             let name = wildcard_name.map_or_else(|| step_name(path), |name| escaped(&name));
-            self.add_not_stored(node, name, path, reason);
+            self.add_not_stored(name, path, reason);
+        }
+    }
+
+    fn add_up_to_date(&mut self, path: &str, files: &str) {
+        let name = item_wildcard_name(path).map_or_else(|| step_name(path), |name| escaped(&name));
+        let is_listed = self.up_to_date.iter().any(|step| step.name == name);
+        if !is_listed && self.up_to_date.len() < STEPS_MAX {
+            self.up_to_date.push(UpToDate {
+                name,
+                own_name: escaped(path.rsplit('.').next().unwrap_or(path)),
+                files: escaped(files),
+            });
         }
     }
 
@@ -112,27 +139,20 @@ impl CacheReport {
         }
     }
 
-    fn add_not_stored(&mut self, node: &NodeRecord, name: String, path: &str, reason: String) {
+    fn add_not_stored(&mut self, name: String, path: &str, reason: String) {
         if self.not_stored.iter().any(|step| step.name == name) {
             return;
         }
         if self.not_stored.len() < STEPS_MAX {
             let path = path.to_owned();
-            let trace = Trace::named_in(&node.outputs);
-            self.not_stored.push(NotStored {
-                name,
-                path,
-                reason,
-                trace,
-            });
+            self.not_stored.push(NotStored { name, path, reason });
         } else {
             self.has_more_not_stored = true;
         }
     }
 
-    /// `load` gets a trace, which decides the advice for a result that was not stored.
-    pub fn lines(&self, run: &RunId, load: impl Fn(Digest) -> Option<Trace>) -> Vec<String> {
-        if self.total.hits + self.total.misses == 0 {
+    pub fn lines(&self, run: &RunId, advice: &[CacheAdvice]) -> Vec<String> {
+        if self.total.hits + self.total.up_to_date + self.total.misses == 0 {
             return Vec::new();
         }
         let mut lines = vec![format!("  cache  {}", self.total)];
@@ -140,20 +160,25 @@ impl CacheReport {
             lines.push(format!("         {}: {lookups}", escaped(name)));
         }
 
+        for UpToDate {
+            name,
+            own_name,
+            files,
+        } in &self.up_to_date
+        {
+            lines.push(format!(
+                "{name} is up to date, and did not update {files} again"
+            ));
+            lines.push(format!(
+                "  force  dagmar run --force-step {}",
+                shell_quote(own_name)
+            ));
+        }
+
         for step in &self.not_stored {
-            let NotStored {
-                name,
-                path,
-                reason,
-                trace,
-            } = step;
+            let NotStored { name, path, reason } = step;
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
-            let trace = trace.and_then(&load);
-            // Suggest ignoring the network only if the trace shows no other obstacle.
-            if trace.is_some_and(|trace| trace.doubts.is_empty() && !trace.connections.is_empty()) {
-                let fix = "cache: {network: ignore}    ignores remote changes; see also `ttl`";
-                lines.push(format!("  fix    {fix}"));
-            } else {
+            if advice.is_empty() {
                 let step = escaped(&format_step_reference(run, path));
                 lines.push(format!(
                     "  trace  dagmar show {} --trace",
@@ -165,13 +190,16 @@ impl CacheReport {
         if self.has_more_not_stored {
             lines.push(format!("more steps were not cached: dagmar show {run}"));
         }
+        lines.extend(cache_advice::lines(advice));
         lines
     }
 }
 
 impl Lookups {
     fn add(&mut self, status: &CacheStatus, count: u64) {
-        if status.is_hit() {
+        if status.up_to_date_files().is_some() {
+            self.up_to_date += count;
+        } else if status.is_hit() {
             self.hits += count;
         } else {
             self.misses += count;
@@ -181,6 +209,10 @@ impl Lookups {
 
 impl std::fmt::Display for Lookups {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} cached, {} ran", self.hits, self.misses)
+        write!(f, "{} cached, ", self.hits)?;
+        if self.up_to_date > 0 {
+            write!(f, "{} up to date, ", self.up_to_date)?;
+        }
+        write!(f, "{} ran", self.misses)
     }
 }

@@ -423,6 +423,9 @@ fn reason_text(node: &NodeRecord) -> String {
         }) => {
             format!("not cached: {}", escaped(&reason))
         }
+        Some(CacheStatus::Hit { up_to_date, .. }) if !up_to_date.is_empty() => {
+            format!("up to date: {}", escaped(&up_to_date.join(", ")))
+        }
         _ if has_restored_checkpoint(node) => "continued from a checkpoint".to_owned(),
         _ => String::new(),
     };

@@ -99,7 +99,7 @@ impl RecordedResults {
 impl ReplayStatus {
     /// `from` refers to the step of the original, as in `etl-7/load`.
     pub fn to_output(&self, from: String) -> OutputValue {
-        let hit = CacheStatus::Hit { from }.to_output();
+        let hit = CacheStatus::hit(from).to_output();
         let ReplayStatus {
             is_recorded,
             changes,
@@ -148,9 +148,7 @@ mod tests {
             changes,
             unrestored: Vec::new(),
         };
-        let hit = CacheStatus::Hit {
-            from: "r/a".to_owned(),
-        };
+        let hit = CacheStatus::hit("r/a".to_owned());
         let recorded = |output: OutputValue| [(output.key, output.value)];
 
         let replayed = recorded(status.to_output("r/a".to_owned()));

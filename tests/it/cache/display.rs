@@ -70,7 +70,7 @@ fn why_explains_misses_also_after_a_retry() {
     assert_success(project.dagmar(&["retry", "r3", "--step", "s"]));
     let retried = why("r3/s");
     assert!(
-        retried.contains("cache miss") && retried.contains("retry"),
+        retried.contains("cache miss") && retried.contains("forced"),
         "{retried}"
     );
 }

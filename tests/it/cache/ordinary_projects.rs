@@ -200,14 +200,15 @@ fn only_the_installed_packages_that_a_step_uses_count() {
 }
 
 #[test]
-fn a_step_that_updates_a_database_always_runs() {
+fn a_step_that_updates_a_database_is_up_to_date() {
     let script = "python3 sql.py 'insert into t values (1)' 'select count(*) from t'";
     let project = EditedProject::new(&cached_script(script));
     project.project.write("sql.py", SQL);
     project.check(&[
         ("python3 sql.py 'create table t(x)'", "s", "1"),
-        ("", "s", "2"),
-        ("", "s", "3"),
+        ("", "", "1"),
+        ("python3 sql.py 'pragma journal_mode=wal'", "s", "2"),
+        ("python3 sql.py 'select x from t'", "", "2"),
     ]);
 }
 
@@ -331,11 +332,12 @@ steps:
 }
 
 #[test]
-fn a_reverted_edit_is_a_hit_even_if_the_step_looks_for_its_output() {
+fn a_step_that_looks_at_its_output_hits_if_it_would_find_the_same() {
     EditedProject::new(&cached_script("cp in out; cat out")).check(&[
         ("echo 1 > in", "s", "1"),
         ("echo 2 > in", "s", "2"),
-        ("echo 1 > in", "", "1"),
+        ("echo 1 > in", "s", "1"),
+        ("echo 2 > in", "", "2"),
     ]);
 }
 

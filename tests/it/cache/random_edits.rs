@@ -1,5 +1,8 @@
 //! After random edits of random projects, a cached run must equal a run without the cache.
 //!
+//! Guarantee C23 has one exception: as with make, a step need not run again on the files that it
+//! has left itself. [`Executions`] decides where that applies.
+//!
 //! `DAGMAR_CACHE_SEEDS` projects, starting at `DAGMAR_CACHE_SEED`, get `DAGMAR_CACHE_ROUNDS` rounds
 //! of edits each. A failure prints its seed and its edits.
 
@@ -33,6 +36,37 @@ const STEPS: [&str; 12] = [
     branch: {steps: {item: {command: 'echo text=$(cat $file) >> $DAGMAR_OUTPUT'}}}",
 ];
 
+/// Steps that look at what they write. Each has its files in `own/NAME`, and is given `$score`.
+const STATEFUL_STEPS: [(&str, &str); 9] = [
+    ("append", "echo $score >> file"),
+    (
+        "epochs",
+        "n=$(cat file || echo 0); echo $((n + score)) > file",
+    ),
+    (
+        "best",
+        "[ -e file ] && [ $(cat file) -ge $score ] || echo $score | tee file > model",
+    ),
+    (
+        "table",
+        "{ cat file || true; echo $score; } | sort -u > new; mv new file",
+    ),
+    (
+        "once",
+        "[ -e marker ] || { echo $score > file; touch marker; }",
+    ),
+    (
+        "exclusive",
+        "(set -C; echo $score > file) || echo $score > second",
+    ),
+    ("consume", "if unlink file; then echo $score > model; fi"),
+    ("numbered", "n=$(ls | wc -l); echo $score > v$n"),
+    (
+        "claim",
+        "n=0; until mkdir v$n; do n=$((n + 1)); done; echo $score > v$n/model",
+    ),
+];
+
 const FILES: &str = r#"
 mkdir -p data/nested
 echo one > data/fixed.txt; echo two > data/a.txt; echo a > choice; ln -s data/a.txt current
@@ -43,6 +77,7 @@ import lib, pathlib
 texts = [path.read_text() for path in sorted(pathlib.Path("data").rglob("*.txt"))]
 pathlib.Path("script.out").write_text("".join(texts) * lib.FACTOR)
 END
+echo 1 > score
 touch $OUT/flags $OUT/variables
 "#;
 
@@ -108,10 +143,89 @@ impl Random {
     }
 }
 
+/// An edit of the input or the files of the stateful steps. It can go back to an earlier round.
+fn stateful_edit(random: &mut Random, round: u64) -> String {
+    let number = 1 + random.below(3);
+    let earlier = random.below(round as usize + 1);
+    match random.below(9) {
+        0..=2 => format!("echo {number} > score"),
+        3 => format!("rm -rf own/*/*; echo {number} > score"),
+        4 => format!("for step in own/*; do echo {number} > $step/file; done"),
+        5 => format!("rm -r own; tar -xf $OUT/round-{earlier} own"),
+        6 => format!("rm -r own; tar -xf $OUT/round-{earlier}"),
+        _ => "true".to_owned(),
+    }
+}
+
+/// The stateful steps as YAML. The `skipped` ones do nothing.
+fn stateful_steps(skipped: &[&str]) -> String {
+    let steps = STATEFUL_STEPS.map(|(name, script)| {
+        let script = if skipped.contains(&name) {
+            "true"
+        } else {
+            script
+        };
+        let command = format!("score=$(cat score); cd own/{name}; exec 2> /dev/null; {script}");
+        format!("  {name}: {{with: {{}}, command: '{command}'}}\n")
+    });
+    steps.concat()
+}
+
+/// The mode and content of each path.
+type Files = BTreeMap<String, String>;
+
+/// For each stateful step, its input and its files after each time that it really ran.
+#[derive(Default)]
+struct Executions(BTreeMap<&'static str, Vec<Files>>);
+
+impl Executions {
+    /// Records a run. Returns the cached steps that were entitled to leave their files alone.
+    fn add(&mut self, run: &CachedRun, before: &Files, after: &Files) -> Vec<&'static str> {
+        let mut skipped = Vec::new();
+        for (name, _) in STATEFUL_STEPS {
+            let executions = self.0.entry(name).or_default();
+            let found = files_of_step(name, before);
+            let left = files_of_step(name, after);
+            if run.executed().contains(&name) {
+                executions.push(left);
+                continue;
+            }
+
+            let is_up_to_date = run.log["steps"][name]["cache"]["up_to_date"].is_array();
+            let candidates = if is_up_to_date {
+                &executions[executions.len() - 1..]
+            } else {
+                &executions[..]
+            };
+            // A step may never look at some of the files in its directory.
+            let is_in_place = |earlier: &Files| {
+                let mut used = earlier.iter().filter(|(path, _)| is_used_by(name, path));
+                used.all(|(path, state)| found.get(path) == Some(state))
+            };
+            if found == left && candidates.iter().any(is_in_place) {
+                skipped.push(name);
+            }
+        }
+        skipped
+    }
+}
+
+/// The steps that number their outputs read no file but the score.
+fn is_used_by(step: &str, path: &str) -> bool {
+    !matches!(step, "numbered" | "claim") || !path.ends_with("/file")
+}
+
+fn files_of_step(name: &str, all: &Files) -> Files {
+    let directory = format!("own/{name}/");
+    let mut files = all.clone();
+    files.retain(|path, _| path == "score" || path.starts_with(&directory));
+    files
+}
+
 /// Everything that a user can observe after a run.
 #[derive(Debug, PartialEq)]
 struct Outcome {
-    files: BTreeMap<String, String>,
+    files: Files,
     outputs: BTreeMap<String, Json>,
     /// Sorted, because steps run concurrently.
     log_lines: Vec<String>,
@@ -119,27 +233,6 @@ struct Outcome {
 
 impl Outcome {
     fn of(project: &EditedProject<'_>, run: &CachedRun) -> Outcome {
-        let root = project.project.path("");
-        let is_compared = |entry: &walkdir::DirEntry| {
-            [".dagmar", "__pycache__", "pipeline.yaml"]
-                .iter()
-                .all(|name| entry.file_name() != *name)
-        };
-
-        let files = WalkDir::new(&root)
-            .min_depth(1)
-            .into_iter()
-            .filter_entry(is_compared)
-            .map(|entry| {
-                let entry = entry.expect("the project is readable");
-                let mode = entry.metadata().expect("it exists").permissions().mode();
-                let content = match fs::read_link(entry.path()) {
-                    Ok(target) => target.display().to_string(),
-                    Err(_) => fs::read_to_string(entry.path()).unwrap_or_default(),
-                };
-                let path = entry.path().strip_prefix(&root).expect("it is inside");
-                (path.display().to_string(), format!("{mode:o} {content}"))
-            });
         let outputs = run
             .tasks()
             .into_iter()
@@ -152,16 +245,41 @@ impl Outcome {
         );
         log_lines.sort();
         Outcome {
-            files: files.collect(),
+            files: files_in(project),
             outputs: outputs.collect(),
             log_lines,
         }
     }
 }
 
-/// A copy of the project with its flags and variables, without any cache.
-fn uncached_copy(project: &EditedProject<'_>, pipeline: &str) -> EditedProject<'static> {
-    let copy = EditedProject::new(pipeline);
+fn files_in(project: &EditedProject<'_>) -> Files {
+    let root = project.project.path("");
+    let is_compared = |entry: &walkdir::DirEntry| {
+        [".dagmar", "__pycache__", "pipeline.yaml"]
+            .iter()
+            .all(|name| entry.file_name() != *name)
+    };
+
+    let files = WalkDir::new(&root)
+        .min_depth(1)
+        .into_iter()
+        .filter_entry(is_compared)
+        .map(|entry| {
+            let entry = entry.expect("the project is readable");
+            let mode = entry.metadata().expect("it exists").permissions().mode();
+            let content = match fs::read_link(entry.path()) {
+                Ok(target) => target.display().to_string(),
+                Err(_) => fs::read_to_string(entry.path()).unwrap_or_default(),
+            };
+            let path = entry.path().strip_prefix(&root).expect("it is inside");
+            (path.display().to_string(), format!("{mode:o} {content}"))
+        });
+    files.collect()
+}
+
+/// A copy of the project with its flags and variables, without its pipeline and its cache.
+fn uncached_copy(project: &EditedProject<'_>) -> EditedProject<'static> {
+    let copy = EditedProject::new("");
     let transfer = tempfile::tempdir().expect("a directory");
     let transfer = transfer.path().display();
     project.edit(&format!(
@@ -186,19 +304,30 @@ fn a_cached_run_equals_a_fresh_one() {
     for seed in first_seed..first_seed + setting("DAGMAR_CACHE_SEEDS", 2) {
         let mut random = Random(seed);
         let pipeline = random.pipeline();
-        let project = EditedProject::new(&format!("cache: true\n{pipeline}"));
+        let stateful = stateful_steps(&[]);
+        let project = EditedProject::new(&format!("cache: true\n{pipeline}{stateful}"));
         project.edit(FILES);
-        project.run();
+        for (name, _) in STATEFUL_STEPS {
+            project.edit(&format!("mkdir -p own/{name}"));
+        }
+        let mut executions = Executions::default();
+        executions.add(&project.run(), &Files::new(), &files_in(&project));
+
         let mut history = format!("DAGMAR_CACHE_SEED={seed}\n{pipeline}");
-        for _ in 0..setting("DAGMAR_CACHE_ROUNDS", 8) {
+        for round in 0..setting("DAGMAR_CACHE_ROUNDS", 8) {
+            project.edit(&format!("tar -cf $OUT/round-{round} own score"));
             for _ in 0..=random.below(2) {
-                let edit = random.edit();
+                let edit = format!("{}\n{}", random.edit(), stateful_edit(&mut random, round));
                 project.edit(&edit);
                 history += &format!("{edit}\n");
             }
 
-            let copy = uncached_copy(&project, &pipeline);
+            let copy = uncached_copy(&project);
             let cached = project.run();
+            let skipped = executions.add(&cached, &files_in(&copy), &files_in(&project));
+            let stateful = stateful_steps(&skipped);
+            copy.project
+                .write("pipeline.yaml", &format!("{pipeline}{stateful}"));
             let fresh = copy.run();
             history += &format!("# {} ran {:?}\n", cached.id, cached.executed());
             assert_eq!(

@@ -488,6 +488,7 @@ impl Tenant {
 
     fn run(&mut self, start: StartTrial, needs_room: bool) -> io::Result<()> {
         let fence = start.fence;
+        self.stages.note_start(&start);
         // A trial that is not admitted yet waits for a resident process.
         let Some(admitted) = self.runner.admit(start, &self.stages) else {
             return Ok(());

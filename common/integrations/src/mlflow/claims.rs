@@ -112,7 +112,7 @@ impl Attempts {
             }
             let is_own_hit = matches!(
                 CacheStatus::find(&node.outputs),
-                Some(CacheStatus::Hit { from }) if from.starts_with(&own_steps)
+                Some(CacheStatus::Hit { from, .. }) if from.starts_with(&own_steps)
             );
             attempts.add(node, |attempt| {
                 if valid.contains(&attempt) {

@@ -305,7 +305,7 @@ impl TaskStep<'_> {
             return None;
         }
         let reasons = match CacheStatus::find(&self.step.outputs) {
-            Some(CacheStatus::Hit { from }) => {
+            Some(CacheStatus::Hit { from, up_to_date }) => {
                 let (run_id, step) = from.split_once('/').unwrap_or((&from, ""));
                 let run_id = run_id.to_owned();
                 let step = step.to_owned();
@@ -314,6 +314,7 @@ impl TaskStep<'_> {
                     run_id,
                     step,
                     reasons: Vec::new(),
+                    up_to_date_files: up_to_date,
                 });
             }
             Some(miss) => {

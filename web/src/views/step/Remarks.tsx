@@ -60,9 +60,11 @@ const Decision = ({ approved, user, comment, decideTime }: ApprovalDecision) => 
   </Remark>
 );
 
-const CacheHit = ({ runId, step }: CacheLookup) => (
+const CacheHit = ({ runId, step, upToDateFiles = [] }: CacheLookup) => (
   <Remark icon={Zap} tone="cached">
-    <strong>Cache hit</strong>: the step did not run. Its log and its outputs are from{" "}
+    <strong>{upToDateFiles.length > 0 ? "Up to date" : "Cache hit"}</strong>: the step did not run
+    {upToDateFiles.length > 0 && `, and did not update ${upToDateFiles.join(", ")}`}. Its log and
+    its outputs are from{" "}
     <a href={urls.step(runId, step)}>
       {step} in {runId}
     </a>

@@ -7,6 +7,7 @@
 //! A lookup reads the selectors that are stored for the step's command. For each, it completes the
 //! key with the current values of what the selector lists, and reads the traces stored under that
 //! key. The newest trace whose inputs are unchanged and whose writes can be repeated is a hit.
+//! [`OwnFiles`] has the rules for the paths that a step both looked at and changed.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
@@ -27,8 +28,8 @@ use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{
-    Comparison, Conflict, FileView, Input, KeyPart, Observation, Restoration, SharedInputs,
-    StepKey, Trace, TracedPath, Write,
+    Comparison, Conflict, Input, KeyPart, OwnFiles, Restoration, ReuseSite, SharedInputs, StepKey,
+    Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
 use dagmar_storage::{CachedResult, Selector};
@@ -37,9 +38,9 @@ use tracing::warn;
 
 use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::{Fresh, Verdict};
+use super::miss_reason::MissReason;
 use super::view::StepView;
 use super::{insert_output, log, side_by_side};
-use crate::error_text::error_text;
 use crate::stages::RemoteStore;
 use crate::stages::workspaces::Workspaces;
 use crate::task::start_failure::spawn_failure_outcome;
@@ -48,6 +49,8 @@ use crate::task::start_failure::spawn_failure_outcome;
 const REASONS_MAX: usize = 20;
 /// A step remembers the verdicts on this many sets of shared inputs.
 const VERDICTS_MAX: usize = 16;
+/// A step that is up to date names this many of the files that it updates.
+const UPDATED_FILES_MAX: usize = 3;
 const NOT_RESTORED: &str = "the result cannot be restored";
 
 /// Why a trial runs, and what is needed to record it afterwards.
@@ -55,7 +58,7 @@ const NOT_RESTORED: &str = "the result cannot be restored";
 pub struct Miss {
     /// The earlier result to which the reasons refer.
     pub(super) since: Option<CachedResult>,
-    pub(super) reasons: Vec<String>,
+    pub(super) reasons: Vec<MissReason>,
     /// A result is valid, but would overwrite a file that the catalog does not have.
     pub(super) would_lose_file: bool,
     /// The digest of the fixed key, which must be the same when the step has ended.
@@ -66,7 +69,13 @@ pub struct Miss {
 pub struct Hit {
     pub result: CachedResult,
     pub trace: Trace,
+    plan: HitPlan,
+}
+
+struct HitPlan {
     restoration: Restoration,
+    /// Some of the files that the step would update. If there are any, nothing is restored.
+    up_to_date: Vec<String>,
 }
 
 pub enum Lookup {
@@ -81,7 +90,7 @@ enum CacheDecision {
 }
 
 /// Why a result is not valid.
-type Reasons = Vec<String>;
+type Reasons = Vec<MissReason>;
 
 impl Workspaces {
     /// On a cache hit, restores the step's files and returns its outcome. `project` is the
@@ -107,7 +116,7 @@ impl Workspaces {
             Err(error) if self.must_await_store(&error) => return Err(error),
             Err(error) => {
                 // A broken cache must not fail the step, which can simply run.
-                let reason = error_text("the cache lookup failed", &error);
+                let reason = MissReason::failed("the cache lookup failed", &error);
                 warn!("{reason}");
                 Miss {
                     reasons: vec![reason],
@@ -117,6 +126,7 @@ impl Workspaces {
         };
         // The comparison takes a part of a result that it cannot download as a reason for a miss.
         self.store_waits.check_available_since(started_at)?;
+        self.begin_execution(start);
         *lock(&self.attempts.register(start).cache_miss) = Some(miss);
         Ok(None)
     }
@@ -136,7 +146,7 @@ impl Trial<'_> {
         let found = match own {
             Some(hit) => Lookup::Hit(Box::new(hit)),
             None if *reuse == Reuse::Nothing || task.cache.is_none() => {
-                let reasons = vec!["a retry asked for the step to run".to_owned()];
+                let reasons = vec![MissReason::Forced];
                 Lookup::Miss(Box::new(Miss {
                     reasons,
                     ..Miss::default()
@@ -152,7 +162,7 @@ impl Trial<'_> {
                 let reason = match self.repeat(*hit) {
                     Ok(outcome) => return Ok(CacheDecision::Reuse(outcome)),
                     Err(error) if self.workspaces.must_await_store(&error) => return Err(error),
-                    Err(error) => error_text(NOT_RESTORED, &error),
+                    Err(error) => MissReason::failed(NOT_RESTORED, &error),
                 };
                 Box::new(Miss {
                     since,
@@ -169,8 +179,8 @@ impl Trial<'_> {
     /// The result that the step had in this run before a retry, if its inputs are unchanged.
     ///
     /// This is laxer than a cache lookup, because running the step again would repeat its side
-    /// effects. Use of the network, the `ttl`, and changed variables and secrets (the salted parts
-    /// of the key) do not invalidate the result.
+    /// effects. Use of the network, the `ttl`, and changed circumstances, such as variables and
+    /// secrets, do not invalidate the result.
     fn own_result(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Option<Hit>, Error> {
         let name = &self.start.name;
         let results = self
@@ -182,13 +192,17 @@ impl Trial<'_> {
         };
         let Some(trace) = self
             .load_trace(result)?
-            .filter(|trace| trace.doubts.is_empty())
+            .filter(|trace| trace.doubts.is_empty() && !trace.is_outdated)
         else {
             return Ok(None);
         };
 
         let key = self.key_like(fixed, &trace)?;
-        if trace.key.differences(&key).any(|part| !part.is_salted()) {
+        if trace
+            .key
+            .differences(&key)
+            .any(|part| !part.is_circumstance())
+        {
             return Ok(None);
         }
         self.check_allowed(&key)?;
@@ -198,11 +212,19 @@ impl Trial<'_> {
             written: OnceCell::new(),
             would_lose_file: &Cell::new(false),
         };
-        let restoration = self.plan_restoration(&trace, view, &catalog).ok();
-        Ok(restoration.map(|restoration| Hit {
+        let site = ReuseSite {
+            view,
+            salt: Some(&self.salt),
+            is_in_place: self.is_in_place(),
+            // A retry continues its own run, whatever other runs have executed since.
+            is_latest_execution: true,
+            is_used_in_run: false,
+        };
+        let plan = self.plan_hit(&trace, site, view, &catalog).ok();
+        Ok(plan.map(|plan| Hit {
             result: result.clone(),
             trace,
-            restoration,
+            plan,
         }))
     }
 
@@ -230,6 +252,8 @@ impl Trial<'_> {
 
         // Of the results with a matching key, the one with the fewest reasons against it.
         let mut closest: Option<(CachedResult, Reasons)> = None;
+        // The newest result that only its own files rule out.
+        let mut unfit: Option<(CachedResult, Conflict)> = None;
         let would_lose_file = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, &[])?;
@@ -248,16 +272,19 @@ impl Trial<'_> {
                     continue;
                 };
                 match self.validate(result, &trace, view, &catalog) {
-                    Ok(restoration) => {
+                    Ok(plan) => {
                         self.check_allowed(&selected)?;
                         let result = result.clone();
                         return Ok(Lookup::Hit(Box::new(Hit {
                             result,
                             trace,
-                            restoration,
+                            plan,
                         })));
                     }
                     Err(reasons) => {
+                        if let [MissReason::Conflict(conflict)] = &reasons[..] {
+                            unfit.get_or_insert_with(|| (result.clone(), conflict.clone()));
+                        }
                         let is_closer = closest
                             .as_ref()
                             .is_none_or(|(_, fewest)| reasons.len() < fewest.len());
@@ -276,6 +303,12 @@ impl Trial<'_> {
             .or(closest);
         let (since, reasons) = explained.unzip();
         let mut reasons = reasons.unwrap_or_default();
+        // A user who has undone an edit expects the result from before it.
+        if let Some((result, conflict)) = unfit
+            && since.as_ref() != Some(&result)
+        {
+            reasons.push(MissReason::OlderResult(result.reference(), conflict));
+        }
         reasons.truncate(REASONS_MAX);
         let would_lose_file = would_lose_file.get();
         Ok(Lookup::Miss(Box::new(Miss {
@@ -353,14 +386,18 @@ impl Trial<'_> {
             return Ok(None);
         };
 
+        if trace.is_outdated {
+            return Ok(Some((result, vec![MissReason::Outdated])));
+        }
+
         let key = self.key_like(fixed, &trace)?;
         // Skip `ValueNames`, because an added or removed parameter is reported by its own name.
         let parts = trace
             .key
             .differences(&key)
             .filter(|part| **part != KeyPart::ValueNames);
-        let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
-        if let Err(changes) = self.check_inputs_unchanged(&trace, view, &|_| false) {
+        let mut reasons: Reasons = parts.cloned().map(MissReason::Key).collect();
+        if let Err(changes) = self.check_inputs_unchanged(&trace, view) {
             reasons.extend(changes);
         }
         if reasons.is_empty() && has_candidate {
@@ -368,11 +405,8 @@ impl Trial<'_> {
         }
 
         if reasons.is_empty() {
-            let cause = not_cacheable(&self.start.task, &trace).map(|cause| format!(": {cause}"));
-            reasons.push(format!(
-                "the last result was not cached{}",
-                cause.unwrap_or_default()
-            ));
+            let cause = not_cacheable(&self.start.task, &trace);
+            reasons.push(MissReason::NotCached(cause.map(Box::new)));
         }
         Ok(Some((result, reasons)))
     }
@@ -383,7 +417,7 @@ impl Trial<'_> {
         trace: &Trace,
         view: &StepView<'_>,
         catalog: &CatalogContents<'_>,
-    ) -> Result<Restoration, Reasons> {
+    ) -> Result<HitPlan, Reasons> {
         let task = &self.start.task;
         // The policy may have been laxer when the result was stored.
         if let Some(reason) = not_cacheable(task, trace) {
@@ -393,29 +427,80 @@ impl Trial<'_> {
         if let Some(ttl) = task.cache.as_ref().and_then(|policy| policy.ttl)
             && clock::wall().since(result.started_at) > ttl
         {
-            return Err(vec!["the result is older than the step's `ttl`".to_owned()]);
+            return Err(vec![MissReason::Expired]);
         }
 
         let mut types = self.output_types(outputs_of(trace));
         if let Some((part, _)) =
             types.find(|(part, hash)| trace.key.parts.get(part) != hash.as_ref())
         {
-            return Err(vec![format!("{part} changed")]);
+            return Err(vec![MissReason::Key(part)]);
         }
-        self.plan_restoration(trace, view, catalog)
+
+        // Most results have no updates, and need not read the entry of the latest execution.
+        let may_be_up_to_date = self.is_in_place() && trace.has_updates();
+        let site = ReuseSite {
+            view,
+            salt: Some(&self.salt),
+            is_in_place: self.is_in_place(),
+            is_latest_execution: may_be_up_to_date
+                && self
+                    .workspaces
+                    .is_latest_execution(self.start, result.trace),
+            is_used_in_run: self.is_used_in_run(result, trace),
+        };
+        self.plan_hit(trace, site, view, catalog)
     }
 
-    /// Fails if an input has changed, or if a write cannot be repeated.
+    /// Fails if an input has changed, or if the result does not fit the paths that it has written.
+    fn plan_hit(
+        &self,
+        trace: &Trace,
+        site: ReuseSite<'_>,
+        view: &StepView<'_>,
+        catalog: &CatalogContents<'_>,
+    ) -> Result<HitPlan, Reasons> {
+        self.check_inputs_unchanged(trace, view)?;
+        let own = OwnFiles::check(trace, site).map_err(conflict_reasons)?;
+        let restoration = self.plan_restoration(trace, view, catalog)?;
+        own.check_restoring(
+            &Vec::from_iter(restoration.paths()),
+            trace,
+            &trace.ignored.hide_in(view),
+        )
+        .map_err(conflict_reasons)?;
+
+        let named = own.updated.iter().take(UPDATED_FILES_MAX);
+        Ok(HitPlan {
+            restoration,
+            up_to_date: named.map(ToString::to_string).collect(),
+        })
+    }
+
+    /// Claims a result for this step, and returns whether another step of the run came first.
+    fn is_used_in_run(&self, result: &CachedResult, trace: &Trace) -> bool {
+        // Otherwise, one use of the result cannot affect the next.
+        if !self.is_in_place() || trace.preconditions.is_empty() {
+            return false;
+        }
+        let name = &self.start.name;
+        if result.run == name.run_id {
+            return result.step != *name.path;
+        }
+        let mut claimed = lock(&self.run.claimed);
+        let first = claimed
+            .entry(result.trace)
+            .or_insert_with(|| name.path.clone());
+        *first != name.path
+    }
+
+    /// Fails if a write cannot be repeated.
     fn plan_restoration(
         &self,
         trace: &Trace,
         view: &StepView<'_>,
         catalog: &CatalogContents<'_>,
     ) -> Result<Restoration, Reasons> {
-        self.check_inputs_unchanged(trace, view, &|hash| {
-            catalog.written_by_step().contains_key(&hash)
-        })?;
-
         let is_in_catalog = |path: &TracedPath, hash| catalog.contains(path, hash);
         let plan = |writes: &[Write], stored: &Tree| {
             Restoration::plan(writes, stored, view, Some(&self.salt), &is_in_catalog)
@@ -427,7 +512,7 @@ impl Trial<'_> {
                 Err(Conflict::NotStored(_)) if trace.written_files.is_some() => {
                     let stored = trace
                         .load_written_files(self.workspaces)
-                        .map_err(|error| vec![error_text(NOT_RESTORED, &error)])?;
+                        .map_err(|error| vec![MissReason::failed(NOT_RESTORED, &error)])?;
                     plan(&trace.writes, &stored)
                 }
                 planned => planned,
@@ -440,34 +525,25 @@ impl Trial<'_> {
                 .filter(|write| !write.path.is_in_project());
             plan(&outside.cloned().collect::<Vec<_>>(), &Tree::default())
         };
-        planned.map_err(|conflict| vec![conflict.to_string()])
+        planned.map_err(conflict_reasons)
     }
 
-    /// Fails with the changes to the files that a trace has read. `is_own` says whether another
-    /// result of the step has written a file with a given hash.
-    fn check_inputs_unchanged(
-        &self,
-        trace: &Trace,
-        view: &StepView<'_>,
-        is_own: &dyn Fn(Digest) -> bool,
-    ) -> Result<(), Reasons> {
-        // The step checked for its own output before writing it. Finding a file there now that one
-        // of its results wrote is not a changed input.
-        let is_old_output = |Input { path, observed }: &&Input| match observed {
-            Observation::AbsentOrOwn(own) => view
-                .state(path)
-                .and_then(|state| state.hash())
-                .is_some_and(|hash| hash == *own || is_own(hash)),
-            _ => false,
-        };
-
-        let inputs = trace.inputs.iter().filter(|input| !is_old_output(input));
-        let mut comparison = Comparison::with_code(inputs, &trace.code, view, Some(&self.salt));
+    /// Fails with the changes to the files that a trace has read.
+    fn check_inputs_unchanged(&self, trace: &Trace, view: &StepView<'_>) -> Result<(), Reasons> {
+        // In place, the content before an update is gone. `OwnFiles` checks the content after it.
+        let is_updated = |input: &Input| self.is_in_place() && trace.has_updated(&input.path);
+        let inputs = trace.inputs.iter().filter(|input| !is_updated(input));
+        let mut comparison = Comparison::with_code(
+            inputs,
+            &trace.code,
+            &trace.ignored.hide_in(view),
+            Some(&self.salt),
+        );
         let mut shared = Arc::default();
         if let Some(blob) = trace.shared_inputs {
             let verdict = self
                 .compare_shared(blob, view)
-                .map_err(|error| vec![error_text("the trace is incomplete", &error)])?;
+                .map_err(|error| vec![MissReason::failed("the trace is incomplete", &error)])?;
             comparison.merge(verdict.comparison);
             shared = verdict.shared;
         }
@@ -481,16 +557,9 @@ impl Trial<'_> {
             return Ok(());
         }
 
-        let unknown = comparison
-            .unknown
-            .iter()
-            .map(|path| format!("cannot check {path}"));
-        Err(comparison
-            .changes
-            .iter()
-            .map(ToString::to_string)
-            .chain(unknown)
-            .collect())
+        let changes = comparison.changes.into_iter().map(MissReason::Input);
+        let unknown = comparison.unknown.map(Conflict::Unknown);
+        Err(changes.chain(unknown.map(MissReason::Conflict)).collect())
     }
 
     /// Compares the shared inputs in a blob with the files. The lock makes concurrent items wait
@@ -562,8 +631,12 @@ impl Trial<'_> {
         let Hit {
             result,
             trace,
-            restoration,
+            plan,
         } = hit;
+        let HitPlan {
+            restoration,
+            up_to_date,
+        } = plan;
         let traced = trace.result.unwrap_or_default();
         let log = traced
             .log
@@ -595,13 +668,15 @@ impl Trial<'_> {
         }
 
         insert_output(&mut outcome, Trace::output(result.trace));
-        insert_output(
-            &mut outcome,
-            CacheStatus::Hit {
-                from: result.reference(),
-            }
-            .to_output(),
-        );
+        let from = result.reference();
+        let status = CacheStatus::Hit { from, up_to_date };
+        if !insert_output(&mut outcome, status.to_output()) {
+            // The outputs of the step leave no room for the names of files.
+            insert_output(
+                &mut outcome,
+                CacheStatus::hit(result.reference()).to_output(),
+            );
+        }
         if let Some((logs, log)) = workspaces.logs().zip(log) {
             outcome.log = log::replay(logs, outcome.fence, &log)?;
         }
@@ -771,6 +846,10 @@ impl CatalogContents<'_> {
     }
 }
 
+fn conflict_reasons(conflict: Conflict) -> Reasons {
+    vec![MissReason::Conflict(conflict)]
+}
+
 fn removed_error(blob: Digest) -> Error {
     Error::new(Code::NotFound, format!("blob {blob} was removed"))
 }
@@ -802,12 +881,15 @@ pub fn outputs_of(trace: &Trace) -> &[OutputValue] {
 }
 
 /// Why the observations in a trace do not determine the result of a task.
-pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
+pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<MissReason> {
+    if trace.is_outdated {
+        return Some(MissReason::Outdated);
+    }
     if !task.environment.mounts.is_empty() {
-        return Some("the step has `mounts`".to_owned());
+        return Some(MissReason::Mounts);
     }
     if let Some(doubt) = trace.doubts.first() {
-        return Some(doubt.to_string());
+        return Some(MissReason::Doubt(doubt.clone()));
     }
     let allows_network = task
         .cache
@@ -816,9 +898,5 @@ pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
     if allows_network {
         return None;
     }
-    let address = trace.connections.first()?;
-    Some(format!(
-        "the step used the network ({address}); set `cache: {{network: ignore}}` or a `ttl` to \
-         cache it anyway"
-    ))
+    trace.connections.first().cloned().map(MissReason::Network)
 }

@@ -26,6 +26,7 @@ use dagmar_supervisor::sync::lock;
 use super::key::FixedKey;
 
 /// What was read from the host is trusted for this long, unless a step changes the host.
+/// Guarantee C23 states this delay.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// A table of runs or of steps is emptied when it would exceed its limit.
 const RUNS_MAX: usize = 16;
@@ -48,6 +49,8 @@ pub struct RunMemo {
     pub snapshot: OnceLock<Tree>,
     /// The project files that traced steps have written, or that their cache hits have restored.
     pub written: Mutex<HashSet<TracedPath>>,
+    /// For each trace with preconditions, the path of the first step that has tried to reuse it.
+    pub claimed: Mutex<HashMap<Digest, Arc<str>>>,
     /// The shared inputs that are in the project. If a cache hit restores one of these files, each
     /// [`Verdict`] may be outdated, so [`Memos::note_host_change`] must be called.
     pub shared_paths: Mutex<HashSet<TracedPath>>,

@@ -4,17 +4,24 @@
 //! and whose inputs are unchanged, and repeats that result. After any traced step, [`record`]
 //! stores its trace, and enters it in the cache unless something is in doubt.
 
+mod clues;
 mod contents;
+mod data_amount;
 mod forecast;
+mod ignore;
 mod key;
+mod latest;
 mod log;
 mod lookup;
 mod memo;
+mod miss_reason;
 mod put_inputs;
 mod record;
+mod session_variables;
 #[cfg(test)]
 mod tests;
 mod view;
+mod worker_paths;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -31,9 +38,9 @@ use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_storage::trace::{FileHashes, Salt};
 use dagmar_storage::{CacheEntry, ResultCache};
 pub use forecast::{CacheForecaster, CachePrediction};
-pub use key::SESSION_VARIABLES;
 pub(super) use lookup::Miss;
 use memo::Memos;
+use worker_paths::WorkerPaths;
 
 use super::STEP_DIRS;
 use super::workspaces::Workspaces;
@@ -66,6 +73,19 @@ pub struct CacheState {
     /// The salted hashes of the inherited variables that can be part of a key.
     variables: OnceLock<BTreeMap<String, Digest>>,
     hashes: OnceLock<FileHashes>,
+    /// Whether the local cache existed when the first step without `cache` started.
+    has_entries: OnceLock<bool>,
+    worker_paths: OnceLock<WorkerPaths>,
+}
+
+impl CacheState {
+    /// See [`ExecutorLink::inherited`].
+    fn inherited(&self) -> &[(OsString, OsString)] {
+        match self.executor.get() {
+            Some(executor) => &executor.inherited,
+            None => &[],
+        }
+    }
 }
 
 impl Workspaces {
@@ -108,11 +128,22 @@ impl Workspaces {
             .get_or_init(|| FileHashes::loaded_from(&FileHashes::directory_next_to(&self.blobs)))
     }
 
+    fn worker_paths(&self) -> &WorkerPaths {
+        let find = || match (&self.remote, self.directory.parent()) {
+            (Some(_), Some(data_dir)) => WorkerPaths::new(data_dir, self.cache.inherited()),
+            _ => WorkerPaths::default(),
+        };
+        self.cache.worker_paths.get_or_init(find)
+    }
+
     fn logs(&self) -> Option<&LogStore> {
         self.cache.executor.get()?.logs.as_deref()
     }
 
     /// The canonical directories of this worker. What a step finds in them belongs to one attempt.
+    ///
+    /// They are not traced. The parameters and data in them count through the key, and guarantee
+    /// C23 names the rest: the SDK, and the home of a run.
     fn private_dirs(&self) -> Vec<PathBuf> {
         let Some(own) = self.directory.parent() else {
             return Vec::new();

@@ -5,12 +5,14 @@
 //! key, which can be hits; and the command's *selectors*, which tell a lookup which parameters and
 //! artifacts belong in that key.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::encoding;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Digest;
@@ -24,21 +26,23 @@ use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUse;
 use dagmar_storage::trace::{
-    Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace,
-    TracedCode, TracedPath, TracedResult, Write,
+    Doubt, EntryPoints, FileState, FileView, Input, Observation, Precondition, Prior, SharedInputs,
+    StepKey, Trace, TracedCode, TracedPath, TracedResult, Write,
 };
 use dagmar_storage::tree::BlobSink;
 use dagmar_storage::{CacheEntry, CachedResult, ResultCache, Selector};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
-use dagmar_tracer::{Layout, Observed};
+use dagmar_tracer::{IgnoreRules, Layout, Observed, SideFiles};
 use tracing::warn;
 
 use super::contents::{Installations, SecretFiles};
 use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
+use super::miss_reason::MissReason;
 use super::view::StepView;
 use super::{canonical, insert_output, log, side_by_side};
+use crate::attached;
 use crate::confinement::ACCOUNT_FILES;
 use crate::error_text::error_text;
 use crate::run_as;
@@ -116,6 +120,11 @@ impl Workspaces {
             miss,
             observed,
         } = recording;
+        // For an attached command, the supervisor has measured only the process that stood in for it.
+        if attached::has_caller() {
+            outcome.usage = None;
+        }
+        let has_clues = Cell::new(false);
         let recorded = Trial::new(self, &attempt.start, &project).and_then(|trial| {
             let masks = ended.masks.as_deref();
             let recorder = Recorder {
@@ -123,6 +132,7 @@ impl Workspaces {
                 attempt: &attempt,
                 masks,
                 is_awaited,
+                has_clues: &has_clues,
             };
             recorder.record(observed, miss.as_ref(), outcome)
         });
@@ -138,6 +148,7 @@ impl Workspaces {
 
         let display = |reason: &String| display_reason(reason, ended.masks.as_deref());
         let Miss { since, reasons, .. } = miss.unwrap_or_default();
+        let reasons = Vec::from_iter(reasons.iter().map(MissReason::to_string));
 
         // The outputs of the step may leave little room, so drop reasons until the status fits.
         for count in (0..=reasons.len()).rev() {
@@ -145,6 +156,7 @@ impl Workspaces {
                 since: since.as_ref().map(CachedResult::reference),
                 reasons: reasons.iter().take(count).map(display).collect(),
                 not_stored: not_stored.as_ref().map(display),
+                has_clues: has_clues.get(),
             };
             if insert_output(outcome, status.to_output()) {
                 break;
@@ -162,16 +174,19 @@ impl Trial<'_> {
             .executor
             .get()
             .is_some_and(|executor| executor.has_terminal);
+        let patterns = self.resolved_ignore_patterns();
         let mut observed = if has_terminal {
             not_traced("it ran on a terminal")
         } else if task.environment.executor.is_some() {
             not_traced("an executor plugin started it")
         } else {
-            let layout = self.layout();
+            let layout = self.layout(self.ignore_rules(&patterns, outcome));
             let report = report_path(&ended.output);
             let hashes = workspaces.file_hashes();
             run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes, workspaces))
         };
+        observed.side_files.ignored.declared = task.ignored_paths().to_vec();
+        observed.side_files.ignored.patterns = patterns;
 
         let requested = outcome
             .outputs
@@ -210,7 +225,7 @@ impl Trial<'_> {
     }
 
     /// The directories by which the paths in the tracer's report are classified.
-    fn layout(&self) -> Layout {
+    fn layout(&self, ignore: IgnoreRules) -> Layout {
         let workspaces = self.workspaces;
         let state = workspaces.blobs.parent().map(canonical);
         let mut private = workspaces.private_dirs();
@@ -232,11 +247,13 @@ impl Trial<'_> {
         Layout {
             fresh_directory: fresh_directory.map(Path::to_owned),
             project: self.project.to_owned(),
+            in_place_since: self.is_in_place().then_some(self.start.name.origin),
             homes: private
                 .iter()
                 .find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR))
                 .cloned(),
             private,
+            ignore,
             state: state.filter(|state| state.starts_with(self.project)),
         }
     }
@@ -247,6 +264,8 @@ struct Recorder<'a> {
     attempt: &'a Attempt,
     masks: Option<&'a Masks>,
     is_awaited: &'a AtomicBool,
+    /// Set if the trace can lead to advice about the options of `cache`.
+    has_clues: &'a Cell<bool>,
 }
 
 impl Recorder<'_> {
@@ -254,7 +273,7 @@ impl Recorder<'_> {
     /// succeeded but its result cannot be cached, returns the reason.
     fn record(
         &self,
-        observed: Observed,
+        mut observed: Observed,
         miss: Option<&Miss>,
         outcome: &mut Outcome,
     ) -> Result<Option<String>, Error> {
@@ -275,9 +294,12 @@ impl Recorder<'_> {
 
         let secret_files = SecretFiles::new(trial, self.masks);
         let last_shared = self.last_shared();
+        let side_files = std::mem::take(&mut observed.side_files);
         let mut trace = self.trace_of(key, observed, &secret_files, &last_shared);
+        self.add_side_files(&mut trace, &side_files, outcome);
         let refusal =
             self.outlast_outage(|| self.cache_refusal(miss, &fixed, &trace, &outcome.outputs))?;
+        let refusal = self.attached_refusal(outcome).or(refusal);
         let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
         // Store the trace even if it cannot be cached: `retry` and `reproduce` read it too.
@@ -297,11 +319,16 @@ impl Recorder<'_> {
         let blobs = writer.commit()?;
 
         let mut entries = Vec::new();
+        let mut latest_update = None;
         if has_succeeded {
-            let entry = self.result_entry(blob, started_at, &fixed);
+            let result = self.cached_result(blob, started_at, &fixed);
+            let entry = CacheEntry::of(result.clone());
             entries = self.history_entries(&entry, self.replace_last_shared(shared));
+            let versions = trial.file_version_entries(&side_files);
+            entries.extend(versions.into_iter().map(|key| (key, entry.clone())));
             if is_cacheable && not_stored.is_none() {
                 entries.push((results_entry, entry));
+                latest_update = trace.has_updates().then_some(result);
                 if let Some(entry) = self.selector_entry(&fixed, selector)? {
                     entries.push((fixed.selectors_entry, entry));
                 }
@@ -313,6 +340,7 @@ impl Recorder<'_> {
         if trial.is_in_place() {
             lock(&trial.run.written).extend(trace.writes.into_iter().map(|write| write.path));
         }
+        workspaces.end_execution(trial.start, latest_update)?;
         if !has_succeeded {
             return Ok(None);
         }
@@ -336,17 +364,61 @@ impl Recorder<'_> {
             key,
             inputs: observed.inputs,
             writes: observed.writes,
+            preconditions: observed.preconditions,
             connections: observed.connections,
             doubts: observed.doubts,
             charge: observed.charge,
             ..Trace::default()
         };
+        self.doubt_shared_updates(&mut trace);
         self.protect_secrets(&mut trace, secret_files, last_shared);
         if self.attempt.checkpoint.origin().is_some() {
             trace.doubts.insert(0, Doubt::RestoredCheckpoint);
         }
         trace.code = self.code(&trace.inputs, observed.called);
+        let worker_paths = self.trial.workspaces.worker_paths();
+        worker_paths.make_portable(&mut trace);
         trace
+    }
+
+    /// Records which files were ignored, and the clues to others that could be.
+    fn add_side_files(&self, trace: &mut Trace, side_files: &SideFiles, outcome: &Outcome) {
+        let has_secret = |bytes: &[u8]| {
+            self.masks
+                .is_some_and(|masks| masks.mask_bytes(bytes) != bytes)
+        };
+        let is_public =
+            |path: &TracedPath| !has_secret(path.as_path().as_os_str().as_encoded_bytes());
+        trace.ignored = side_files.ignored.clone();
+        trace.ignored.read.retain(is_public);
+        trace.ignored.written.retain(is_public);
+        if outcome.status != TrialStatus::Succeeded {
+            return;
+        }
+
+        let clues = self.trial.clues(trace, side_files, outcome);
+        let mut encoded = Vec::new();
+        encoding::encode_into(&clues, &mut encoded);
+        if !has_secret(&encoded) {
+            trace.clues = clues;
+        }
+        let policy = self.trial.start.task.cache.as_ref();
+        let minds_network = policy.is_some_and(|policy| !policy.allows_network());
+        let needs_network_option = minds_network && !trace.connections.is_empty();
+        self.has_clues
+            .set(needs_network_option || trace.clues.may_lead_to_advice());
+    }
+
+    /// Finds the updated files that another step of this run has also written. The tracer cannot
+    /// notice a step that was up to date, because it has touched nothing.
+    fn doubt_shared_updates(&self, trace: &mut Trace) {
+        let written = lock(&self.trial.run.written);
+        let is_shared = |precondition: &mut Precondition| {
+            precondition.found.is_update() && written.contains(&precondition.path)
+        };
+        for shared in trace.preconditions.extract_if(.., is_shared) {
+            trace.doubts.push(Doubt::ModifiedInput(shared.path));
+        }
     }
 
     /// Why the result must not be reused, if there is a reason.
@@ -367,7 +439,23 @@ impl Recorder<'_> {
             let reason = "a secret or the requirements changed while the step ran";
             return Ok(Some(reason.to_owned()));
         }
-        Ok(not_cacheable(&self.trial.start.task, trace).or(self.private_path_refusal(outputs)?))
+        if let Some(reason) = not_cacheable(&self.trial.start.task, trace) {
+            return Ok(Some(reason.to_string()));
+        }
+        self.private_path_refusal(outputs)
+    }
+
+    /// A reason against caching the command of `dagmar run --cache`, whose hits must print exactly
+    /// what it has printed.
+    fn attached_refusal(&self, outcome: &Outcome) -> Option<String> {
+        let streams = self.trial.start.task.attached_streams?;
+        let is_whole = self.trial.workspaces.logs().is_some_and(|logs| {
+            let has_lost_output = logs.flush_and_check().is_some();
+            let range = outcome.log.as_ref();
+            !has_lost_output && range.is_none_or(|range| log::is_kept_whole(logs, range))
+        });
+        let checked = attached::check_repeatable(streams, is_whole && self.masks.is_none());
+        checked.err().map(|reason| reason.to_string())
     }
 
     fn store_writes(
@@ -378,8 +466,9 @@ impl Recorder<'_> {
         is_cacheable: bool,
     ) -> Result<(), Error> {
         let trial = self.trial;
-        // A cluster never restores files.
-        let is_restorable = is_cacheable && trial.workspaces.remote.is_none();
+        // A cluster never restores files, and neither does a step that is up to date.
+        let is_restorable =
+            is_cacheable && trial.workspaces.remote.is_none() && !trace.has_updates();
         trace.written_files =
             trial.store_writes(writer, &trace.writes, &outcome.outputs, is_restorable)?;
         Ok(())
@@ -406,7 +495,10 @@ impl Recorder<'_> {
         outcome: &Outcome,
     ) -> Result<TracedResult, Error> {
         let log = match self.trial.workspaces.logs().zip(outcome.log.as_ref()) {
-            Some((logs, range)) => Some(put_bytes(writer, log::capture(logs, range)?)?),
+            Some((logs, range)) => Some(put_bytes(
+                writer,
+                log::capture(logs, range, &self.trial.start.task)?,
+            )?),
             None => None,
         };
         let returns = self.trial.start.task.returns.iter();
@@ -417,18 +509,14 @@ impl Recorder<'_> {
         })
     }
 
-    fn result_entry(&self, trace: Digest, started_at: WallTime, fixed: &FixedKey) -> CacheEntry {
+    fn cached_result(&self, trace: Digest, started_at: WallTime, fixed: &FixedKey) -> CachedResult {
         let name = &self.trial.start.name;
-        let result = CachedResult {
+        CachedResult {
             trace,
             run: name.run_id.clone(),
             step: name.path.to_string(),
             started_at,
             selectors_entry: fixed.selectors_entry,
-        };
-        CacheEntry {
-            results: vec![result],
-            selectors: Vec::new(),
         }
     }
 
@@ -548,6 +636,12 @@ impl Recorder<'_> {
             files.protect_write(path, state);
         }
 
+        for Precondition { path, found } in &mut trace.preconditions {
+            if let Prior::State(state) = found {
+                files.protect_input(path, state);
+            }
+        }
+
         // An input that is in `last_shared` with the same hash was checked for an earlier trace.
         for input in &mut trace.inputs {
             if last_shared.inputs.binary_search(input).is_err()
@@ -580,6 +674,7 @@ impl Recorder<'_> {
         if trace.writes.iter().any(reveals) {
             trace.inputs.clear();
             trace.writes.clear();
+            trace.preconditions.clear();
             trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
         }
 
@@ -591,11 +686,14 @@ impl Recorder<'_> {
         };
         let is_invented =
             |path: &Path| is_secret(path) && !path.ancestors().find(exists).is_some_and(is_secret);
-        let count = trace.inputs.len();
+        let count = trace.inputs.len() + trace.preconditions.len();
         trace
             .inputs
             .retain(|input| !is_invented(input.path.as_path()));
-        if trace.inputs.len() < count {
+        trace
+            .preconditions
+            .retain(|precondition| !is_invented(precondition.path.as_path()));
+        if trace.inputs.len() + trace.preconditions.len() < count {
             trace.doubts = not_traced("it looked for a file whose name has a secret").doubts;
         }
     }
@@ -674,7 +772,17 @@ impl Recorder<'_> {
         let is_in_place = self.trial.is_in_place();
         let project = self.trial.project;
         let mut installations = Installations::new(project);
+        let has_ignored_paths = !trace.ignored.patterns.is_empty();
+        let updated: BTreeSet<TracedPath> = trace.updated_paths().cloned().collect();
         let is_shareable = |input: &mut Input| {
+            // A lookup must be able to skip the content that a file had before its update.
+            if updated.contains(&input.path) {
+                return false;
+            }
+            // Such a listing can be compared only with the patterns of its own trace.
+            if has_ignored_paths && matches!(input.observed, Observation::Listing(_)) {
+                return false;
+            }
             // Python looks for every library in the project first, so all attempts find the same
             // project paths absent.
             let is_absent = input.observed == Observation::State(FileState::Absent);

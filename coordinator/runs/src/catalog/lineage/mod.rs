@@ -253,7 +253,7 @@ impl<'a> Search<'a> {
         let commit = recorded_inputs::commit(&run.record, step);
         let snapshot = recorded_inputs::snapshot(&run.record, step);
         let cached_from = match step.and_then(|step| CacheStatus::find(&step.outputs)) {
-            Some(CacheStatus::Hit { from }) => from,
+            Some(CacheStatus::Hit { from, .. }) => from,
             _ => String::new(),
         };
         self.response.steps.push(v1::LineageStep {

@@ -1,0 +1,89 @@
+//! Remembers the latest execution of each step and item in the working tree (decision 0135).
+//!
+//! A step that updates a file, such as a log, is up to date only against its latest execution. One
+//! cache entry names that result. It is replaced by a placeholder before the step starts, so an
+//! execution that fails, is killed or overlaps with another one leaves no result there.
+
+use dagmar_common::data;
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::StartTrial;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_storage::{CachedResult, ResultCache};
+use serde_json::json;
+use tracing::warn;
+
+use crate::error_text::error_text;
+use crate::stages::workspaces::Workspaces;
+
+impl Workspaces {
+    /// Call it before a step starts, whether or not it has `cache`.
+    pub fn begin_execution(&self, start: &StartTrial) {
+        if !self.is_in_place(start) {
+            return;
+        }
+        let cache = || ResultCache::next_to(&self.blobs);
+        let noted = if start.task.cache.is_some() {
+            cache().replace(execution_entry(start), placeholder(start))
+        } else if *self.cache.has_entries.get_or_init(|| cache().exists()) {
+            cache().remove(execution_entry(start))
+        } else {
+            // The steps of a project that has never used the cache should not pay for it.
+            Ok(())
+        };
+        if let Err(error) = noted {
+            warn!("{}", error_text("cannot write to the cache", &error));
+        }
+    }
+
+    /// `result` is given if later runs may find the step up to date.
+    pub(super) fn end_execution(
+        &self,
+        start: &StartTrial,
+        result: Option<CachedResult>,
+    ) -> Result<(), Error> {
+        if !self.is_in_place(start) || start.task.cache.is_none() {
+            return Ok(());
+        }
+        let cache = ResultCache::next_to(&self.blobs);
+        cache.replace_or_clear(execution_entry(start), &placeholder(start), result)
+    }
+
+    /// Whether a trace is from the latest execution of the step, and from an earlier run.
+    pub(super) fn is_latest_execution(&self, start: &StartTrial, trace: Digest) -> bool {
+        // An unreadable entry only causes a miss.
+        let entry = self.read_entry(execution_entry(start)).unwrap_or_default();
+        let latest = entry.results.first();
+        latest.is_some_and(|latest| latest.trace == trace && latest.run != start.name.run_id)
+    }
+}
+
+/// The key of the entry. An item of a map is identified by its value, since its index changes when
+/// other items are added.
+fn execution_entry(start: &StartTrial) -> Digest {
+    let name = &start.name;
+    let maps = name.maps.iter().filter(|map| !map.items.is_empty());
+    let identity = if maps.clone().count() == name.indices.len() {
+        let values: Vec<String> = maps
+            .flat_map(|map| &map.items)
+            .filter_map(|item| start.scope.get(item))
+            .map(|value| data::identity(value).raw_json().to_string())
+            .collect();
+        json!(["latest", wildcard_path(&name.path), values])
+    } else {
+        // An iteration of a loop has only its index, and so has a step that cannot see its item.
+        json!(["latest", &*name.path])
+    };
+    Digest::of(identity.to_string().as_bytes())
+}
+
+/// Stands for a running execution. It names no trace, so pruning removes it if it is left behind.
+fn placeholder(start: &StartTrial) -> CachedResult {
+    CachedResult {
+        trace: Digest::default(),
+        run: start.name.run_id.clone(),
+        step: start.name.path.to_string(),
+        started_at: start.name.origin,
+        selectors_entry: Digest::default(),
+    }
+}

@@ -1,0 +1,62 @@
+//! Why a step runs instead of reusing a result. `dagmar why --cache` shows these reasons.
+
+use std::fmt;
+
+use dagmar_common::error::Error;
+use dagmar_storage::trace::{Change, Conflict, Doubt, KeyPart};
+
+use crate::error_text::error_text;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MissReason {
+    Key(KeyPart),
+    Input(Change),
+    /// The result does not fit the paths that its step has changed.
+    Conflict(Conflict),
+    /// An older result, from the step with this reference, has the same inputs but does not fit.
+    OlderResult(String, Conflict),
+    Doubt(Doubt),
+    /// The step connected to this address.
+    Network(String),
+    Mounts,
+    /// Nothing has changed, but the last result never entered the cache. The cause may be unknown.
+    NotCached(Option<Box<MissReason>>),
+    Expired,
+    /// The trace has an earlier format.
+    Outdated,
+    Forced,
+    /// The text of an error during the lookup.
+    Failed(String),
+}
+
+impl MissReason {
+    pub fn failed(context: &str, error: &Error) -> MissReason {
+        MissReason::Failed(error_text(context, error))
+    }
+}
+
+impl fmt::Display for MissReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Key(part) => write!(f, "{part} changed"),
+            Self::Input(change) => change.fmt(f),
+            Self::Conflict(conflict) => conflict.fmt(f),
+            Self::OlderResult(step, conflict) => {
+                write!(f, "{step} had the same inputs, but {conflict}")
+            }
+            Self::Doubt(doubt) => doubt.fmt(f),
+            Self::Network(address) => write!(
+                f,
+                "the step used the network ({address}); set `cache: {{network: ignore}}` or a \
+                 `ttl` to cache it anyway"
+            ),
+            Self::Mounts => f.write_str("the step has `mounts`"),
+            Self::NotCached(Some(cause)) => write!(f, "the last result was not cached: {cause}"),
+            Self::NotCached(None) => f.write_str("the last result was not cached"),
+            Self::Expired => f.write_str("the result is older than the step's `ttl`"),
+            Self::Outdated => f.write_str("an older version of Dagmar recorded the result"),
+            Self::Forced => f.write_str("the step was forced to run"),
+            Self::Failed(text) => f.write_str(text),
+        }
+    }
+}
