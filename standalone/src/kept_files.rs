@@ -271,6 +271,14 @@ impl<'a> Overwriting<'a> {
         };
         let run = &self.recorded.record.run_id;
         if write.is_restorable() && self.is_stored_output(current)? {
+            if write.depends_on_earlier_files
+                && !self.recorded.writes()?.has_left(path, current)
+                && self.writer_at(modified_at(&metadata))? == Writer::Unknown
+            {
+                let detail = "the step looks at its files before it writes them, so restoring this \
+                              one could roll back newer data";
+                return Err(overwritten_error(path, &write.step, run).with_detail(detail));
+            }
             return Ok(true);
         }
 
@@ -281,7 +289,8 @@ impl<'a> Overwriting<'a> {
             Writer::Unknown => self.unknown == UnknownFile::Save,
         };
         if !write.is_restorable() {
-            return Err(overwritten_error(path, &write.step, run));
+            let detail = "the catalog has only the hash of the file, so it cannot be restored";
+            return Err(overwritten_error(path, &write.step, run).with_detail(detail));
         }
         if !may_replace {
             return Err(edited_error(&path.to_string(), run));
@@ -397,7 +406,6 @@ fn overwritten_error(path: &TracedPath, step: &str, run: &RunId) -> Error {
         Code::FilesMissing,
         format!("{path} has been overwritten since {run}/{step} wrote it"),
     )
-    .with_detail("the catalog has only the hash of the file, so it cannot be restored")
     .with_help(format!(
         "dagmar retry {run} --step {}    writes it again",
         shell_quote(&step)

@@ -4,7 +4,7 @@
 //! A retry uses this index to tell the run's own files from the user's edits, and to restore the
 //! files of the steps that it keeps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -14,7 +14,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::time::WallTime;
-use dagmar_storage::trace::{Doubt, FileState, TracedPath};
+use dagmar_storage::trace::{FileState, Prior, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind};
 
 use super::{RecordedRun, working_directory};
@@ -39,6 +39,9 @@ pub struct FileWrite {
     pub has_succeeded: bool,
     pub state: FileState,
     pub origin: WriteOrigin,
+    /// The step found the path absent, or updated some file, as in "save the model if its score is
+    /// better". What another run has written there since may be newer data instead of a variant.
+    pub depends_on_earlier_files: bool,
     /// When the last attempt of the step ran.
     pub(crate) period: RangeInclusive<WallTime>,
 }
@@ -52,7 +55,7 @@ pub enum WriteOrigin {
         /// The copy of the file that was stored with the trace.
         stored: Option<Entry>,
     },
-    /// A traced step changed a file that existed before it, as when it appends to a log.
+    /// A traced step changed a file that it had read, or appended to one, such as a log.
     Update,
 }
 
@@ -63,8 +66,10 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
         // The outputs of a composite repeat those of its steps.
         let is_composite = step.frame_count > 0;
         if !is_composite && !step.outputs.is_empty() {
-            index.add_traced(run, step)?;
+            let trace = run.trace(step)?.unwrap_or_default();
+            index.add_traced(run, step, &trace)?;
             index.add_artifacts(run, step, tasks.get(&step.path))?;
+            index.mark_dependent_writes(step, &trace);
         }
         Ok(())
     })?;
@@ -80,16 +85,16 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
 }
 
 impl WriteIndex {
-    fn add_traced(&mut self, run: &RecordedRun<'_>, step: &NodeRecord) -> Result<(), Error> {
-        let Some(trace) = run.trace(step)? else {
-            return Ok(());
-        };
+    fn add_traced(
+        &mut self,
+        run: &RecordedRun<'_>,
+        step: &NodeRecord,
+        trace: &Trace,
+    ) -> Result<(), Error> {
         let stored = if_available(trace.load_written_files(run.blobs))?.unwrap_or_default();
-        for write in trace.writes {
-            let origin = if trace
-                .doubts
-                .contains(&Doubt::ModifiedInput(write.path.clone()))
-            {
+        let updated: BTreeSet<&TracedPath> = trace.updated_paths().collect();
+        for write in &trace.writes {
+            let origin = if updated.contains(&write.path) {
                 WriteOrigin::Update
             } else {
                 let stored = stored.get(write.path.as_path()).cloned();
@@ -98,7 +103,7 @@ impl WriteIndex {
                     stored,
                 }
             };
-            self.add(step, write.path, write.state, origin);
+            self.add(step, write.path.clone(), write.state.clone(), origin);
         }
         Ok(())
     }
@@ -126,12 +131,27 @@ impl WriteIndex {
         Ok(())
     }
 
+    /// Call it after the writes and the artifacts of a step were added.
+    fn mark_dependent_writes(&mut self, step: &NodeRecord, trace: &Trace) {
+        // An outdated trace has no preconditions, so any of its writes may have had one.
+        let applies_to_all = trace.has_updates() || trace.is_outdated;
+        for traced in &trace.writes {
+            let was_found_absent =
+                trace.prior(&traced.path) == Some(&Prior::State(FileState::Absent));
+            let writes = self.by_path.get_mut(&traced.path).into_iter().flatten();
+            for write in writes.rev().take_while(|write| write.step == step.path) {
+                write.depends_on_earlier_files = applies_to_all || was_found_absent;
+            }
+        }
+    }
+
     fn add(&mut self, step: &NodeRecord, path: TracedPath, state: FileState, origin: WriteOrigin) {
         self.by_path.entry(path).or_default().push(FileWrite {
             step: step.path.clone(),
             has_succeeded: step.status == NodeStatus::Succeeded,
             state,
             origin,
+            depends_on_earlier_files: false,
             period: period_of(step),
         });
     }
@@ -157,6 +177,11 @@ impl WriteIndex {
                 }
             })
         })
+    }
+
+    /// Whether a step of the run has left a path in this state.
+    pub fn has_left(&self, path: &TracedPath, state: &FileState) -> bool {
+        self.states_at(path).any(|(_, left)| left == state)
     }
 
     /// For each path, the last of the selected writes.
