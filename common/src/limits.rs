@@ -88,6 +88,8 @@ pub const ENV_BYTES_MAX: usize = 256 << 10;
 pub const PASSED_VARIABLES_MAX: usize = 256;
 /// Those names together with their values.
 pub const PASSED_BYTES_MAX: usize = 64 << 10;
+/// The entries of `ignore` for one step; more are rejected by the compiler.
+pub const IGNORED_PATHS_MAX: usize = 64;
 /// The entries of `ignore_env` for one step; more are rejected by the compiler.
 pub const IGNORED_VARIABLES_MAX: usize = 256;
 /// One entry of `ignore_env`; a longer one is rejected by the compiler.
@@ -157,6 +159,8 @@ pub const SUBMIT_INLINE_BYTES_MAX: usize = 64 << 10;
 pub const RUN_CONTEXT_BYTES_MAX: usize = 1 << 20;
 /// A name or a path in the context of a run; listings repeat these.
 pub const RUN_CONTEXT_NAME_BYTES_MAX: usize = 4 << 10;
+/// The names given to `--force-step`, with which every start of a cached step is compared.
+pub const FORCED_STEPS_MAX: usize = 100;
 /// One chunk of staged data, small enough to fit into an entry with its envelope.
 pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
 /// Staged data that nobody has continued or used for this long (log time) is dropped.

@@ -20,7 +20,7 @@ pub use self::generated::service_target::Address as ServiceAddress;
 pub use self::generated::*;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
-use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
+use crate::limits::{FORCED_STEPS_MAX, RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
 use crate::namespace::Namespace;
 use crate::project_path;
 use crate::record::{CodeIdentity, RunStatus};
@@ -91,12 +91,22 @@ impl RunContext {
         Namespace::from_field(&self.namespace).map_err(|_| InvalidContext::Malformed("namespace"))
     }
 
+    /// Whether the user has asked to run the tasks with this name, whatever the cache holds.
+    pub fn forces(&self, step: &str) -> bool {
+        self.forced_steps
+            .as_ref()
+            .is_some_and(|forced| forced.all || forced.names.iter().any(|name| name == step))
+    }
+
     /// Checks what the types cannot express.
     pub fn validate(&self) -> Result<(), InvalidContext> {
         self.validate_sizes()?;
         self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
         require("base_dir", project_path::is_directory(&self.base_dir))?;
+        if let Some(forced) = &self.forced_steps {
+            require("forced_steps", forced.names.len() <= FORCED_STEPS_MAX)?;
+        }
         self.validate_services()?;
         self.validate_history()?;
         self.validate_preceding_steps()

@@ -21,6 +21,7 @@ pub mod code_snapshot;
 mod data_parameters;
 pub mod deployment;
 mod export;
+mod forced_steps;
 pub mod git;
 mod in_place_conflicts;
 pub mod in_place_snapshot;

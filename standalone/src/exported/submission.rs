@@ -148,6 +148,7 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
 
         // Only for runs on the user's machine.
         jobs: None,
+        forced_steps: None,
         shell_variables: Vec::new(),
         in_place_snapshot: None,
         snapshot_time: None,

@@ -160,6 +160,8 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
         ("--jobs", arguments.jobs.is_some()),
         ("--isolated", arguments.isolated),
         ("--trace", arguments.trace),
+        ("--force", arguments.force),
+        ("--force-step", !arguments.force_step.is_empty()),
         ("--stdin-parameters", arguments.stdin_parameters),
     ];
     let Some((option, _)) = options.into_iter().find(|(_, is_set)| *is_set) else {
@@ -175,7 +177,9 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
     ))
     .with_help(format!("dagmar run FILE {option} …"));
     Err(match option {
-        "--step" => error.with_help("dagmar retry RUN --step NAME    reruns a step of a run"),
+        "--step" | "--force" | "--force-step" => {
+            error.with_help("dagmar retry RUN --step NAME    reruns a step of a run")
+        }
         _ => error,
     })
 }

@@ -58,7 +58,12 @@ impl State {
         };
 
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
-        let reuse = allowed_reuse(run, row, &path, preceding_steps.is_some());
+        let step = run.section(node.frame).name(frame.node(row));
+        let reuse = if task.cache.is_some() && context.forces(step) {
+            Reuse::Nothing
+        } else {
+            allowed_reuse(run, row, &path, preceding_steps.is_some())
+        };
         let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
 
         Some(StartTrial {

@@ -345,6 +345,8 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.other_initiators = last.initiators().into_iter().collect();
     next.scheduled_time = last.scheduled_time;
     next.original_run_id.clone_from(&last.original_run_id);
+    // A forced step that has failed must not fall back on the result that it was to replace.
+    next.forced_steps.clone_from(&last.forced_steps);
     next.transfer = None;
     code_snapshots::inherit(next, record);
     mlflow::inherit(next, record);

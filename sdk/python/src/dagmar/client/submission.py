@@ -31,6 +31,8 @@ class RunOptions(TypedDict, total=False):
     "A label for the run log."
     use_cached: str
     "An earlier run whose results are reused for unchanged steps."
+    force: bool | Sequence[str]
+    "Run all steps, or those with these names, even if they are cached or up to date."
     jobs: int
     "The number of CPUs that steps may use at once."
     isolated: bool
@@ -186,7 +188,15 @@ def _run_args(program: Program, options: RunOptions) -> list[str]:
     values = {flag: options.get(name) for name, flag in _VALUE_FLAGS.items()}
     values.update({"--stdin-filename": program.file, "--stdin-pipeline": program.name})
     args += [f"{flag}={value}" for flag, value in values.items() if value]
+    args += _force_args(options.get("force") or False)
     return args + [flag for name, flag in _SWITCHES.items() if options.get(name)]
+
+
+def _force_args(force: bool | Sequence[str]) -> list[str]:
+    if isinstance(force, bool):
+        return ["--force"] if force else []
+    names = [force] if isinstance(force, str) else force
+    return [f"--force-step={name}" for name in names]
 
 
 def _parameters_line(program: Program) -> str:
