@@ -4,6 +4,7 @@
 //! the command reports it normally, and returns `Ok(Exit::Failed)`.
 
 use std::io::{self, Write};
+use std::process::ExitStatus;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::Namespace;
@@ -26,6 +27,8 @@ pub enum Failure {
     StdoutClosed,
     /// Ctrl-C before anything was submitted, or during a read-only command.
     Interrupted,
+    /// The command of `dagmar run --cache` has failed, and this process must end in the same way.
+    Command(ExitStatus),
 }
 
 impl From<Error> for Failure {
@@ -97,6 +100,7 @@ impl Failure {
             // As in `dagmar ls | head -1`: the reader has all that it wants.
             Failure::StdoutClosed => (String::new(), Exit::Success),
             Failure::Interrupted => (String::new(), Exit::Interrupted),
+            Failure::Command(_) => (String::new(), Exit::Failed),
         }
     }
 }

@@ -476,7 +476,7 @@ fn killed_error(run: &RunId) -> Error {
 }
 
 /// The error of a stopped engine, with its cause, which is usually a failed disk write.
-fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
+pub fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
     let causes = service
         .summary(run)
         .err()

@@ -4,7 +4,13 @@
 //! which is then compiled and recorded like any other.
 
 use dagmar_common::graph::{PythonFunction, check_step_name};
+use dagmar_common::ids::Digest;
 use serde_json::json;
+
+use crate::terminal::is_control;
+
+/// A longer command is cut off in the name of its pipeline.
+const NAME_CHARS_MAX: usize = 500;
 
 /// A pipeline without a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,10 +37,35 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
 }
 
 pub fn command(argv: &[String]) -> InlinePipeline {
+    one_step_pipeline(
+        &argv.join(" "),
+        program_name(argv),
+        json!({ "command": argv }),
+    )
+}
+
+/// The pipeline for `dagmar run --cache`. `step` has all keys of its step except the command.
+///
+/// The cache finds the last execution of a step by its name. So each command in each `directory` of
+/// the project gets a name of its own, such as `python-3f9c1e07`.
+pub fn cached_command(
+    argv: &[String],
+    directory: &str,
+    mut step: serde_json::Value,
+) -> InlinePipeline {
+    let hash = Digest::of(json!([directory, argv]).to_string().as_bytes());
+    let mut step_name = format!("{}-{hash:.8}", program_name(argv));
+    if check_step_name(&step_name).is_err() {
+        step_name = format!("command-{hash:.8}");
+    }
+    step["command"] = json!(argv);
+    one_step_pipeline(&argv.join(" "), &step_name, step)
+}
+
+fn program_name(argv: &[String]) -> &str {
     let program = argv.first().map_or("", String::as_str);
     let file_name = program.rsplit('/').next().unwrap_or_default();
-    let step_name = file_name.split('.').next().unwrap_or_default();
-    one_step_pipeline(&argv.join(" "), step_name, json!({ "command": argv }))
+    file_name.split('.').next().unwrap_or_default()
 }
 
 fn one_step_pipeline(
@@ -45,11 +76,23 @@ fn one_step_pipeline(
     // `success` and `fail` are reserved for terminal steps.
     let is_valid = check_step_name(step_name).is_ok() && !["success", "fail"].contains(&step_name);
     let step_name = if is_valid { step_name } else { "command" };
-    // The compiler reads YAML, of which JSON is a subset.
     InlinePipeline {
-        name: pipeline_name.to_owned(),
-        text: json!({ "steps": { step_name: body } }).to_string(),
+        name: pipeline_name.chars().take(NAME_CHARS_MAX).collect(),
+        text: to_yaml(&json!({ "steps": { step_name: body } })),
     }
+}
+
+/// JSON is YAML, once the characters that YAML forbids or takes for line breaks are escaped.
+fn to_yaml(json: &serde_json::Value) -> String {
+    let mut text = String::new();
+    for character in json.to_string().chars() {
+        if is_control(character) || matches!(character, '\u{feff}' | '\u{fffe}' | '\u{ffff}') {
+            text.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            text.push(character);
+        }
+    }
+    text
 }
 
 #[cfg(test)]

@@ -40,13 +40,17 @@ pub fn data_stdout() -> Output {
 /// Like [`data_stdout`].
 pub fn data_stderr() -> Escaper<Stderr> {
     Escaper {
-        skips_escaping: !io::stderr().is_terminal(),
+        skips_escaping: !is_stderr_terminal(),
         ..stderr()
     }
 }
 
 pub fn is_stdout_terminal() -> bool {
     io::stdout().is_terminal()
+}
+
+pub fn is_stderr_terminal() -> bool {
+    io::stderr().is_terminal()
 }
 
 /// Lets the control characters of a text pass. No part of the text may come from outside Dagmar.

@@ -6,12 +6,14 @@
 //!    `confinement`, `run_as`, `untrusted_files`, `remove_dir`.
 //! 2. Processes: `supervisor`, `step_socket`, `tracer_check`, `trial_records`, `cgroups`.
 //! 3. What a task is given and leaves: `python_packages`, `python_bytecode`,
-//!    `virtual_environment`, `task`, `host_environment`, `logs`, `path_locks`, `container`.
+//!    `virtual_environment`, `task`, `host_environment`, `logs`, `path_locks`, `container`,
+//!    `attached`.
 //! 4. The course of a trial: `stages`, `executor`, `container_broker`, `preemption`.
 //! 5. The program: `driver`, `daemon`, `reexec`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
+pub mod attached;
 pub mod cgroups;
 mod confinement;
 pub mod container;

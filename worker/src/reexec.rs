@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use crate::attached::stand_in;
 use crate::{cgroups, container, executor, virtual_environment};
 
 /// Runs the program that the first argument names; None if it names none. Call this before anything
@@ -12,6 +13,8 @@ pub fn dispatch() -> Option<ExitCode> {
     match first.to_str()? {
         dagmar_supervisor::ARGUMENT => Some(dagmar_supervisor::main()),
         dagmar_tracer::ARGUMENT => Some(dagmar_tracer::main(arguments)),
+        dagmar_tracer::attached::ARGUMENT => Some(dagmar_tracer::main_attached(arguments)),
+        stand_in::ARGUMENT => Some(stand_in::main(arguments)),
         cgroups::RELEASE_ARGUMENT => Some(cgroups::release()),
         container::ARGUMENT => Some(container::main(arguments)),
         container::traced::ARGUMENT => Some(container::traced::main(arguments)),

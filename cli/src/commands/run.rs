@@ -2,15 +2,16 @@
 //!
 //! The pipeline can be a file, text on stdin (from the SDKs), or a single command or function. All
 //! become a `PipelineSource` and take the same path from there. The name of a deployed pipeline is
-//! handled in `deployed`.
+//! handled in `deployed`, and a command with `--cache` in `cached_command`.
 
+mod cached_command;
 mod deployed;
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dagmar_api::{ResultReuse, StartMode, StartedRun, SubmitRequest};
-use dagmar_common::context::PythonPipeline;
+use dagmar_common::context::{ForcedSteps, PythonPipeline};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
@@ -83,6 +84,12 @@ pub struct RunArguments {
     #[arg(long, value_name = "RUN", conflicts_with_all = ["step", "command"])]
     #[arg(add = crate::completion::runs())]
     pub use_cached: Option<String>,
+    /// Run all steps even if they are cached or up to date, and cache the new results
+    #[arg(long, conflicts_with = "use_cached")]
+    pub force: bool,
+    /// Like --force, for the step with this name, in all items of a map. Can be repeated
+    #[arg(long, value_name = "NAME", conflicts_with = "use_cached")]
+    pub force_step: Vec<String>,
     /// Maximum number of CPUs to use. A step uses one by default, so `-j 1` runs steps one at a
     /// time. Also applies after `resume` [default: all CPUs]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -103,10 +110,17 @@ pub struct RunArguments {
     pub logs: bool,
     #[command(flatten)]
     pub verbosity: VerbosityArguments,
+    #[command(flatten)]
+    pub caching: cached_command::CacheArguments,
 }
 
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
+    if arguments.caching.cache {
+        return cached_command::execute(session, arguments);
+    }
+    arguments.caching.check_unused()?;
+
     session.set_quiet(arguments.verbosity.quiet);
     // A deployed pipeline is already on the cluster, so there is nothing to compile.
     if let Some((name, inherited)) = deployed::of_earlier_run(session, arguments)? {
@@ -147,6 +161,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     builder
         .check_place(&source, &pipeline)
         .map_err(Failure::Rejected)?;
+    force_steps(&builder, &mut pipeline, arguments)?;
 
     // A command or a function on the command line becomes an inline pipeline of one step. The
     // pipeline of a program is inline too, but can have any number of steps.
@@ -207,6 +222,8 @@ fn check_export_flags(session: &Session, arguments: &RunArguments) -> Result<(),
         ("--step", arguments.step.is_some()),
         ("--debug", arguments.debug),
         ("--use-cached", arguments.use_cached.is_some()),
+        ("--force", arguments.force),
+        ("--force-step", !arguments.force_step.is_empty()),
     ];
     for (flag, is_given) in flags {
         if is_given {
@@ -220,6 +237,21 @@ fn check_export_flags(session: &Session, arguments: &RunArguments) -> Result<(),
         session.notices().info(notice);
     }
     Ok(())
+}
+
+fn force_steps(
+    builder: &SubmissionBuilder<'_>,
+    pipeline: &mut CompiledPipeline,
+    arguments: &RunArguments,
+) -> Result<(), Error> {
+    if !arguments.force && arguments.force_step.is_empty() {
+        return Ok(());
+    }
+    let forced = ForcedSteps {
+        all: arguments.force,
+        names: arguments.force_step.clone(),
+    };
+    builder.force(pipeline, forced)
 }
 
 fn run_options(arguments: &RunArguments) -> Result<RunOptions, Failure> {

@@ -3,7 +3,9 @@
 mod artifacts;
 pub mod audit;
 pub mod backfills;
+pub mod cache_advice;
 pub mod cache_report;
+pub mod cached_command;
 pub mod catalog;
 pub mod coordinators;
 pub mod deliveries;

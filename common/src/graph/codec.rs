@@ -374,6 +374,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         secrets: secrets::to_wire(&task.secrets),
         cache: task.cache.as_ref().map(cache_to_wire),
         varies: task.varies.clone(),
+        attached_streams: task.attached_streams.map(super::AttachedStreams::to_wire),
         replay: task.replay.map(super::Replay::to_wire),
         poll: task.poll.map(super::PollPolicy::to_wire),
         keep: task.keep.clone(),
@@ -619,6 +620,9 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             .unwrap_or_default(),
         cache: message.cache.map(cache_from_wire),
         varies: message.varies,
+        attached_streams: message
+            .attached_streams
+            .map(super::AttachedStreams::from_wire),
         replay: message.replay.map(super::Replay::from_wire).transpose()?,
         poll: message.poll.map(super::PollPolicy::from_wire),
         keep: message.keep,
@@ -822,6 +826,7 @@ fn allowance_from_wire(message: wire::FailureAllowance) -> FailureAllowance {
 
 fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {
     wire::CachePolicy {
+        ignore: cache.ignored_paths.clone(),
         ignore_env: cache.ignored_variables.clone(),
         ignore_network: cache.ignores_network,
         ttl_micros: cache.ttl.map(|ttl| ttl.0),
@@ -830,6 +835,7 @@ fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {
 
 fn cache_from_wire(message: wire::CachePolicy) -> CachePolicy {
     CachePolicy {
+        ignored_paths: message.ignore,
         ignored_variables: message.ignore_env,
         ignores_network: message.ignore_network,
         ttl: message.ttl_micros.map(Span),

@@ -268,6 +268,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         // Any value that decodes is valid.
         trace: _,
         varies: _,
+        attached_streams: _,
         keep: _,
         replay: _,
     } = task;

@@ -7,6 +7,7 @@
 
 mod arguments;
 mod assembler;
+mod attached_streams;
 mod backoff;
 mod builder;
 mod cache;
@@ -42,6 +43,7 @@ mod wait;
 
 pub use arguments::{BindError, BoundTask, StepArgument};
 pub use assembler::GraphAssembler;
+pub use attached_streams::{AttachedStreams, CommandInput};
 pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use cache::{CacheDefaults, CachePolicy};

@@ -43,6 +43,7 @@ impl RequiredLevel {
             keep: _,
             replay: _,
             poll: _,
+            attached_streams: _,
         } = task;
 
         if mutex.as_deref() == Some(TEST_LEVEL_MUTEX) {

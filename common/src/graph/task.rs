@@ -10,11 +10,13 @@ use std::hash::{Hash, Hasher};
 use bincode::{Decode, Encode};
 use serde_json::{Value as Json, json};
 
-use super::task_fields::FieldEffect::{Computation, Inherited, Input, Observation, Policy};
+use super::task_fields::FieldEffect::{
+    Computation, Execution, Inherited, Input, Observation, Policy,
+};
 use super::task_fields::{FieldList, TaskField, without_unset};
 use super::{
-    Backoff, CachePolicy, GPU_SHARE, GPUS, ParameterKind, PassedVariables, Placement, PollPolicy,
-    SecretLocation, StepArgument,
+    AttachedStreams, Backoff, CachePolicy, GPU_SHARE, GPUS, ParameterKind, PassedVariables,
+    Placement, PollPolicy, SecretLocation, StepArgument,
 };
 use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::limits::WARM_MODULE_BYTES_MAX;
@@ -62,6 +64,8 @@ pub struct Task {
     pub replay: Option<super::Replay>,
     /// `until`: the task runs repeatedly until it succeeds.
     pub poll: Option<PollPolicy>,
+    /// Set for the command of `dagmar run --cache`, which also gets no default thread counts.
+    pub attached_streams: Option<AttachedStreams>,
 }
 
 /// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
@@ -90,6 +94,7 @@ impl Default for Task {
             keep: Vec::new(),
             replay: None,
             poll: None,
+            attached_streams: None,
         }
     }
 }
@@ -107,6 +112,13 @@ impl Task {
     /// Whether the files that the task reads and writes are recorded.
     pub fn is_traced(&self) -> bool {
         self.trace || self.cache.is_some()
+    }
+
+    /// The patterns of `cache: {ignore: [...]}`.
+    pub fn ignored_paths(&self) -> &[String] {
+        self.cache
+            .as_ref()
+            .map_or(&[], |cache| &cache.ignored_paths)
     }
 
     /// The path of the task's Python function, if it has `reuse`.
@@ -161,6 +173,7 @@ impl Task {
             // Left out, or every task of a reproduction would differ from its original.
             replay: _,
             poll,
+            attached_streams,
         } = self;
         let mut fields = FieldList::default();
 
@@ -173,6 +186,11 @@ impl Task {
         fields.set(Computation, "returns", returns);
         describe_catalog(catalog, &mut fields);
         describe_secrets(secrets, &mut fields);
+        if let Some(AttachedStreams { input, is_merged }) = *attached_streams {
+            let stderr = if is_merged { "stdout" } else { "separate" };
+            fields.set(Computation, "stdin", json!(input.as_str()));
+            fields.set(Computation, "stderr", json!(stderr));
+        }
 
         fields.set(Policy, "retry", json!(max_attempts));
         fields.set(Policy, "retry.on", json!(retry_on));
@@ -216,7 +234,7 @@ impl Task {
     /// Trials share a process only if these fields are equal.
     ///
     /// These fields cannot be derived from the effects in [`Self::fields`]. For example,
-    /// `resources` does not affect a result, but a process keeps its resources for life. `returns`
+    /// `memory` does not affect a result, but a process keeps its limit for life. `returns`
     /// does affect the result, but is sent with each call.
     ///
     /// No pattern has `..`, so that a new field does not compile until it is considered here.
@@ -247,6 +265,7 @@ impl Task {
             keep: _,
             replay: _,
             poll: _,
+            attached_streams: _,
         } = self;
         let Placement {
             amounts,
@@ -344,7 +363,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
         fields.set(Computation, "warm", json!(warm_modules));
     }
     if *is_resident {
-        fields.set(Policy, "reuse", json!(true));
+        fields.set(Execution, "reuse", json!(true));
     }
 }
 
@@ -525,19 +544,20 @@ fn describe_requirements<'t>(
 
     // `json!` would write one CPU as `1.0`.
     let cpus = (f64::from(cpu_millis) / 1_000.0).to_string();
-    fields.set_entry(Policy, "resources", "cpus", Value::from_raw_json(cpus));
+    fields.set_entry(Execution, "resources", "cpus", Value::from_raw_json(cpus));
     for (name, amount) in amounts {
         if name == GPU_SHARE {
             let share = Value::from_raw_json(format_thousandths(*amount));
-            fields.set_entry(Policy, "resources", GPUS, share);
+            fields.set_entry(Execution, "resources", GPUS, share);
         } else {
             let amount = Value::from_raw_json(amount.to_string());
-            fields.set_entry(Policy, "resources", name, amount);
+            let effect = if name == GPUS { Execution } else { Policy };
+            fields.set_entry(effect, "resources", name, amount);
         }
     }
 
     if !requires.is_empty() {
-        fields.set(Policy, "requires", requires.iter().cloned().collect());
+        fields.set(Execution, "requires", requires.iter().cloned().collect());
     }
     if *priority != 0 {
         fields.set(Policy, "priority", json!(priority));
@@ -546,6 +566,7 @@ fn describe_requirements<'t>(
 
 fn describe_cache(cache: &CachePolicy) -> Json {
     let CachePolicy {
+        ignored_paths,
         ignored_variables,
         ignores_network,
         ttl,
@@ -555,6 +576,7 @@ fn describe_cache(cache: &CachePolicy) -> Json {
     }
 
     without_unset(json!({
+        "ignore": ignored_paths,
         "ignore_env": ignored_variables,
         "network": ignores_network.then_some("ignore"),
         "ttl": duration(*ttl),

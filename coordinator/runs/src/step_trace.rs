@@ -1,10 +1,12 @@
 //! The trace of one step, on the side of a service's client.
 
+use std::io::Read as _;
+
 use dagmar_api::RunService;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::Trace;
-use dagmar_storage::{BlobStore, files};
+use dagmar_storage::{BlobSource as _, BlobStore, files};
 
 use crate::blobs::ServiceBlobs;
 
@@ -23,4 +25,23 @@ pub fn download(service: &dyn RunService, blob: Digest) -> Result<Trace, Error> 
         shared_inputs: None,
         ..trace
     })
+}
+
+/// The blob with the output of the result that a trace records. None if the step printed nothing.
+pub fn download_log(service: &dyn RunService, trace: Digest) -> Result<Option<Vec<u8>>, Error> {
+    let temp = files::private_temp_dir()?;
+    let blobs = ServiceBlobs {
+        service,
+        cache: &BlobStore::open(temp.path())?,
+    };
+    let result = Trace::load(&blobs, trace)?.result;
+    let Some(log) = result.and_then(|result| result.log) else {
+        return Ok(None);
+    };
+    let mut bytes = Vec::new();
+    blobs
+        .open_blob(log)?
+        .read_to_end(&mut bytes)
+        .map_err(|error| Error::storage("read", temp.path(), &error))?;
+    Ok(Some(bytes))
 }

@@ -28,7 +28,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "reexec daemon driver",
             "preemption container_broker executor stages",
-            "container path_locks logs host_environment task virtual_environment",
+            "attached container path_locks logs host_environment task virtual_environment",
             "python_bytecode python_packages",
             "cgroups trial_records tracer_check step_socket supervisor",
             "remove_dir untrusted_files run_as confinement pool_locks parent_processes",

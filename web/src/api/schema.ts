@@ -385,6 +385,8 @@ export interface components {
             step?: string;
             /** @description For a miss: why no earlier result applied, and why this one was not stored, one line each. */
             reasons?: string[];
+            /** @description For a step that was up to date: some of the files that it would have updated, such as a log. */
+            upToDateFiles?: string[];
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -406,14 +408,16 @@ export interface components {
             step?: string;
             /** @description The description and the two values. Variables, secrets and credential files have no values. */
             difference?: components["schemas"]["Difference"];
-            /** @description The hunks of a unified diff, for a small text file of which both versions are stored. */
+            /** @description The hunks of a unified diff, for a small text file of which both versions are stored. If several steps have the cause, only the first has the diff. */
             textDiff?: string;
+            /** @description The path of the differing step that has produced this input; empty if there is none. */
+            producedBy?: string;
         };
         /**
          * @description What a Cause is.
          * @enum {string}
          */
-        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC";
+        CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC" | "CAUSE_KIND_EARLIER_STEP";
         /** @description Changes were dropped because the client read too slowly. */
         ChangesMissed: {
             /** @description The number of dropped changes. */
@@ -686,9 +690,9 @@ export interface components {
             maxSteps?: number;
         };
         DiffRunsResponse: {
-            /** @description The inputs that differ, sorted by relevance, so that the first cause of the first of `steps` is first. At most 1,000. */
+            /** @description The inputs that differ, each once: the causes of `steps` in their order, without those that an earlier step has produced, and then the unrelated ones. At most 1,000. */
             causes?: components["schemas"]["Cause"][];
-            /** @description The steps whose results differ, in causal order. Empty if all results are equal. */
+            /** @description The steps whose results differ, in causal order. The results are the same if this and `uncompared_logs` are empty, and `uncompared_step_count` is 0. */
             steps?: components["schemas"]["StepDifference"][];
             /** @description The number of differing steps omitted from `steps`. Those that differ only in undeclared files are not counted. */
             omittedStepCount?: number;
@@ -698,6 +702,12 @@ export interface components {
             untracedSteps?: string[];
             /** @description The number of traced steps beyond the limit of 50,000, whose undeclared files were not compared. */
             uncomparedStepCount?: number;
+            /** @description The steps whose standard output may differ although their logs do not show it. At most 1,000. */
+            uncomparedLogs?: components["schemas"]["UncomparedLog"][];
+            /** @description The steps with equal results that printed something else to standard error. At most 1,000. */
+            stepsWithOtherStderr?: string[];
+            /** @description The patterns of `cache.ignore` in both runs. The files that match were not compared. */
+            ignoredPaths?: string[];
         };
         /** @description A value that differs between two runs. Values are truncated to 1,000 characters. */
         Difference: {
@@ -860,6 +870,13 @@ export interface components {
             /** @description The SHA-256 of each blob that must be uploaded. */
             digests?: string[];
         };
+        /** @description The steps that `--force` and `--force-step` select. Their new results are cached as usual. */
+        ForcedSteps: {
+            /** @description Selects every step. */
+            all?: boolean;
+            /** @description Selects the tasks with these names, in any section and for all items. At most 100. */
+            names?: string[];
+        };
         /** @description An instance of a section, such as one item of a map. */
         FrameRecord: {
             /** @description The path, such as `each[3]`. */
@@ -876,12 +893,24 @@ export interface components {
             links?: {
                 [key: string]: string;
             };
-            /** @description Credential files and directories. They are never stored, so they are copied from the working tree if it has them. */
+            /** @description No longer used; see `local_files`. */
             credentialPaths?: string[];
             /** @description The directory has the path of the working tree below a root of its own. This tree has stored inputs from outside the project, relative to that root. */
             outsideFiles?: components["schemas"]["Digest"];
             /** @description Paths below that root that are links to the same paths below `/`. */
             outsideLinks?: string[];
+            /** @description The absolute paths of local files and directories that are copied and never stored, such as credentials. Each key is the path of the copy: relative to the project, or absolute. */
+            localFiles?: {
+                [key: string]: string;
+            };
+            /** @description The commit to which a copied git repository is reset, if it has that commit. */
+            commit?: string;
+            /** @description The Python environments to build, by paths such as `.venv`. Each is JSON, like an entry of `project_environments` in the run log. `null` asks for a copy of the one in the working tree. */
+            pythonEnvironments?: {
+                [key: string]: string;
+            };
+            /** @description What could not be installed in them, such as `mylib 1.0 in .venv`. */
+            missingPackages?: string[];
         };
         GetArtifactRequest: {
             selector?: components["schemas"]["ArtifactSelector"];
@@ -1091,6 +1120,8 @@ export interface components {
             replayedCount?: number;
             /** @description With changes: the first project files that differ from those of the original. */
             changedFiles?: string[];
+            /** @description Patterns for `ignored` that cover the stdout and the undeclared files that are not equal. Empty if a declared output differs, or if no equal result would be left. */
+            suggestedIgnores?: string[];
         };
         GetRunLogRequest: {
             runId?: string;
@@ -2165,7 +2196,7 @@ export interface components {
         };
         RegisterFilesResponse: Record<string, never>;
         /**
-         * @description How a Cause relates to the first step whose results differ.
+         * @description How a Cause relates to a step whose results differ.
          * @enum {string}
          */
         Relevance: "RELEVANCE_UNSPECIFIED" | "RELEVANCE_INPUT" | "RELEVANCE_CANDIDATE" | "RELEVANCE_UNRELATED";
@@ -2300,6 +2331,8 @@ export interface components {
             recordedInputs?: string[];
             /** @description Lets steps replace the results that the original has left outside the project. */
             overwrite?: boolean;
+            /** @description Patterns of the paths and outputs that are not compared. */
+            ignored?: string[];
         };
         ReproduceRunResponse: {
             /** @description The id of the new run. */
@@ -2333,12 +2366,14 @@ export interface components {
             runNonIdempotent?: boolean;
             /** @description The dot paths of the steps that were marked as succeeded, and return their recorded results. */
             markedSteps?: string[];
+            /** @description Patterns of the paths and outputs that are not compared. */
+            ignored?: string[];
         };
         /** @description Something that a reproduction could not compare or restore. */
         ReproductionCaveat: {
             /** @description The step, with `[*]` if several items have the caveat; empty for the whole run. */
             step?: string;
-            /** @description A stable name for programs, such as `unrecorded_writes`. */
+            /** @description `not_compared`, `contaminated`, `not_run`, `missing_input`, `other_input` or `excluded`. */
             kind?: string;
             message?: string;
             /** @description The verdict cannot be "same". */
@@ -2585,6 +2620,8 @@ export interface components {
             };
             /** @description Set by the coordinator for a new run, and kept by retries and transfers. It is part of the hash by which databases and buckets tell runs with the same ID apart. */
             uidSeed?: components["schemas"]["Digest"];
+            /** @description The steps that run even if the cache has their results. This also applies to retries. */
+            forcedSteps?: components["schemas"]["ForcedSteps"];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -2903,6 +2940,10 @@ export interface components {
             /** @description The path of the step. */
             path?: string;
             differences?: components["schemas"]["Difference"][];
+            /** @description Why the step differs, the most relevant first. At most 50, or 3 after the first 20 steps. */
+            causes?: components["schemas"]["Cause"][];
+            /** @description The number of causes omitted from `causes`. */
+            omittedCauseCount?: number;
         };
         /** @description The software with which a step ran. */
         StepEnvironment: {
@@ -3100,6 +3141,13 @@ export interface components {
          * @enum {string}
          */
         TriggerKind: "TRIGGER_KIND_UNSPECIFIED" | "TRIGGER_KIND_MANUAL" | "TRIGGER_KIND_SCHEDULE" | "TRIGGER_KIND_SUCCESS" | "TRIGGER_KIND_OBJECT" | "TRIGGER_KIND_BACKFILL" | "TRIGGER_KIND_PARENT";
+        /** @description A step whose standard output could not be compared. */
+        UncomparedLog: {
+            /** @description The path of the step. */
+            step?: string;
+            /** @description A human-readable reason, such as `a log is truncated`. */
+            reason?: string;
+        };
         /** @description A period with deliveries that were given up because too many were waiting, or of which a restored backup knows nothing. Its runs are listed again when there is room. */
         UnlistedDeliveries: {
             /**
@@ -3268,6 +3316,7 @@ export type FindMissingBlobsRequest = components['schemas']['FindMissingBlobsReq
 export type FindMissingBlobsResponse = components['schemas']['FindMissingBlobsResponse'];
 export type FindMissingChunksRequest = components['schemas']['FindMissingChunksRequest'];
 export type FindMissingChunksResponse = components['schemas']['FindMissingChunksResponse'];
+export type ForcedSteps = components['schemas']['ForcedSteps'];
 export type FrameRecord = components['schemas']['FrameRecord'];
 export type FreshDirectory = components['schemas']['FreshDirectory'];
 export type GetArtifactRequest = components['schemas']['GetArtifactRequest'];
@@ -3533,6 +3582,7 @@ export type TransferLeadershipRequest = components['schemas']['TransferLeadershi
 export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
 export type TransferredSteps = components['schemas']['TransferredSteps'];
 export type TriggerKind = components['schemas']['TriggerKind'];
+export type UncomparedLog = components['schemas']['UncomparedLog'];
 export type UnlistedDeliveries = components['schemas']['UnlistedDeliveries'];
 export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];

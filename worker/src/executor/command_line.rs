@@ -12,6 +12,7 @@ use dagmar_common::graph::{Shell, Task, TaskCommand};
 use dagmar_supervisor::packed::PackedStrings;
 
 use super::TaskLaunch;
+use crate::attached::stand_in;
 use crate::task::exported_variables;
 use crate::task::location::runs_directly;
 use crate::task::python::PythonSdk;
@@ -65,8 +66,7 @@ pub(super) fn command_line(
     if let Some(report) = tracer_report
         && runs_directly(task)
     {
-        let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
-        line = line.with_launcher(&[program, argument, report.as_os_str()])?;
+        line = line.with_launcher(&tracer_launcher(task, report))?;
     }
 
     // A plugin may run the step on another host, which cannot reach the terminal.
@@ -93,6 +93,19 @@ pub(super) fn command_line(
     }
     line.virtual_env = environment;
     Ok(line)
+}
+
+/// The tracer, or for the command of `dagmar run --cache` the stand-in that has it started.
+fn tracer_launcher<'a>(task: &Task, report: &'a Path) -> Vec<&'a OsStr> {
+    let mut launcher = vec![OsStr::new("/proc/self/exe")];
+    if let Some(streams) = task.attached_streams {
+        launcher.push(stand_in::ARGUMENT.as_ref());
+        launcher.push(stand_in::mode_argument(streams).as_ref());
+    } else {
+        launcher.push(dagmar_tracer::ARGUMENT.as_ref());
+    }
+    launcher.push(report.as_os_str());
+    launcher
 }
 
 impl CommandLine {

@@ -4,6 +4,7 @@ pub mod environment;
 pub mod exported_variables;
 pub mod homes;
 pub mod location;
+pub(crate) mod make_flags;
 pub mod output_error;
 pub mod outputs;
 pub mod parameters;

@@ -135,6 +135,8 @@ impl Review<'_> {
             trace: _,
             // CPUs only affect speed.
             resources: _,
+            // No pipeline can set this, and `run --cache` checks the place itself.
+            attached_streams: _,
             // Only a reproduction uses these.
             varies: _,
             replay: _,

@@ -299,6 +299,7 @@ pub(super) fn read_task<'t>(
 
     // Every field is listed, without `..policy`, so that a new field of `Task` cannot be forgotten.
     let mut task = Task {
+        attached_streams: None,
         function,
         arguments: arguments::read(fields, report),
         max_attempts: policy.max_attempts,

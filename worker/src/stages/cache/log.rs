@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::LogRange;
 use dagmar_common::limits::METRICS_BYTES_MAX;
@@ -12,23 +13,52 @@ use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::{BlobSource, regular_file};
 
+use crate::attached;
 use crate::logs::segments::LogStore;
 
 /// This much is kept of the start of a log, and as much of its end. The middle is omitted.
 const PART_BYTES_MAX: usize = 2 << 20;
+/// About the size of the header that a text has in the blob.
+const TEXT_OVERHEAD_BYTES: usize = 8;
 /// More than the metrics and both parts of the output can take.
 const BLOB_BYTES_MAX: u64 = 2 * METRICS_BYTES_MAX;
 
-/// The blob for the output of an attempt.
-pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
+/// Whether [`capture`] keeps every byte that an attached command has written.
+pub fn is_kept_whole(logs: &LogStore, range: &LogRange) -> bool {
+    if range.dropped_bytes > 0 || range.is_truncated() {
+        return false;
+    }
+    let mut output_bytes = 0;
+    let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
+        output_bytes += stored_output_bytes(&text);
+    });
+    read.is_ok() && output_bytes <= attached::OUTPUT_BYTES_MAX
+}
+
+/// How much a text counts towards the limit on the start of a log.
+fn stored_output_bytes(text: &LogText<&[u8]>) -> usize {
+    if text.stream == LogStream::Metrics {
+        return 0;
+    }
+    TEXT_OVERHEAD_BYTES + text.bytes.len()
+}
+
+/// The blob for the output of an attempt of `task`.
+pub fn capture(logs: &LogStore, range: &LogRange, task: &Task) -> Result<Vec<u8>, Error> {
+    // The output of `dagmar run --cache -- COMMAND` may be its result, so more of it is kept.
+    let head_bytes_max = match task.attached_streams {
+        Some(_) => attached::OUTPUT_BYTES_MAX,
+        None => PART_BYTES_MAX,
+    };
+    let mut head_bytes = 0;
     let mut body = ChunkBuilder::new(Fence(0));
     let mut tail = VecDeque::<LogText<Vec<u8>>>::new();
     let mut tail_bytes = 0;
     let mut omitted = 0;
     let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
         let text = LogText { at: None, ..text };
-        let output_bytes = body.len() - body.payload.metrics as usize;
-        if text.stream == LogStream::Metrics || output_bytes < PART_BYTES_MAX {
+        if text.stream == LogStream::Metrics || head_bytes < head_bytes_max {
+            head_bytes += stored_output_bytes(&text);
             body.push(text);
             return;
         }

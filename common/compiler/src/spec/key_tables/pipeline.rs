@@ -332,6 +332,8 @@ const _: fn(&Task) = |task| {
         keep: _,
         replay: _,
         poll: _,
+        // Only `dagmar run --cache` sets this.
+        attached_streams: _,
     } = task;
 };
 
@@ -1331,6 +1333,12 @@ pub const RESOURCES: Keys = Keys {
 pub const CACHE: Keys = Keys {
     guide: Some("guides/caching"),
     own: &[
+        key(
+            "ignore",
+            List(&Text),
+            "Side files that are neither checked nor restored, such as `[mlflow.db, \"logs/**\"]`. \
+             A pattern starts at the root of the project, at `~/` or at `/`.",
+        ),
         key(
             "ignore_env",
             List(&Text),
