@@ -9,12 +9,19 @@ from pathlib import Path
 
 import pytest
 
+import rates
 from harness import REPOSITORY, Engine, Project, User
 from modes import Mode
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--keep", action="store_true", help="keep the projects and their runs")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = terminalreporter.getreports("passed") + terminalreporter.getreports("failed")
+    for line in rates.lines(reports):
+        terminalreporter.write_line(line)
 
 
 @pytest.fixture(scope="session")

@@ -32,6 +32,15 @@ def main():
 """
 
 
+def _programs(directory: str, *marks: pytest.MarkDecorator) -> list[Any]:
+    paths = sorted((SUITE / "programs" / directory).glob("[a-z]*"))
+    return [pytest.param(path, id=path.stem, marks=marks) for path in paths]
+
+
+#: The path of every program, as a parameter of a test.
+PROGRAMS = _programs("light") + _programs("heavy", pytest.mark.heavy)
+
+
 class User:
     """A user with an empty home directory, and an environment that does not depend on ours."""
 
@@ -48,6 +57,12 @@ class User:
         (home / "bin").mkdir()
         (home / "tmp").mkdir()
         self.own(home)
+
+    def with_new_home(self) -> "User":
+        """The same account and the same Dagmar, with another empty home directory."""
+        user = User(Path(tempfile.mkdtemp(prefix="home-", dir=self.home)))
+        (user.home / "bin/dagmar").symlink_to(self.home / "bin/dagmar")
+        return user
 
     def own(self, directory: Path) -> None:
         if self._account:

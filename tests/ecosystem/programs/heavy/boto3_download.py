@@ -11,7 +11,7 @@ class QuietHandler(SimpleHTTPRequestHandler):
 
 
 def main():
-    Path("bucket").mkdir()
+    Path("bucket").mkdir(exist_ok=True)
     Path("bucket/key").write_text("content")
     server = HTTPServer(("127.0.0.1", 0), QuietHandler)
     threading.Thread(target=server.serve_forever, daemon=True).start()

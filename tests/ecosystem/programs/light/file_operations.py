@@ -11,7 +11,7 @@ class Storage:
 
 
 def main():
-    Path("data").mkdir()
+    Path("data").mkdir(exist_ok=True)
     with Storage().open("data/new", "w") as file:
         file.write("text")
     Storage().rename("data/new", "data/a.txt")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def main():
-    Path("plugins").mkdir()
+    Path("plugins").mkdir(exist_ok=True)
     Path("plugins/first.py").write_text("VALUE = 1\n")
     importlib.invalidate_caches()
     plugin = importlib.import_module("plugins.first")

@@ -7,7 +7,8 @@ import warnings
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--level", default="INFO")
-    logging.basicConfig(stream=sys.stdout, level=parser.parse_args().level)
+    handlers = [logging.StreamHandler(sys.stdout), logging.FileHandler("train.log")]
+    logging.basicConfig(handlers=handlers, level=parser.parse_args().level)
     logging.getLogger("train").info("started in Tromsø")
     logging.getLogger("train").debug("hidden")
     with warnings.catch_warnings(record=True) as caught:

@@ -1,3 +1,8 @@
+import os
+
+# `local_files_only` does not prevent every request.
+os.environ["HF_HUB_OFFLINE"] = "1"
+
 from transformers import AutoModel, AutoTokenizer, logging
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"

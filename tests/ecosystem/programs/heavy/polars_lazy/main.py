@@ -2,7 +2,7 @@ import polars as pl
 
 
 def main():
-    pl.DataFrame({"city": ["a", "b", "a"], "amount": [1, 2, 3]}).write_parquet("sales.parquet")
+    pl.read_csv("sales.csv").write_parquet("sales.parquet")
     print(pl.scan_parquet("sales.parquet").group_by("city").sum().sort("city").collect())
     print(pl.thread_pool_size())
 

@@ -1,4 +1,6 @@
+import json
 import os
+from pathlib import Path
 
 os.environ["DO_NOT_TRACK"] = "true"
 os.environ["MLFLOW_ENABLE_ARTIFACTS_PROGRESS_BAR"] = "false"
@@ -10,7 +12,7 @@ import mlflow
 def main():
     mlflow.set_tracking_uri("sqlite:///mlflow.db")
     with mlflow.start_run() as run:
-        mlflow.log_param("depth", 3)
+        mlflow.log_params(json.loads(Path("params.json").read_text()))
         mlflow.log_metric("loss", 0.25)
         mlflow.log_text("notes", "notes.txt")
     logged = mlflow.get_run(run.info.run_id)

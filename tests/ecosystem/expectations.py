@@ -1,0 +1,72 @@
+"""The programs that are not simply cached and reproduced, each with its reason.
+
+Every other program must be a hit in its second run, and must reproduce as "same", with nothing but
+`cache: true`. No entry permits a program to print something else than it does by hand.
+"""
+
+from fnmatch import fnmatch
+from pathlib import Path
+
+#: These miss until they get the line that the run suggests. They are left out of the hit rate.
+USES_NETWORK = {
+    "torchrun": "it asks the DNS server for the names of its peers",
+}
+
+#: These also miss until they get the suggested line, but they lower the hit rate.
+EXPECTED_MISSES: dict[str, str] = {}
+
+#: These log to files that all steps of a project share.
+SHARES_SIDE_FILES = ["logging_setup", "kedro_pipeline", "mlflow_tracking"]
+
+#: What an export never contains, so that the user has to supply it.
+SUPPLIED_INPUTS = {
+    "dbt_build": ["profiles.yml"],
+    "kedro_pipeline": ["conf/local/credentials.yml"],
+    "mlflow_tracking": [".git"],
+}
+
+#: The files and directories that differ between two runs by hand.
+VARYING_FILES = {
+    "dbt_build": {
+        "logs": "has times",
+        "target": "has times and the ID of the invocation",
+        "shop.duckdb": "DuckDB writes other bytes for the same tables",
+    },
+    "duckdb_parquet": {"warehouse.duckdb": "DuckDB writes other bytes for the same tables"},
+    "file_operations": {"data.zip": "has the times of its members"},
+    "generated_modules": {"bundle.zip": "has the times of its members"},
+    "git_commit": {"repository/.git/index": "has times and inode numbers"},
+    "hydra_config": {"outputs": "its directories are named after the time"},
+    "joblib_memory": {"memo": "has times, and names with the project's path"},
+    "kedro_pipeline": {"info.log": "has times"},
+    "mlflow_tracking": {"mlflow.db": "has times and random IDs", "mlruns": "has random names"},
+    "numba_parallel": {"__pycache__": "compiled code has the time and the path of its source"},
+    "optuna_study": {"study.db": "has the times of the trials"},
+    "pandas_groups": {"sales.csv.gz": "gzip's header has the time"},
+    "pyarrow_dataset": {"sales": "has random names"},
+    "pytest_coverage": {".coverage": "has the project's path"},
+    "uv_project": {"demo/.venv/bin/activate*": "have the project's path"},
+}
+
+#: What a tool keeps outside the project. `reproduce` cannot know that these are not results.
+OUTSIDE_FILES = {
+    "jupyter_kernel": {"~/.ipython": "the first kernel creates a profile"},
+    "matplotlib_plot": {"~/.cache/matplotlib": "the first run stores a list of the fonts"},
+    "npm_scripts": {"~/.npm": "each command adds a log"},
+    "pytest_coverage": {"~/tmp/pytest-of-*": "each session adds a numbered directory"},
+    "uv_project": {"~/.cache/uv": "the first command stores facts about the interpreter"},
+}
+
+
+def is_covered(path: str, pattern: str) -> bool:
+    """Whether the pattern matches the path, or a directory that contains it."""
+    return fnmatch(path, pattern) or fnmatch(path, f"{pattern}/*")
+
+
+def varying_patterns(program: Path) -> list[str]:
+    return list(VARYING_FILES.get(program.stem, {}))
+
+
+def is_side_file(program: Path, path: str) -> bool:
+    patterns = [*varying_patterns(program), *OUTSIDE_FILES.get(program.stem, {})]
+    return any(is_covered(path, pattern) for pattern in patterns)

@@ -1,0 +1,1 @@
+scaled: {type: MemoryDataset}

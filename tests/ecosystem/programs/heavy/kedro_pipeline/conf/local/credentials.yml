@@ -1,0 +1,1 @@
+warehouse: {user: example}

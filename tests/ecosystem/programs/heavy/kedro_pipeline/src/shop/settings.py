@@ -1,0 +1,1 @@
+"""Kedro requires this module, even if all settings have their defaults."""
