@@ -10,6 +10,7 @@ use crate::graph::PythonPin;
 use crate::ids::Digest;
 use crate::lease::{OutputSource, OutputValue};
 use crate::output::OutputKind;
+use crate::project_environment::ProjectEnvironment;
 use crate::value::Value;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub struct HostEnvironment {
     pub architecture: String,
     /// None if the step had no interpreter.
     pub python: Option<PythonInstallation>,
+    /// The Python environments that the step could use in its project, by paths such as `.venv`.
+    pub project_environments: BTreeMap<String, ProjectEnvironment>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +77,12 @@ impl HostEnvironment {
             } = python;
             json!({ "version": version, "managed": is_managed, "packages": packages })
         });
-        json!({ "os": self.os, "architecture": self.architecture, "python": python })
+        let mut json =
+            json!({ "os": self.os, "architecture": self.architecture, "python": python });
+        if !self.project_environments.is_empty() {
+            json["project_environments"] = json!(self.project_environments);
+        }
+        json
     }
 
     pub fn from_json(json: &Json) -> Option<HostEnvironment> {
@@ -96,10 +104,12 @@ impl HostEnvironment {
 
         let os = text(&json["os"])?;
         let architecture = text(&json["architecture"])?;
+        let project_environments = json["project_environments"].clone();
         Some(HostEnvironment {
             os,
             architecture,
             python,
+            project_environments: serde_json::from_value(project_environments).unwrap_or_default(),
         })
     }
 }
@@ -159,6 +169,7 @@ mod tests {
                 os: "Linux".into(),
                 architecture: "x86_64".into(),
                 python,
+                project_environments: [(".venv".into(), ProjectEnvironment::default())].into(),
             };
             assert_eq!(
                 HostEnvironment::from_json(&environment.to_json()),

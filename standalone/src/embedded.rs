@@ -354,11 +354,15 @@ fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig 
 
     if let Some(working_tree) = &settings.working_tree {
         python_path::redirect(&mut config, working_tree);
+        crate::python_environments::activate(&mut config, &settings.directory);
     }
 
     // The step of an exported run has no shell around it, and keeps the variables of its container.
     if settings.share.is_none() {
         config.pass_env.withhold_shell(&config.environment);
+    }
+    if settings.working_tree.is_some() {
+        crate::fresh_directory::hide_outer_repository(&mut config, &settings.directory);
     }
     if config.terminal.is_some() {
         config.pass_env.withheld.retain(|name| name != "TERM");

@@ -78,6 +78,11 @@ pub(crate) fn launch(
     {
         return Err(abandon_launch(live, error));
     }
+    if let Some(contents) = &mut submission.context.fresh_directory
+        && let Err(error) = crate::python_environments::rebuild(&live, contents, &backend.notices)
+    {
+        return Err(abandon_launch(live, error));
+    }
 
     // The run starts with files that none of its steps would write again after a power failure.
     let context = &submission.context;

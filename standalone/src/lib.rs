@@ -33,6 +33,7 @@ mod pools;
 mod power_loss;
 mod private_files;
 mod project;
+mod python_environments;
 mod python_path;
 mod recorded_code;
 mod rehearsal;

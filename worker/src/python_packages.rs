@@ -11,7 +11,7 @@ use dagmar_common::host_environment::parse_package_entry;
 use crate::untrusted_files;
 
 /// Further packages are ignored, because a step can fill a directory with any number of names.
-const PACKAGES_MAX: usize = 10_000;
+pub const PACKAGES_MAX: usize = 10_000;
 const METADATA_BYTES_MAX: u64 = 1 << 20;
 
 /// Versions by normalized name. The first directory wins, as for an import.
@@ -53,7 +53,8 @@ fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf>
     names.into_iter().map(|name| dir.join(name)).collect()
 }
 
-fn read_entry(path: &Path) -> Option<(String, String)> {
+/// The name and the version of a package, if the path is that of its metadata.
+pub fn read_entry(path: &Path) -> Option<(String, String)> {
     let entry = path.file_name()?.to_str()?;
     parse_package_entry(entry).or_else(|| {
         // Debian and `setup.py develop` leave the version out of the name.

@@ -1,7 +1,9 @@
 //! `dagmar reproduce`: past runs again on their recorded inputs, with every result compared.
 
+mod local_files;
 mod original_retry;
 mod outside;
+mod python_environments;
 mod recorded;
 mod verdicts;
 mod with_changes;

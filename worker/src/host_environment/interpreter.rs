@@ -4,6 +4,7 @@
 //! interpreter to ask (a *probe*) is slow, so the answer is cached on disk, keyed by everything
 //! that selects an interpreter.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt;
@@ -14,11 +15,13 @@ use std::time::Duration;
 use dagmar_common::graph::Task;
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
+use dagmar_common::project_environment::ProjectEnvironment;
 use dagmar_daemon::subprocess;
 use dagmar_storage::files::{AtomicFile, Durability};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use super::project_environments::SearchedPlaces;
 use super::{Stamp, StepLocation, Watched};
 use crate::task::warm_start::version_files;
 use crate::virtual_environment::VIRTUAL_ENV;
@@ -96,15 +99,40 @@ impl Interpreter {
         }
     }
 
+    fn directory(&self, location: StepLocation<'_>) -> PathBuf {
+        let working_dir = self.working_dir.as_deref().unwrap_or_default();
+        location.project.join(working_dir)
+    }
+
+    /// The environments in the project that a step with this interpreter may use.
+    pub(super) fn project_environments(
+        &self,
+        location: StepLocation<'_>,
+        watched: &mut Watched,
+    ) -> BTreeMap<String, ProjectEnvironment> {
+        // A copy is made from a snapshot, which leaves environments out.
+        if location.is_copy {
+            return BTreeMap::new();
+        }
+        run_as::impersonate(|| {
+            let working_dir = self.directory(location);
+            let places = SearchedPlaces {
+                project: location.project,
+                program: self.locate(&working_dir, location, &mut Watched::default()),
+                working_dir,
+                inherited: location.inherited,
+            };
+            places.describe(watched)
+        })
+    }
+
     /// None if there is no such interpreter, or if it does not answer.
     pub(super) fn describe(
         &self,
         location: StepLocation<'_>,
         watched: &mut Watched,
     ) -> Option<PythonInstallation> {
-        let directory = location
-            .project
-            .join(self.working_dir.as_deref().unwrap_or_default());
+        let directory = self.directory(location);
         let program = run_as::impersonate(|| self.locate(&directory, location, watched))?;
 
         // Run only Python interpreters, and never one from a submitter's project.

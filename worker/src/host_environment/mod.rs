@@ -6,7 +6,9 @@
 //! paths changes.
 
 mod interpreter;
+pub mod project_environments;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -104,8 +106,13 @@ impl EnvironmentSource {
         location: StepLocation<'_>,
         watched: &mut Watched,
     ) -> Option<HostEnvironment> {
+        let mut project_environments = BTreeMap::new();
         let python = match self {
-            EnvironmentSource::Host(interpreter) => interpreter.describe(location, watched),
+            EnvironmentSource::Host(interpreter) => {
+                // These come first: the step is starting, and may create or change one of them.
+                project_environments = interpreter.project_environments(location, watched);
+                interpreter.describe(location, watched)
+            }
             EnvironmentSource::Managed(dir) => run_as::impersonate(|| {
                 for site_dir in python_packages::site_dirs(dir).iter() {
                     watched.add(site_dir);
@@ -122,10 +129,10 @@ impl EnvironmentSource {
         let os_release = OS_RELEASE_FILES
             .iter()
             .find_map(|file| fs::read_to_string(file).ok());
-        Some(on_this_host(
-            os_name(&os_release.unwrap_or_default()),
-            python,
-        ))
+        Some(HostEnvironment {
+            project_environments,
+            ..on_this_host(os_name(&os_release.unwrap_or_default()), python)
+        })
     }
 }
 
@@ -159,6 +166,7 @@ fn on_this_host(os: String, python: Option<PythonInstallation>) -> HostEnvironme
         os,
         architecture,
         python,
+        project_environments: BTreeMap::new(),
     }
 }
 
@@ -186,6 +194,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
         os: os_name(&os_release),
         architecture,
         python: Some(python),
+        project_environments: BTreeMap::new(),
     })
 }
 

@@ -130,6 +130,7 @@ fn a_container_is_described_by_the_report_of_the_sdk() {
         os,
         architecture,
         python,
+        ..
     } = describe(true).unwrap();
     assert_eq!([os, architecture], ["Alpine Linux v3.20", "aarch64"]);
     assert_eq!(

@@ -17,13 +17,14 @@ use dagmar_common::graph::{Function, Replay, ReplayMode, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Outcome, OutputValue, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
+use dagmar_common::project_environment::ORIGINALS_DIR;
 use dagmar_common::record::display::artifact_name;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, ReplayStatus, fingerprint};
 use dagmar_storage::trace::{
-    Comparison, FileHashes, FileState, Input, KeyPart, LiveFiles, Observation, Restoration, Trace,
-    Write,
+    Comparison, FileHashes, FileState, FileView, Input, KeyPart, LiveFiles, Observation,
+    Restoration, Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_supervisor::sync::lock;
@@ -232,9 +233,12 @@ impl Workspaces {
         let compare = |inputs: &[Input]| {
             let inputs = inputs.iter().filter(|input| {
                 !matches!(input.observed, Observation::State(FileState::Credential(_)))
+                    && !is_only_relocated(input, &view)
             });
             // The paths come from a submitter, and may name files that only this process can read.
-            run_as::impersonate(|| Comparison::with_code(inputs, &trace.code, &view, None))
+            run_as::impersonate(|| {
+                Comparison::with_code(inputs, &trace.code, &trace.ignored.hide_in(&view), None)
+            })
         };
 
         let mut comparison = compare(&trace.inputs);
@@ -496,4 +500,21 @@ impl<'a> ValueComparison<'a> {
         self.selective_key
             .is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())))
     }
+}
+
+/// Whether an input is a file of a copied Python environment that was as the step found it, until
+/// the copy got its new absolute paths.
+fn is_only_relocated(input: &Input, view: &dyn FileView) -> bool {
+    let Observation::State(recorded @ FileState::File { .. }) = &input.observed else {
+        return false;
+    };
+    if !input.path.is_in_project() || view.state(&input.path).as_ref() == Some(recorded) {
+        return false;
+    }
+    let path = input.path.as_path();
+    path.ancestors().skip(1).any(|environment| {
+        let relative = path.strip_prefix(environment).unwrap_or(path);
+        let original = environment.join(ORIGINALS_DIR).join(relative);
+        view.state(&TracedPath::new(original.as_path())).as_ref() == Some(recorded)
+    })
 }

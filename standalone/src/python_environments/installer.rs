@@ -1,0 +1,148 @@
+//! Creates a virtual environment and changes its packages, with uv if it is installed, or with pip.
+//!
+//! Dependencies are never resolved. The record lists every package, and an installer would look for
+//! a missing dependency in an index, even if the original had a private package of that name.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use dagmar_common::error::escape_invisible;
+use dagmar_common::graph::PythonEnvironment;
+use dagmar_common::project_environment::{ProjectEnvironment, ProjectEnvironmentKind};
+use dagmar_daemon::subprocess::{self, SubprocessError};
+use dagmar_worker::virtual_environment::VIRTUAL_ENV;
+
+use super::plan::{PackageChanges, minor_version};
+
+const TIMEOUT: Duration = Duration::from_secs(3_600);
+/// After this many packages have failed, the index is probably out of reach.
+const FAILURES_MAX: usize = 5;
+/// How much of the end of an installer's error is shown.
+const ERROR_LINES_MAX: usize = 6;
+
+pub(super) struct Installer<'a> {
+    environment: &'a Path,
+    project: &'a Path,
+    has_uv: bool,
+}
+
+impl<'a> Installer<'a> {
+    pub fn new(environment: &'a Path, project: &'a Path) -> Self {
+        Installer {
+            environment,
+            project,
+            has_uv: Command::new("uv").arg("--version").output().is_ok(),
+        }
+    }
+
+    /// Creates an empty environment with the Python that is closest to the recorded one.
+    pub fn create(&self, wanted: &ProjectEnvironment) -> Result<(), SubprocessError> {
+        for version in [wanted.version.clone(), minor_version(&wanted.version)] {
+            // A forged version could name any program.
+            if PythonEnvironment::is_version(&version)
+                && self.create_with(&version, wanted.kind).is_ok()
+            {
+                return Ok(());
+            }
+        }
+        self.create_with("3", wanted.kind)
+    }
+
+    fn create_with(
+        &self,
+        version: &str,
+        kind: ProjectEnvironmentKind,
+    ) -> Result<(), SubprocessError> {
+        let mut create;
+        if self.has_uv {
+            create = Command::new("uv");
+            create.args(["venv", "--quiet", "--python", version]);
+        } else {
+            create = Command::new(format!("python{version}"));
+            create.args(["-I", "-m", "venv", "--clear"]);
+        }
+        if kind == ProjectEnvironmentKind::VenvWithSystemPackages {
+            create.arg("--system-site-packages");
+        }
+        self.run(create.arg(self.environment))
+    }
+
+    /// Makes as many of the changes as possible, and returns a message for each failure.
+    pub fn apply(&self, changes: &PackageChanges) -> Vec<String> {
+        let mut failures = Vec::new();
+        // Remove first, because an unwanted package can have the same files as a wanted one. pip
+        // stays if it is needed as the installer.
+        let mut unwanted = changes.remove.clone();
+        unwanted.retain(|name| self.has_uv || name != "pip");
+        if !unwanted.is_empty()
+            && let Err(error) = self.run(self.pip("uninstall").args(&unwanted))
+        {
+            failures.push(describe_failure("remove", &unwanted, &error));
+        }
+        self.install(&changes.install, &mut failures);
+        failures
+    }
+
+    /// An installer installs nothing if one package fails, so each half is then tried by itself.
+    fn install(&self, packages: &[Vec<String>], failures: &mut Vec<String>) {
+        if packages.is_empty() || failures.len() >= FAILURES_MAX {
+            return;
+        }
+        let mut install = self.pip("install");
+        install.args(["--no-deps", "--force-reinstall"]);
+        let Err(error) = self.run(install.args(packages.concat())) else {
+            return;
+        };
+
+        if let [package] = packages {
+            failures.push(describe_failure("install", package, &error));
+        } else {
+            let (first, second) = packages.split_at(packages.len() / 2);
+            self.install(first, failures);
+            self.install(second, failures);
+        }
+    }
+
+    fn pip(&self, verb: &str) -> Command {
+        let python = self.environment.join("bin/python");
+        let mut pip;
+        if self.has_uv {
+            pip = Command::new("uv");
+            pip.args(["pip", verb, "--python"]).arg(python);
+        } else if self.environment.join("bin/pip").exists() {
+            pip = Command::new(python);
+            pip.args(["-I", "-m", "pip", verb]);
+        } else {
+            pip = Command::new("python3");
+            pip.args(["-I", "-m", "pip", "--python"])
+                .arg(python)
+                .arg(verb);
+        }
+        pip.arg("--quiet");
+        pip.env("PIP_YES", "1");
+        pip.env("PIP_DISABLE_PIP_VERSION_CHECK", "1");
+        pip
+    }
+
+    /// The command stays in our process group, so that Ctrl-C ends it, too.
+    fn run(&self, command: &mut Command) -> Result<(), SubprocessError> {
+        command.current_dir(self.project).env_remove(VIRTUAL_ENV);
+        subprocess::run(command, b"", TIMEOUT)?;
+        Ok(())
+    }
+}
+
+fn describe_failure(verb: &str, arguments: &[String], error: &SubprocessError) -> String {
+    let reason = match error {
+        SubprocessError::Failed(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
+        other => format!("the installer {other}"),
+    };
+    let skipped = reason.lines().count().saturating_sub(ERROR_LINES_MAX);
+    let mut lines = vec![format!(
+        "cannot {verb} {}",
+        escape_invisible(&arguments.join(" "))
+    )];
+    lines.extend(reason.lines().skip(skipped).map(escape_invisible));
+    lines.join("\n  ")
+}
