@@ -55,7 +55,9 @@ impl Exit {
             Exit::Unreachable => "the coordinator or the run's process is unreachable",
             Exit::StillRunning => "the run is still in progress",
             Exit::NotFound => "the run or step was not found, or the name is ambiguous",
-            Exit::NotVerified => "`reproduce` found no difference, but could not check everything",
+            Exit::NotVerified => {
+                "`reproduce` or `diff` found no difference, but could not check everything"
+            }
             Exit::Interrupted => "interrupted by Ctrl-C before anything was submitted",
         }
     }

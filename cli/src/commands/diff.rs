@@ -1,7 +1,6 @@
 //! `dagmar diff`: shows where two runs first differ, and why.
 
 use clap::Args;
-use dagmar_common::record::display::format_count;
 use dagmar_proto::v1;
 
 use crate::exit::Exit;
@@ -27,7 +26,8 @@ pub struct DiffArguments {
     pub output: OutputFormat,
 }
 
-/// Exits with 0 if the results of all steps are equal and with 1 otherwise, like diff(1).
+/// Exits with 0 if the results of all steps are equal and with 1 if they differ, like diff(1). If
+/// neither is certain, it exits like a reproduction that is not verified.
 pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
     let left = session.resolve_run("diff", &arguments.one)?;
     let right = session.resolve_run("diff", &arguments.other)?;
@@ -53,16 +53,11 @@ pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
         }
     }
 
-    if diff.uncompared_step_count > 0 {
-        let steps = format_count(diff.uncompared_step_count, "step");
-        session
-            .notices()
-            .warn(format!("the undeclared files of {steps} were not compared"));
-    }
-
-    Ok(if diff.steps.is_empty() {
+    Ok(if !diff.steps.is_empty() {
+        Exit::Failed
+    } else if render::is_complete(&diff) {
         Exit::Success
     } else {
-        Exit::Failed
+        Exit::NotVerified
     })
 }

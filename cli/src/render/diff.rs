@@ -1,97 +1,164 @@
 //! Differences between two runs, one per line.
 //!
-//! The report names the first step whose results differ, and groups the differing inputs by their
-//! relevance: causes of that difference, possible causes, and unrelated ones.
+//! The report starts with the first step whose results differ, and its causes. Each later step has
+//! its causes below its results. The inputs that differ without explaining anything come last.
 
-use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance};
+use dagmar_common::record::display::format_count;
+use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance, StepDifference};
 use serde_json::{Value as Json, json};
 
 use super::fields::non_empty;
 use super::text::{escaped, truncate};
 
 const VALUE_WIDTH_MAX: usize = 60;
-/// Causes that are printed under each heading; the others are counted.
-const CAUSES_MAX: usize = 20;
+/// Items that are printed under each heading; the others are counted.
+const ITEMS_MAX: usize = 20;
 const DIFF_LINES_MAX: usize = 40;
 
 /// `runs` is the subject of the first sentence, such as `etl-1 and etl-2`.
 pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
-    let first = diff.steps.first().map(|step| step.path.as_str());
-    let mut lines = vec![match first {
-        None => format!("{runs} have the same results"),
-        Some(first) => format!("{runs} first differ in {}", escaped(first)),
-    }];
-    if first.is_some()
-        && diff
-            .causes
-            .iter()
-            .all(|cause| cause.relevance() == Relevance::Unrelated)
-    {
-        lines.extend([String::new(), "no recorded input differs".to_owned()]);
+    let mut paragraphs = vec![vec![verdict(runs, diff)]];
+    for (position, step) in diff.steps.iter().enumerate() {
+        let mut results = vec![escaped(&step.path)];
+        results.extend(step.differences.iter().map(line));
+        if position == 0 {
+            paragraphs.extend(explanation(step));
+        } else {
+            results.extend(
+                explanation(step)
+                    .concat()
+                    .iter()
+                    .map(|line| format!("  {line}")),
+            );
+        }
+        paragraphs.push(results);
     }
-
-    lines.extend(cause_section("caused by", diff, Relevance::Input));
-    lines.extend(cause_section("possible causes", diff, Relevance::Candidate));
-    for step in &diff.steps {
-        lines.extend([String::new(), escaped(&step.path)]);
-        lines.extend(step.differences.iter().map(line));
-    }
-
     if diff.omitted_step_count > 0 {
-        lines.extend([
-            String::new(),
-            format!("and {} more steps", diff.omitted_step_count),
-        ]);
+        paragraphs.push(vec![format!("and {} more steps", diff.omitted_step_count)]);
     }
 
-    let heading = if first.is_some() {
-        "other differences"
-    } else {
+    let heading = if diff.steps.is_empty() {
         "inputs that differ"
+    } else {
+        "other differences"
     };
-
-    lines.extend(cause_section(heading, diff, Relevance::Unrelated));
+    paragraphs.push(cause_section(
+        heading,
+        &diff.causes,
+        Relevance::Unrelated,
+        "",
+    ));
     if diff.omitted_cause_count > 0 {
-        lines.extend([
-            String::new(),
-            format!("and {} more inputs", diff.omitted_cause_count),
-        ]);
+        paragraphs.push(vec![format!(
+            "and {} more inputs",
+            diff.omitted_cause_count
+        )]);
     }
-    lines
+    paragraphs.push(uncompared_section(diff));
+    paragraphs.push(stderr_section(diff));
+
+    paragraphs.retain(|lines| !lines.is_empty());
+    paragraphs.join(&String::new())
 }
 
-/// The causes that have this relevance, below a heading; empty if there are none.
-fn cause_section(heading: &str, diff: &DiffRunsResponse, relevance: Relevance) -> Vec<String> {
-    let causes: Vec<&Cause> = diff
-        .causes
-        .iter()
-        .filter(|cause| cause.relevance() == relevance)
-        .collect();
-    if causes.is_empty() {
+/// Whether every result of the runs could be compared.
+pub fn is_complete(diff: &DiffRunsResponse) -> bool {
+    diff.uncompared_logs.is_empty() && diff.uncompared_step_count == 0
+}
+
+fn verdict(runs: &str, diff: &DiffRunsResponse) -> String {
+    match diff.steps.first() {
+        Some(first) => format!("{runs} first differ in {}", escaped(&first.path)),
+        None if !is_complete(diff) => {
+            format!("{runs} show no difference, but not everything could be compared")
+        }
+        None if diff.steps_with_other_stderr.is_empty() => format!("{runs} have the same results"),
+        None => format!("{runs} differ only on stderr"),
+    }
+}
+
+/// The paragraphs that say why a step differs. Some may be empty.
+fn explanation(step: &StepDifference) -> Vec<Vec<String>> {
+    if step.causes.is_empty() {
+        return vec![vec!["no recorded input differs".to_owned()]];
+    }
+    let mut paragraphs = vec![
+        cause_section("caused by", &step.causes, Relevance::Input, &step.path),
+        cause_section(
+            "possible causes",
+            &step.causes,
+            Relevance::Candidate,
+            &step.path,
+        ),
+    ];
+    if step.omitted_cause_count > 0 {
+        paragraphs.push(vec![format!(
+            "and {} further causes",
+            step.omitted_cause_count
+        )]);
+    }
+    paragraphs
+}
+
+fn uncompared_section(diff: &DiffRunsResponse) -> Vec<String> {
+    let mut items = Vec::new();
+    if !diff.ignored_paths.is_empty() {
+        items.push(format!("ignored paths: {}", diff.ignored_paths.join(", ")));
+    }
+    if diff.uncompared_step_count > 0 {
+        let steps = format_count(diff.uncompared_step_count, "step");
+        items.push(format!("the undeclared files of {steps}"));
+    }
+    for log in &diff.uncompared_logs {
+        items.push(format!("stdout of {}: {}", log.step, log.reason));
+    }
+    section("not compared", &items, |item| {
+        vec![format!("  {}", escaped(item))]
+    })
+}
+
+fn stderr_section(diff: &DiffRunsResponse) -> Vec<String> {
+    let steps = &diff.steps_with_other_stderr;
+    section("only stderr differs in", steps, |step| {
+        vec![format!("  {}", escaped(step))]
+    })
+}
+
+/// The causes of `step` that have this relevance.
+fn cause_section(heading: &str, causes: &[Cause], relevance: Relevance, step: &str) -> Vec<String> {
+    let selected = Vec::from_iter(causes.iter().filter(|cause| cause.relevance() == relevance));
+    section(heading, &selected, |cause| {
+        let mut lines = vec![cause_line(cause) + &origin(cause, step)];
+        lines.extend(text_diff_lines(&cause.text_diff));
+        lines
+    })
+}
+
+/// The first items below a heading; empty if there are none.
+fn section<T>(heading: &str, items: &[T], lines_of: impl Fn(&T) -> Vec<String>) -> Vec<String> {
+    if items.is_empty() {
         return Vec::new();
     }
-
-    let mut lines = vec![String::new(), heading.to_owned()];
-    for cause in causes.iter().take(CAUSES_MAX) {
-        let mut line = cause_line(cause);
-        if is_input_of_upstream_step(cause, diff) {
-            line += &format!("  (in {})", escaped(&cause.step));
-        }
-        lines.push(line);
-        lines.extend(text_diff_lines(&cause.text_diff));
-    }
-    if causes.len() > CAUSES_MAX {
-        lines.push(format!("  and {} more", causes.len() - CAUSES_MAX));
+    let mut lines = vec![heading.to_owned()];
+    lines.extend(items.iter().take(ITEMS_MAX).flat_map(lines_of));
+    if items.len() > ITEMS_MAX {
+        lines.push(format!("  and {} more", items.len() - ITEMS_MAX));
     }
     lines
 }
 
-/// Whether the cause reached the first differing step through another step, which wrote its input.
-fn is_input_of_upstream_step(cause: &Cause, diff: &DiffRunsResponse) -> bool {
-    let first_step = diff.steps.first();
-    cause.relevance() == Relevance::Input
-        && cause.kind() != CauseKind::Definition
-        && first_step.is_some_and(|step| step.path != cause.step)
+/// Names the other step through which a cause has reached `step`, if there is one.
+fn origin(cause: &Cause, step: &str) -> String {
+    // The subjects of these kinds name their step already.
+    if matches!(cause.kind(), CauseKind::Definition | CauseKind::EarlierStep) {
+        String::new()
+    } else if !cause.produced_by.is_empty() {
+        format!("  (from {})", escaped(&cause.produced_by))
+    } else if cause.relevance() == Relevance::Input && cause.step != step {
+        format!("  (in {})", escaped(&cause.step))
+    } else {
+        String::new()
+    }
 }
 
 fn text_diff_lines(text_diff: &str) -> Vec<String> {
@@ -111,7 +178,10 @@ fn cause_line(cause: &Cause) -> String {
     let subject = escaped(&difference.subject);
     if matches!(
         cause.kind(),
-        CauseKind::Network | CauseKind::NotComparable | CauseKind::NotDeterministic
+        CauseKind::Network
+            | CauseKind::NotComparable
+            | CauseKind::NotDeterministic
+            | CauseKind::EarlierStep
     ) {
         return format!("  {subject}");
     }
@@ -129,8 +199,17 @@ fn cause_line(cause: &Cause) -> String {
 pub fn to_json(diff: &DiffRunsResponse) -> Json {
     let steps = diff.steps.iter().map(|step| {
         let differences = Json::from_iter(step.differences.iter().map(difference_json));
-        json!({ "path": step.path, "differences": differences })
+        json!({
+            "path": step.path,
+            "differences": differences,
+            "causes": Json::from_iter(step.causes.iter().map(cause_json)),
+            "omitted_causes": step.omitted_cause_count,
+        })
     });
+    let logs = diff
+        .uncompared_logs
+        .iter()
+        .map(|log| json!({ "step": log.step, "reason": log.reason }));
     json!({
         "causes": Json::from_iter(diff.causes.iter().map(cause_json)),
         "steps": Json::from_iter(steps),
@@ -138,6 +217,9 @@ pub fn to_json(diff: &DiffRunsResponse) -> Json {
         "omitted_causes": diff.omitted_cause_count,
         "untraced_steps": diff.untraced_steps,
         "uncompared_steps": diff.uncompared_step_count,
+        "uncompared_logs": Json::from_iter(logs),
+        "steps_with_other_stderr": diff.steps_with_other_stderr,
+        "ignored_paths": diff.ignored_paths,
     })
 }
 
@@ -153,6 +235,7 @@ fn cause_json(cause: &Cause) -> Json {
     json["relevance"] = json!(relevance.trim_start_matches("RELEVANCE_").to_lowercase());
     json["name"] = json!(cause.name);
     json["step"] = json!(non_empty(&cause.step));
+    json["produced_by"] = json!(non_empty(&cause.produced_by));
     json["text_diff"] = json!(non_empty(&cause.text_diff));
     json
 }

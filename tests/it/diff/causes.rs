@@ -469,3 +469,12 @@ fn an_upgraded_package_is_one_line_and_an_unused_one_is_unrelated() {
         "{diff}"
     );
 }
+
+#[test]
+fn the_output_of_a_cache_hit_is_not_an_input_that_differs() {
+    let project = TestProject::with("steps: {a: {command: echo 1 > out, cache: true}}");
+    for name in ["one", "two"] {
+        run(&project, name, "", &[]);
+    }
+    assert_eq!(diff_json(&project)["causes"], json!([]));
+}

@@ -1,4 +1,4 @@
-//! Comparison of two runs: the steps whose results differ, and why the first of them does.
+//! Comparison of two runs: the steps whose results differ, and why each of them does.
 //!
 //! Everything comes from the records and the catalog. Today's files play no part.
 
@@ -22,8 +22,8 @@ use dagmar_storage::tree::StoreLister;
 use dagmar_storage::{BlobStore, files};
 pub use project_files::project_files;
 
-use self::results::DifferingStep;
 use crate::blobs::ServiceBlobs;
+use crate::printed_output::PrintedOutputs;
 use crate::recorded_run::RecordedRun;
 use crate::{RunBackend, Runs, images};
 
@@ -44,26 +44,31 @@ pub(crate) fn diff(
     };
     let sides = [&left, &right];
     let pairs = pair_steps(sides)?;
-    let results = results::compare(&runs.0, sides, &pairs, max_steps)?;
+    let printed = PrintedOutputs::read(runs, sides)?;
+    let results = results::compare(&runs.0, sides, &pairs, &printed, max_steps)?;
     let explanation = causes::explain(&runs.0, sides, &pairs, &results)?;
-    let steps = results
-        .steps
-        .into_iter()
-        .map(|DifferingStep { index, differences }| v1::StepDifference {
-            path: format_step_path(pairs[index].0),
-            differences: differences
-                .into_iter()
-                .take(ITEMS_MAX)
-                .map(to_message)
-                .collect(),
+
+    let mut steps = Vec::new();
+    for (step, causes) in results.steps.into_iter().zip(explanation.steps) {
+        let (path, _) = pairs[step.index];
+        let differences = step.differences.into_iter().take(ITEMS_MAX);
+        steps.push(v1::StepDifference {
+            path: format_step_path(path),
+            differences: differences.map(to_message).collect(),
+            causes: causes.listed,
+            omitted_cause_count: causes.omitted,
         });
+    }
     Ok(v1::DiffRunsResponse {
-        causes: explanation.causes,
-        steps: steps.collect(),
+        causes: explanation.overall.listed,
+        steps,
         omitted_step_count: results.omitted_steps,
-        omitted_cause_count: explanation.omitted_causes,
+        omitted_cause_count: explanation.overall.omitted,
         untraced_steps: explanation.untraced_steps,
         uncompared_step_count: results.uncompared_steps,
+        uncompared_logs: results.uncompared_logs,
+        steps_with_other_stderr: results.steps_with_other_stderr,
+        ignored_paths: results::ignored_patterns(sides),
     })
 }
 

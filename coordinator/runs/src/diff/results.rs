@@ -1,6 +1,6 @@
 //! The first phase of `dagmar diff`: finds the steps whose results differ between two runs. A
-//! result is what the step's record says, plus the project files that it wrote according to its
-//! trace. The `causes` module then explains the first difference.
+//! result is what the step's record says, its standard output, and the project files that it wrote
+//! according to its trace. The `causes` module then explains each difference.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
@@ -9,16 +9,23 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
 use dagmar_common::record::compare::{Difference, StepPair, result_differences, varying_outputs};
 use dagmar_common::record::display::format_count;
+use dagmar_common::step_path::format_step_path;
+use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Observation, Trace, TracedPath};
 use dagmar_storage::tree::StoreLister;
 
+use super::ITEMS_MAX;
 use super::reads::describe_state;
+use crate::printed_output::{Printed, PrintedOutputs, STDOUT};
+use crate::project_environments::is_rebuilt;
 use crate::recorded_inputs::CredentialPaths;
 use crate::recorded_run::RecordedRun;
 
 /// Bounds the time of a comparison. One pair of traces is in memory at a time.
 const TRACED_STEPS_MAX: usize = 50_000;
+/// How many traces that both runs have are loaded, only to learn which files are outputs.
+const SHARED_TRACES_MAX: usize = 1_000;
 const REMEMBERED_PATHS_MAX: usize = 100_000;
 /// How many of the differing files of a step are named. The others are counted.
 const NAMED_FILES_MAX: usize = 20;
@@ -31,10 +38,16 @@ pub(super) struct Results {
     pub omitted_steps: u64,
     /// How many steps had their traces skipped because of `TRACED_STEPS_MAX`.
     pub uncompared_steps: u64,
-    /// The step that wrote each file which differs but is not a result, because it is outside the
-    /// project or declared to vary. Covers the steps up to the first of `steps`, whose difference
-    /// such a file may explain.
-    pub writers: HashMap<TracedPath, usize>,
+    /// The steps whose standard output may differ although their logs do not show it.
+    pub uncompared_logs: Vec<v1::UncomparedLog>,
+    /// The steps with equal results that have printed something else to standard error.
+    pub steps_with_other_stderr: Vec<String>,
+    /// For each file, the steps that have left it in different states, in order. This includes
+    /// files that are no results, because they are outside the project or declared to vary.
+    writers: HashMap<TracedPath, Vec<usize>>,
+    /// The number of entries in all lists of `writers`.
+    write_count: usize,
+    shared_trace_count: usize,
     /// The project files that the compared traces have written.
     pub written: HashSet<TracedPath>,
 }
@@ -44,10 +57,20 @@ pub(super) struct DifferingStep {
     pub differences: Vec<Difference>,
 }
 
+impl DifferingStep {
+    /// Whether a result such as `output rows` or `state` is among the differences.
+    pub fn differs_in(&self, result: &str) -> bool {
+        self.differences
+            .iter()
+            .any(|difference| difference.name == result)
+    }
+}
+
 pub(super) fn compare(
     blobs: &dyn BlobSource,
     sides: [&RecordedRun<'_>; 2],
     pairs: &[StepPair<'_>],
+    printed: &PrintedOutputs<'_>,
     max_steps: usize,
 ) -> Result<Results, Error> {
     let lister = StoreLister::new(blobs);
@@ -57,9 +80,10 @@ pub(super) fn compare(
     let credentials = CredentialPaths::of(graphs);
     for (index, pair) in pairs.iter().enumerate() {
         let mut differences = result_differences(graphs, *pair, &lister)?;
+        let stdout = results.compare_stdout(printed, pair)?;
         // The list is full, so only count the step, without loading its traces.
         if results.steps.len() == max_steps {
-            results.omitted_steps += u64::from(!differences.is_empty());
+            results.omitted_steps += u64::from(!differences.is_empty() || stdout.is_some());
             continue;
         }
 
@@ -81,7 +105,11 @@ pub(super) fn compare(
             }
         }
 
-        if !differences.is_empty() {
+        results.remember_shared_writes(sides[0], pair)?;
+        differences.extend(stdout);
+        if differences.is_empty() {
+            results.compare_stderr(printed, pair)?;
+        } else {
             results.steps.push(DifferingStep { index, differences });
         }
     }
@@ -92,6 +120,22 @@ pub(super) fn compare(
 pub(super) fn has_distinct_traces((_, pair): &StepPair<'_>) -> bool {
     let blobs = pair.map(|step| Trace::named_in(&step?.outputs));
     matches!(blobs, [Some(left), Some(right)] if left != right)
+}
+
+/// The patterns of `cache.ignore` in both pipelines, sorted.
+pub(super) fn ignored_patterns(sides: [&RecordedRun<'_>; 2]) -> Vec<String> {
+    let tasks = sides.iter().flat_map(|side| &side.graph.tasks);
+    let policies = tasks.filter_map(|task| task.cache.as_ref());
+    let patterns: BTreeSet<&String> = policies.flat_map(|policy| &policy.ignored_paths).collect();
+    patterns.into_iter().take(ITEMS_MAX).cloned().collect()
+}
+
+/// The scripts and settings of a Python environment that was built for a reproduction name its
+/// temporary directory, so they always differ. Its packages are compared separately.
+pub(super) fn is_in_rebuilt_environment(sides: [&RecordedRun<'_>; 2], path: &TracedPath) -> bool {
+    sides
+        .iter()
+        .any(|side| is_rebuilt(&side.record.context, path.as_path()))
 }
 
 struct TracedStep<'a> {
@@ -115,8 +159,84 @@ impl ChangedFile<'_> {
 }
 
 impl Results {
-    /// Compares the files that a step has written. Those that are results extend its `differences`,
-    /// and the others go into `writers`.
+    /// Whether the step with this index is among `steps`.
+    pub fn differs(&self, index: usize) -> bool {
+        self.steps
+            .binary_search_by_key(&index, |step| step.index)
+            .is_ok()
+    }
+
+    /// The last step before `reader` that has left a file in different states.
+    pub fn writer_before(&self, reader: usize, path: &TracedPath) -> Option<usize> {
+        let writers = self.writers.get(path)?;
+        writers.iter().copied().rfind(|writer| *writer < reader)
+    }
+
+    fn compare_stdout(
+        &mut self,
+        printed: &PrintedOutputs<'_>,
+        (path, steps): &StepPair<'_>,
+    ) -> Result<Option<Difference>, Error> {
+        // It is no news that a step prints something else when it fails.
+        let [left, right] = steps.map(|step| Some(step?.status));
+        if left != right {
+            return Ok(None);
+        }
+        match printed.stdout(path)? {
+            Printed::Different(values) => {
+                let name = STDOUT.to_owned();
+                return Ok(Some(Difference { name, values }));
+            }
+            Printed::Unknown(gap) if self.uncompared_logs.len() < ITEMS_MAX => {
+                self.uncompared_logs.push(v1::UncomparedLog {
+                    step: format_step_path(path),
+                    reason: gap.to_string(),
+                });
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    fn compare_stderr(
+        &mut self,
+        printed: &PrintedOutputs<'_>,
+        (path, _): &StepPair<'_>,
+    ) -> Result<(), Error> {
+        if self.steps_with_other_stderr.len() < ITEMS_MAX
+            && matches!(printed.stderr(path)?, Printed::Different(_))
+        {
+            self.steps_with_other_stderr.push(format_step_path(path));
+        }
+        Ok(())
+    }
+
+    /// After a cache hit, both runs have the same trace of a step. Its files are equal, but the later
+    /// snapshot contains them, where they must not be taken for new inputs.
+    fn remember_shared_writes(
+        &mut self,
+        run: &RecordedRun<'_>,
+        pair: &StepPair<'_>,
+    ) -> Result<(), Error> {
+        if let (_, [Some(left), Some(right)]) = pair
+            && self.shared_trace_count < SHARED_TRACES_MAX
+            && Trace::named_in(&left.outputs) == Trace::named_in(&right.outputs)
+            && let Some(trace) = run.complete_trace(left)?
+        {
+            self.shared_trace_count += 1;
+            self.remember_written(&trace.writes.iter().map(|write| &write.path).collect());
+        }
+        Ok(())
+    }
+
+    fn remember_writer(&mut self, path: &TracedPath, index: usize) {
+        if self.write_count < REMEMBERED_PATHS_MAX {
+            self.write_count += 1;
+            self.writers.entry(path.clone()).or_default().push(index);
+        }
+    }
+
+    /// Compares the files that a step has written. Those that are results extend its `differences`.
     fn compare_writes(
         &mut self,
         sides: [&RecordedRun<'_>; 2],
@@ -136,15 +256,20 @@ impl Results {
             .map(|side| varying_outputs(&side.graph, step.path))
             .concat();
         let step_dir = sides[1].directory_of(step.path);
+        // A trace has no ignored paths, but only one of the two runs may have ignored them.
+        let ignored = step.traces.map(|trace| trace.ignored.matcher());
         let mut result_files = Vec::new();
         for file in changed {
+            self.remember_writer(file.path, step.index);
             let relative = file.path_from(&step_dir);
             let is_result = file.path.is_in_project()
+                && !is_in_rebuilt_environment(sides, file.path)
+                && !ignored
+                    .iter()
+                    .any(|paths| paths.matches(file.path.as_path()))
                 && !varying.iter().any(|pattern| pattern.matches(relative));
             if is_result {
                 result_files.push(file);
-            } else if self.steps.is_empty() && self.writers.len() < REMEMBERED_PATHS_MAX {
-                self.writers.insert(file.path.clone(), step.index);
             }
         }
 

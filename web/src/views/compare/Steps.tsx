@@ -9,6 +9,7 @@ import { STATES, type State } from "@/lib/states";
 import { GroupRow, PairTable, ValueCells } from "./PairTable";
 import { type Runs, SIDES, type Side } from "./sides";
 import { hasStep, isState, statesOf } from "./step-states";
+import { StepCauses } from "./Verdict";
 
 const PAGE_SIZE = 12;
 
@@ -37,6 +38,14 @@ export function Steps({ runs, diff }: { runs: Runs; diff: DiffRunsResponse }) {
                   <ValueCells values={[left, right]} />
                 </tr>
               ))}
+            {/* The verdict above has the causes of the first step. */}
+            {step !== steps[0] && (
+              <tr>
+                <td colSpan={3}>
+                  <StepCauses step={step} />
+                </td>
+              </tr>
+            )}
           </tbody>
         ))}
       </PairTable>

@@ -5,7 +5,7 @@ import { Card } from "@/components/Page";
 import { capitalize, plural } from "@/lib/format";
 import { urls } from "@/lib/router";
 import styles from "./Compare.module.css";
-import { groupOf, isCertain, isRelated, isRemark, splitSubject, verbOf } from "./causes";
+import { groupOf, isCertain, isRemark, splitSubject, verbOf } from "./causes";
 import { type Runs, SIDES, type Side } from "./sides";
 import { hasStep, statesOf } from "./step-states";
 import { formatValues } from "./values";
@@ -17,16 +17,24 @@ const MAX_VALUE_LENGTH = 60;
 /** Where the results first differ, and why. */
 export function Verdict({ runs, diff }: { runs: Runs; diff: DiffRunsResponse }) {
   const { causes = [], steps: [step] = [], untracedSteps: [untraced] = [] } = diff;
+  if (!step && (diff.uncomparedLogs?.length || diff.uncomparedStepCount)) {
+    return (
+      <Card tone="accent" icon={Equal} title="No difference found, but not everything was compared">
+        <Omissions diff={diff} />
+      </Card>
+    );
+  }
   if (!step) {
     return (
       <Card tone="success" icon={Equal} title="The runs have the same results">
         {causes.length > 0
           ? "The differences below did not change any recorded output, metric or file."
           : "No recorded input differs either."}
+        <Omissions diff={diff} />
       </Card>
     );
   }
-  const [first, ...others] = causes.filter(isRelated);
+  const [first, ...others] = step.causes ?? [];
   return (
     <Card tone="accent" icon={Split} title={<FirstStep runs={runs} step={step} />}>
       <div class={styles.verdict}>
@@ -38,6 +46,7 @@ export function Verdict({ runs, diff }: { runs: Runs; diff: DiffRunsResponse }) 
         {SIDES.map((side) => (
           <Failure key={side} runs={runs} steps={diff.steps} side={side} />
         ))}
+        <Omissions diff={diff} />
         {untraced && (
           <p class="muted small">
             The step <code>{untraced}</code> was not traced in both runs.{" "}
@@ -46,6 +55,41 @@ export function Verdict({ runs, diff }: { runs: Runs; diff: DiffRunsResponse }) 
         )}
       </div>
     </Card>
+  );
+}
+
+/** What the verdict does not cover. */
+function Omissions({ diff }: { diff: DiffRunsResponse }) {
+  const { uncomparedLogs = [], stepsWithOtherStderr = [], ignoredPaths = [] } = diff;
+  const logs = uncomparedLogs.map(({ step, reason }) => `${step} (${reason})`);
+  return (
+    <>
+      <Names label="The standard output was not compared for" names={logs} />
+      <Names label="Only the standard error differs in" names={stepsWithOtherStderr} />
+      <Names label="Ignored paths" names={ignoredPaths} />
+    </>
+  );
+}
+
+function Names({ label, names }: { label: string; names: string[] }) {
+  if (names.length === 0) return null;
+  const unnamedCount = names.length - MAX_NAMED_CAUSES;
+  return (
+    <p class="muted small">
+      {label}: {names.slice(0, MAX_NAMED_CAUSES).join(", ")}
+      {unnamedCount > 0 && `, and ${plural(unnamedCount, "other")}`}.
+    </p>
+  );
+}
+
+/** Why one step differs, in short. */
+export function StepCauses({ step: { causes = [] } }: { step: StepDifference }) {
+  if (causes.length === 0) return <p class="muted">No recorded input differs.</p>;
+  return (
+    <>
+      <MoreCauses label="Caused by" causes={causes.filter(isCertain)} />
+      <MoreCauses label="Possible causes" causes={causes.filter((cause) => !isCertain(cause))} />
+    </>
   );
 }
 
@@ -119,6 +163,7 @@ function Subject({ cause }: { cause: Cause }) {
       {noun}
       {name && " "}
       {name && <code>{name}</code>}
+      {cause.producedBy && !isRemark(cause) && ` (from ${cause.producedBy})`}
     </>
   );
 }

@@ -33,6 +33,7 @@ const GROUP_OF_KIND: Record<CauseKind, Group> = {
   CAUSE_KIND_NETWORK: "Remarks",
   CAUSE_KIND_NOT_COMPARABLE: "Remarks",
   CAUSE_KIND_NOT_DETERMINISTIC: "Remarks",
+  CAUSE_KIND_EARLIER_STEP: "Remarks",
 };
 
 export const groupOf = ({ kind = "CAUSE_KIND_UNSPECIFIED" }: Cause) => GROUP_OF_KIND[kind];

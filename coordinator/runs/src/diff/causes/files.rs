@@ -1,0 +1,216 @@
+//! Reports the files that a step found in different states in two runs.
+//!
+//! A text file gets a unified diff if both versions are stored. A credential file is only named.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::compare::Difference;
+use dagmar_proto::v1::{CauseKind, Relevance};
+use dagmar_storage::trace::{FileState, TracedPath};
+use dagmar_storage::tree::Entry;
+
+use super::list::{Blame, subject};
+use super::traced::Traced;
+use super::{Search, TEXT_DIFFS_MAX, Texts};
+use crate::diff::reads::{FileChange, describe_state};
+use crate::diff::text;
+use crate::recorded_run::state_of;
+
+/// For each side, the roots of the trees that may hold its version of a file.
+type Locations = [Vec<Digest>; 2];
+
+impl Search<'_> {
+    /// Adds the causes of the steps that wrote these files, and then the files.
+    pub(super) fn add_traced_files(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        mut changes: Vec<FileChange>,
+    ) -> Result<(), Error> {
+        // Credential files have salted hashes. With different salts, even equal files would differ.
+        if step.traces[0].key.salt != step.traces[1].key.salt {
+            changes.retain(|change| {
+                !change
+                    .states
+                    .iter()
+                    .all(|state| matches!(state, Some(FileState::Credential(_))))
+            });
+        }
+
+        // What the step wrote in the other run is more likely a consequence than a cause.
+        changes.sort_by_key(|change| {
+            let is_directory = change.states.contains(&Some(FileState::Directory));
+            (self.results.written.contains(&change.path), is_directory)
+        });
+        let writers = changes
+            .iter()
+            .filter_map(|change| self.results.writer_before(step.index, &change.path));
+        for writer in BTreeSet::from_iter(writers) {
+            // A step whose results differ has an explanation of its own.
+            if !self.results.differs(writer) {
+                self.examine_step(writer)?;
+            }
+        }
+
+        let snapshots = self.snapshots_of(step.steps.map(Some));
+        let mut has_unknown_origin = false;
+        for (number, change) in changes.iter().enumerate() {
+            let path = change.path.as_path();
+            let writer = self.results.writer_before(step.index, &change.path);
+            let mut locations: Locations = [0, 1].map(|side| {
+                snapshots[side]
+                    .into_iter()
+                    .chain(step.traces[side].input_files)
+                    .collect()
+            });
+            // Finding the origin of a file reads traces and trees, so do it only for the first
+            // files.
+            if number < TEXT_DIFFS_MAX {
+                match writer {
+                    Some(writer) => {
+                        for (side, trees) in locations.iter_mut().enumerate() {
+                            trees.extend(self.tree_written_by(writer, side)?);
+                        }
+                    }
+                    None => has_unknown_origin |= !self.is_in_snapshots(change, snapshots)?,
+                }
+            }
+
+            let blobs = self.blobs;
+            let kind = file_kind(change);
+            let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);
+            let position = self.causes.all.len();
+            self.add_file(blame, kind, &change.path.to_string(), change, &read)?;
+            // Nothing was added if the file was known already.
+            if let Some(writer) = writer
+                && self.results.differs(writer)
+                && position < self.causes.all.len()
+            {
+                self.causes.all[position].produced_by = self.step_name(writer);
+            }
+        }
+
+        // A file came from neither a snapshot nor a traced step, so an untraced step may have
+        // written it.
+        if has_unknown_origin {
+            self.examine_untraced_predecessors(step.index)?;
+        }
+        Ok(())
+    }
+
+    /// The root of the tree with the files that the step at `index` of `pairs` wrote on one side.
+    fn tree_written_by(&self, index: usize, side: usize) -> Result<Option<Digest>, Error> {
+        let (_, steps) = self.pairs[index];
+        let Some(step) = steps[side] else {
+            return Ok(None);
+        };
+        let trace = self.sides[side].complete_trace(step)?;
+        Ok(trace.and_then(|trace| trace.written_files))
+    }
+
+    pub(super) fn add_stored_file(
+        &mut self,
+        blame: Blame<'_>,
+        kind: CauseKind,
+        name: &str,
+        path: &Path,
+        entries: [Option<&Entry>; 2],
+    ) -> Result<(), Error> {
+        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, state_of)));
+        let blobs = self.blobs;
+        let read = |side: usize, _| match entries[side].and_then(Entry::content) {
+            Some(content) => text::read(blobs, content),
+            None => Ok(None),
+        };
+        self.add_file(
+            blame,
+            kind,
+            name,
+            &FileChange {
+                path: TracedPath::new(path),
+                states,
+            },
+            &read,
+        )
+    }
+
+    /// Adds a file that differs, with a diff if possible. `read` takes a side and the hash of the
+    /// file on that side, and returns its text.
+    fn add_file(
+        &mut self,
+        blame: Blame<'_>,
+        kind: CauseKind,
+        name: &str,
+        FileChange { path, states }: &FileChange,
+        read: &dyn Fn(usize, Digest) -> Result<Option<String>, Error>,
+    ) -> Result<(), Error> {
+        let mut is_credential = self.credentials.contains(path.as_path())
+            || self.files_with_keys.contains(path)
+            || states
+                .iter()
+                .any(|state| matches!(state, Some(FileState::Credential(_))));
+        let wants_diff = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
+        let mut texts: Texts = [None, None];
+        if wants_diff && !is_credential && self.wants_text_diff(&subject(kind, name)) {
+            for (side, state) in states.iter().enumerate() {
+                texts[side] = match state {
+                    Some(FileState::Absent) => Some(String::new()),
+                    Some(FileState::File { hash, .. }) => read(side, *hash)?,
+                    _ => None,
+                };
+            }
+            // A file with a harmless name can still contain a key, which a diff would reveal.
+            is_credential = texts
+                .iter()
+                .flatten()
+                .any(|text| text::has_credential(path.as_path(), text));
+        }
+
+        if is_credential {
+            self.files_with_keys.insert(path.clone());
+            self.causes.changed(blame, CauseKind::CredentialFile, name);
+            return Ok(());
+        }
+        let values = states.each_ref().map(|state| match state {
+            Some(state) => describe_state(state),
+            None => Some("present".to_owned()),
+        });
+        let difference = Difference {
+            name: subject(kind, name),
+            values,
+        };
+        if let Some(cause) = self.causes.add(blame, kind, name, difference)
+            && let [Some(left), Some(right)] = &texts
+        {
+            self.text_diffs.insert(subject(kind, name));
+            cause.text_diff = text::unified_diff(left, right);
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
+    let is_executable = states.iter().any(|state| {
+        matches!(
+            state,
+            Some(FileState::File {
+                is_executable: true,
+                ..
+            })
+        )
+    });
+    let is_library = path
+        .as_path()
+        .iter()
+        .any(|name| name == "lib" || name == "lib64");
+    if path.is_in_project() {
+        CauseKind::ProjectFile
+    } else if is_executable && !is_library {
+        CauseKind::Program
+    } else {
+        CauseKind::ExternalFile
+    }
+}
