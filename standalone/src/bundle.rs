@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use dagmar_api::{Notices, RunService, interrupted_error};
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
+use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest};
-use dagmar_common::record::{RunRecord, display};
+use dagmar_common::record::{RunLogEntry, RunRecord, display};
 use dagmar_runs::archive::{Archive, is_archive_file};
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::steps::for_each_step;
@@ -27,7 +28,7 @@ use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{ContentReader, changed_while_stored};
-use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, hash};
+use dagmar_storage::{BlobSource as _, BlobStore, BlobWriter, code_snapshot, hash};
 use dagmar_submission::Exclusions;
 use dagmar_submission::code_snapshot::list_paths;
 use dagmar_submission::{Origin, ProjectDir};
@@ -155,6 +156,8 @@ fn write(
                  --no-files    leaves out all files"
             ));
         }
+    } else {
+        append_environments(&mut tar, backend.catalog()?, newest, target)?;
     }
 
     tar.into_inner()
@@ -182,6 +185,42 @@ fn append_archive(
             tar.append_path_with_name(from, to)
         };
         appended.map_err(|error| Error::storage("write", target, &error))?;
+    }
+    Ok(())
+}
+
+/// The blobs that describe the environments of a run's steps. They are part of its run log.
+fn environment_blobs(archive: &Archive) -> Result<BTreeSet<Digest>, Error> {
+    let mut blobs = BTreeSet::new();
+    // Repeated entries are not unfolded, because a short run log can stand for millions of steps.
+    for entry in archive.entries() {
+        let steps = match entry? {
+            RunLogEntry::Node(step) => vec![step],
+            RunLogEntry::Repeated(repeated) => repeated.nodes,
+            RunLogEntry::Frame(_) => continue,
+        };
+        for step in steps {
+            blobs.extend(HostEnvironment::named_in(&step.outputs));
+        }
+    }
+    Ok(blobs)
+}
+
+fn append_environments(
+    tar: &mut Builder<impl Write>,
+    store: &BlobStore,
+    archive: &Archive,
+    target: &Path,
+) -> Result<(), Error> {
+    for blob in environment_blobs(archive)? {
+        // An imported record could name any other blob, which must not be exported.
+        if store.read_environment(blob)?.is_some() {
+            tar.append_file(
+                Path::new(BLOBS).join(blob.to_string()),
+                &mut store.read(blob)?,
+            )
+            .map_err(|error| Error::storage("write", target, &error))?;
+        }
     }
     Ok(())
 }
@@ -458,7 +497,7 @@ pub fn import(backend: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, Er
     install(&backend.project, file, Some(catalog))
 }
 
-/// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
+/// A bundle that is unpacked, without its files, into a temporary read-only directory.
 pub struct OpenBundle {
     pub service: Arc<dyn RunService>,
     pub backend: StandaloneBackend,
@@ -472,8 +511,15 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let temp = files::private_temp_dir()?;
     let project = Project::at(temp.path())?;
     project.prepare()?;
-    install(&project, Path::new(file), None)?;
+    let mut environments = BTreeSet::new();
+    for run in install(&project, Path::new(file), None)? {
+        if let Some(archive) = Archive::newest(&project.history(), &run)? {
+            environments.extend(environment_blobs(&archive)?);
+        }
+    }
+
     let mut backend = StandaloneBackend::new(project, notices);
+    unpack_selected_blobs(Path::new(file), &environments, backend.catalog()?)?;
     backend.bundle = Some(file.into());
     Ok(OpenBundle {
         service: backend.service(),
@@ -485,7 +531,7 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
 
 impl OpenBundle {
     /// Adds the artifacts and the code, which [`open`] skips because few commands read them.
-    pub(crate) fn unpack_blobs(&self) -> Result<(), Error> {
+    pub fn unpack_blobs(&self) -> Result<(), Error> {
         let staging = files::private_temp_dir()?;
         unpack(
             Path::new(&self.file),
@@ -574,6 +620,28 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
         }
     }
     writer.map_or(Ok(()), BlobWriter::commit_durably)
+}
+
+/// Adds some blobs of a bundle to the catalog, and seeks past everything else.
+fn unpack_selected_blobs(
+    file: &Path,
+    selected: &BTreeSet<Digest>,
+    catalog: &BlobStore,
+) -> Result<(), Error> {
+    let to_error = |error| Error::storage("read", file, &error);
+    let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(to_error)?));
+    let mut writer = catalog.writer()?;
+    for entry in tar.entries_with_seek().map_err(to_error)? {
+        let mut entry = entry.map_err(to_error)?;
+        let path = entry.path().map_err(to_error)?.into_owned();
+        if let Ok(name) = path.strip_prefix(BLOBS)
+            && let Some(blob) = name.to_str().and_then(Digest::from_hex)
+            && selected.contains(&blob)
+        {
+            add_blob(&mut writer, blob, &mut entry, file)?;
+        }
+    }
+    writer.commit_durably()
 }
 
 /// Whether a path is `runs/RUN/GENERATION/` and a file of an archive. Nothing else is installed.

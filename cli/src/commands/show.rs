@@ -4,6 +4,7 @@
 //! composite step). It can be huge, so the tables are filled in one pass and keep only the rows
 //! that they will show.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,8 @@ use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
 use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{decode, has_pass_env};
+use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::ids::Digest;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunState, RunSummary, display};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -35,6 +38,7 @@ use crate::session::{RunTarget, Session, print_json, print_lines};
 /// The wait before a second read: a killed process may hold the lock of its run for a moment.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const COMMAND_LINES_MAX: usize = 20;
+const ENVIRONMENTS_MAX: usize = 5;
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
@@ -99,6 +103,9 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
             .with_detail("a task has one once it has finished with `cache: true` or `trace: true`")
             .with_help("dagmar run --trace    traces all steps")
     })?;
+    if let Some(bundle) = &session.bundle {
+        bundle.unpack_blobs()?;
+    }
     let trace = step_trace::download(&*session.service, blob)?;
     match arguments.output {
         OutputFormat::Json => print_json(&render::trace::json(&trace))?,
@@ -143,6 +150,8 @@ struct Findings<'a> {
     failures: Failures,
     metrics: Metrics,
     selected: SelectedStep<'a>,
+    /// For each distinct environment, the first step that ran in it.
+    environments: BTreeMap<Digest, String>,
 }
 
 impl<'a> Findings<'a> {
@@ -158,6 +167,7 @@ impl<'a> Findings<'a> {
             failures: Failures::default(),
             metrics: Metrics::default(),
             selected: SelectedStep::default(),
+            environments: BTreeMap::new(),
         };
 
         let mut filter = target.filter();
@@ -168,6 +178,7 @@ impl<'a> Findings<'a> {
                 {
                     findings.selected = SelectedStep::new(node, target.attempt, context, screen);
                 }
+                findings.note_environment(&entry);
                 findings.failures.push(&entry);
                 findings.metrics.push(&entry);
                 findings.steps.push(&entry);
@@ -176,6 +187,16 @@ impl<'a> Findings<'a> {
         }
         filter.check_found(&target.run)?;
         Ok(findings)
+    }
+
+    fn note_environment(&mut self, entry: &RunLogEntry) {
+        if let RunLogEntry::Node(node) = entry
+            && self.environments.len() < ENVIRONMENTS_MAX
+            && let Some(blob) = HostEnvironment::named_in(&node.outputs)
+        {
+            let step = || format_step_path(&node.path);
+            self.environments.entry(blob).or_insert_with(step);
+        }
     }
 }
 
@@ -230,6 +251,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         failures,
         metrics,
         selected,
+        environments,
     } = Findings::read(entries, target, state, context, screen)?;
     let details = match &target.path {
         Some(path) if selected.is_leaf => session.service.step(v1::GetStepRequest {
@@ -275,6 +297,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     {
         lines.extend([String::new(), environment::summary(found)]);
     }
+    // An exported run comes from another machine, whose software the reader does not know.
+    if session.bundle.is_some() && target.path.is_none() {
+        lines.extend(environment_lines(
+            session,
+            target,
+            environments.into_values(),
+        )?);
+    }
 
     lines.extend(metric_lines(session, target, metrics));
     // Only a generation that has ended can owe something.
@@ -283,6 +313,27 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())
+}
+
+/// A line for the environment of each of these steps, after an empty one.
+fn environment_lines(
+    session: &Session,
+    target: &RunTarget,
+    steps: impl Iterator<Item = String>,
+) -> Result<Vec<String>, Error> {
+    let mut lines = Vec::new();
+    for path in steps {
+        let run_id = target.run.to_string();
+        let details = session.service.step(v1::GetStepRequest { run_id, path })?;
+        let found = details.environment.filter(|found| !found.system.is_empty());
+        lines.extend(found.as_ref().map(environment::summary));
+    }
+    lines.sort();
+    lines.dedup();
+    if !lines.is_empty() {
+        lines.insert(0, String::new());
+    }
+    Ok(lines)
 }
 
 fn pass_env_lines(
