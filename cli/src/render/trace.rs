@@ -92,6 +92,9 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
     } else {
         path_summary(trace)
     };
+    for pattern in &trace.ignored.declared {
+        lines.push(line("ignored", pattern));
+    }
     for address in &trace.connections {
         lines.push(line("network", address));
     }
@@ -187,6 +190,11 @@ fn file_json(accessed: AccessedPath<'_>) -> Json {
 pub fn json(trace: &Trace) -> Json {
     json!({
         "files": Json::from_iter(accessed_paths(trace).map(file_json)),
+        "ignored": {
+            "patterns": trace.ignored.declared,
+            "read": Json::from_iter(trace.ignored.read.iter().map(ToString::to_string)),
+            "written": Json::from_iter(trace.ignored.written.iter().map(ToString::to_string)),
+        },
         "connections": trace.connections,
         "doubts": Json::from_iter(trace.doubts.iter().map(ToString::to_string)),
         "key": Json::from_iter(trace.key.parts.keys().map(ToString::to_string)),

@@ -3,12 +3,17 @@
 use bincode::{Decode, Encode};
 
 use super::Graph;
-use crate::limits::{IGNORED_VARIABLE_BYTES_MAX, IGNORED_VARIABLES_MAX, TIME_LIMIT_MAX};
+use crate::ignored_paths::IgnoredPaths;
+use crate::limits::{
+    IGNORED_PATHS_MAX, IGNORED_VARIABLE_BYTES_MAX, IGNORED_VARIABLES_MAX, TIME_LIMIT_MAX,
+};
 use crate::time::Span;
 
 /// The options of `cache`. `cache: true` stands for `CachePolicy::default()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct CachePolicy {
+    /// Sorted. The patterns of files that are neither inputs nor outputs. See [`IgnoredPaths`].
+    pub ignored_paths: Vec<String>,
     /// Sorted. Environment variables that are left out of the key; `*` matches any text.
     pub ignored_variables: Vec<String>,
     /// `network: ignore`: the result is stored even if the step has used the network.
@@ -40,7 +45,17 @@ impl CachePolicy {
         (1..=IGNORED_VARIABLE_BYTES_MAX).contains(&pattern.len()) && !pattern.contains(['=', '\0'])
     }
 
-    pub(super) fn verify(&self) -> Result<(), &'static str> {
+    pub fn verify(&self) -> Result<(), &'static str> {
+        let paths = &self.ignored_paths;
+        if paths.len() > IGNORED_PATHS_MAX
+            || !paths.is_sorted_by(|path, next| path < next)
+            || paths
+                .iter()
+                .any(|path| IgnoredPaths::validate(path).is_err())
+        {
+            return Err("the entries of `ignore` are invalid, unsorted or too many");
+        }
+
         let patterns = &self.ignored_variables;
         if patterns.len() > IGNORED_VARIABLES_MAX
             || !patterns.is_sorted_by(|pattern, next| pattern < next)

@@ -100,6 +100,12 @@ def test_options_override_the_defaults_of_pipelines(lib: Any) -> None:
     assert (second.get("cache"), second["retry"], second.get("reuse")) == (None, 9, False)
 
 
+def test_ignored_files_add_to_those_of_the_pipeline(lib: Any) -> None:
+    task = lib.add.options(cache={"ignore": ["b"]})
+    (step,) = steps_of(lambda: task(1, 2), cache={"ignore": ["a"], "ttl": "1d"}).values()
+    assert step["cache"] == {"ignore": ["a", "b"], "ttl": "1d"}
+
+
 def test_a_helper_step_has_the_environment_of_its_map(lib: Any) -> None:
     task = lib.add.options(container="image", cache=True, gpus=1)
     helper = steps_of(lambda items: task.map(items))["add_items"]  # noqa: PLW0108

@@ -4,7 +4,8 @@
 //! result still holds, so a cached step is always traced.
 
 use dagmar_common::graph::{CacheDefaults, CachePolicy, Function, Task, TaskCommand};
-use dagmar_common::limits::IGNORED_VARIABLES_MAX;
+use dagmar_common::ignored_paths::IgnoredPaths;
+use dagmar_common::limits::{IGNORED_PATHS_MAX, IGNORED_VARIABLES_MAX};
 
 use super::field_reader::{Field, Fields, describe_value};
 use super::key_tables;
@@ -100,6 +101,9 @@ fn read_policy(
 
     let fields = Fields::read(map, key_tables::CACHE, "`cache`", report);
     let mut policy = inherited;
+    if let Some(field) = fields.get("ignore") {
+        read_ignored_paths(field, &mut policy.ignored_paths, report);
+    }
     if let Some(field) = fields.get("ignore_env") {
         read_ignored_variables(field, &mut policy.ignored_variables, report);
     }
@@ -124,6 +128,38 @@ fn read_policy(
         policy.ttl = field.duration(report);
     }
     Some(policy)
+}
+
+fn read_ignored_paths(field: Field<'_>, patterns: &mut Vec<String>, report: &mut Report<'_>) {
+    let Some(list) = field.list(report) else {
+        return;
+    };
+    for value in list.iter() {
+        let item = Field { value, ..field };
+        let Some(pattern) = item.text(report) else {
+            continue;
+        };
+        match IgnoredPaths::validate(pattern.value) {
+            Ok(()) => patterns.push(pattern.value.to_owned()),
+            Err(error) => {
+                let message = format!("cannot ignore `{}`: {error}", sanitize(pattern.value));
+                let help = "start at the root of the project, at `~/` or at `/`, as in `logs/**`";
+                report
+                    .error(DiagnosticCode::WrongType, pattern.span, message)
+                    .help(help);
+            }
+        }
+    }
+
+    patterns.sort_unstable();
+    patterns.dedup();
+    if patterns.len() > IGNORED_PATHS_MAX {
+        let message = format!("`ignore` has more than {IGNORED_PATHS_MAX} entries");
+        let help = "use patterns such as `logs/**`";
+        report
+            .error(DiagnosticCode::TooLarge, field.key.span, message)
+            .help(help);
+    }
 }
 
 fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: &mut Report<'_>) {

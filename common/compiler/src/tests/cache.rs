@@ -53,9 +53,10 @@ steps:
 #[test]
 fn the_options_of_a_task_add_to_those_of_its_pipeline() {
     let text = "
-cache: {ignore_env: [CI_*, B], network: ignore}
-steps: {a: {command: x, cache: {ignore_env: [B, A], ttl: 1m}}}";
+cache: {ignore_env: [CI_*, B], network: ignore, ignore: [b]}
+steps: {a: {command: x, cache: {ignore_env: [B, A], ttl: 1m, ignore: [~/a]}}}";
     let expected = CachePolicy {
+        ignored_paths: vec!["b".to_owned(), "~/a".to_owned()],
         ignored_variables: ["A", "B", "CI_*"].map(str::to_owned).into(),
         ignores_network: true,
         ttl: Some(Span::from_secs(60)),
@@ -127,6 +128,7 @@ fn invalid_settings_cause_one_error() {
             "cache: {ignore_env: [A=1]}",
             "E0135 invalid variable name `A=1`",
         ),
+        ("cache: {ignore: [.]}", "it matches every file"),
         ("cache: {ignore_envs: [A]}", "did you mean `ignore_env`?"),
         (
             "cache: true, trace: false",

@@ -149,7 +149,7 @@ _SYNONYMS = {
 
 _RESOURCES = ("cpus", "memory", "gpus")
 #: Options whose entries add to those of the defaults.
-_MERGED = ("env", "resources", "requires", "cache")
+_MERGED = ("env", "resources", "requires")
 
 
 @cache
@@ -200,11 +200,26 @@ def merge(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, 
     for name in _MERGED:
         if isinstance(defaults.get(name), Mapping) and isinstance(own.get(name), Mapping):
             merged[name] = {**defaults[name], **own[name]}
+    if isinstance(defaults.get("cache"), Mapping):
+        merged["cache"] = _merge_cache(defaults["cache"], own.get("cache", True))
     if all(isinstance(keys.get("pass_env"), (list, tuple)) for keys in (defaults, own)):
         merged["pass_env"] = [*defaults["pass_env"], *own["pass_env"]]
     # As in a pipeline file, these two opt out of a default `cache`.
     if "cache" not in own and (own.get("idempotent") is False or own.get("trace") is False):
         merged.pop("cache", None)
+    return merged
+
+
+def _merge_cache(default: Mapping[str, Any], own: Any) -> Any:
+    """As in a pipeline file, the options and the lists of a task add to the default ones."""
+    if own is True:
+        return default
+    if not isinstance(own, Mapping):
+        return own
+    merged = {**default, **own}
+    for name in ("ignore", "ignore_env"):
+        if all(isinstance(policy.get(name), (list, tuple)) for policy in (default, own)):
+            merged[name] = [*default[name], *own[name]]
     return merged
 
 

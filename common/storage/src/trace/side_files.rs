@@ -1,0 +1,152 @@
+//! What a trace says about *side files*: logs, tracking databases and the like, which are neither
+//! inputs nor outputs (decision 0138).
+//!
+//! [`IgnoredFiles`] are those that the user has named in `cache: {ignore: [...]}`. [`Clues`] point
+//! to others that the user may want to name.
+
+use bincode::{Decode, Encode};
+use dagmar_common::ids::Digest;
+use dagmar_common::ignored_paths::IgnoredPaths;
+use dagmar_common::limits::IGNORED_PATHS_MAX;
+
+use super::{EntryName, FileState, FileView, TracedPath};
+
+/// What was left out of a trace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct IgnoredFiles {
+    /// The patterns as the pipeline has them.
+    pub declared: Vec<String>,
+    /// The same patterns, with `~` and symbolic links resolved.
+    pub patterns: Vec<String>,
+    /// The first of the ignored files that the step read.
+    pub read: Vec<TracedPath>,
+    /// The first of the ignored files that the step wrote.
+    pub written: Vec<TracedPath>,
+}
+
+/// The observations from which a run suggests what to ignore. They never decide about reuse.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Clues {
+    /// The step has no earlier execution with which this one could be compared.
+    pub is_first_execution: bool,
+    pub files: Vec<ChangedFile>,
+    pub entries: Vec<VaryingEntry>,
+    /// Directories that this or an earlier execution has created, and files in them that the step
+    /// wrote once and has only read since.
+    pub own_paths: Vec<TracedPath>,
+    /// The `.git` directories that have changed since the last execution, unlike the step's other
+    /// inputs and its result.
+    pub repositories: Vec<TracedPath>,
+    pub variables: Vec<ChangedVariable>,
+    /// The hash of the step's standard output.
+    pub stdout: Option<Digest>,
+    /// The directory for which `~` stands.
+    pub home: Option<TracedPath>,
+}
+
+/// A file whose new content builds on its old one.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChangedFile {
+    pub path: TracedPath,
+    pub origin: FileOrigin,
+    /// False if the step has only appended to the file, or has created it.
+    pub was_read: bool,
+    /// How much the file holds after the step, in rows or bytes. None if that cannot be told.
+    pub amount: Option<u64>,
+    /// It holds more than after the last execution, although the step's inputs are the same.
+    pub accumulates: bool,
+    pub is_declared_output: bool,
+}
+
+/// Where the version of a file that a step found came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FileOrigin {
+    Missing,
+    /// It was missing from a home directory, which on a cluster starts empty for each run.
+    MissingFromNewHome,
+    /// The same step left it in an earlier run.
+    SameStep,
+    /// Another step left it in an earlier run, or another program has appended to it.
+    OtherWriter,
+    /// It is from this run, or the user may have edited it.
+    Unknown,
+}
+
+/// A new file or directory that had another name in the last execution, despite equal inputs.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct VaryingEntry {
+    pub path: TracedPath,
+    /// A pattern that matches both names.
+    pub pattern: String,
+    /// The step has listed the parent directory, and has found more such entries than last time.
+    pub causes_misses: bool,
+    pub is_declared_output: bool,
+}
+
+/// An environment variable that had another value in the last execution.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChangedVariable {
+    pub name: String,
+    /// It had also changed before the last execution.
+    pub keeps_changing: bool,
+    /// The result has changed too, or the step's code contains the name.
+    pub may_be_input: bool,
+}
+
+/// A view whose listings lack the ignored entries, as those in the trace do.
+struct WithoutIgnored<'a> {
+    view: &'a dyn FileView,
+    ignored: IgnoredPaths,
+}
+
+impl IgnoredFiles {
+    pub fn matcher(&self) -> IgnoredPaths {
+        // The trace of an imported run is untrusted, and may have any number of patterns.
+        let count = self.patterns.len().min(IGNORED_PATHS_MAX);
+        IgnoredPaths::new(&self.patterns[..count])
+    }
+
+    /// The view with which the inputs of the trace must be compared.
+    pub fn hide_in<'a>(&self, view: &'a dyn FileView) -> impl FileView + use<'a> {
+        WithoutIgnored {
+            view,
+            ignored: self.matcher(),
+        }
+    }
+}
+
+impl Clues {
+    /// Each list has at most this many items.
+    pub const ITEMS_MAX: usize = 32;
+
+    pub fn may_lead_to_advice(&self) -> bool {
+        !self.files.is_empty()
+            || !self.repositories.is_empty()
+            || self.entries.iter().any(|entry| entry.causes_misses)
+            || self
+                .variables
+                .iter()
+                .any(|variable| variable.keeps_changing)
+    }
+}
+
+impl FileView for WithoutIgnored<'_> {
+    fn state(&self, path: &TracedPath) -> Option<FileState> {
+        self.view.state(path)
+    }
+
+    fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
+        let mut names = self.view.list(path)?;
+        names.retain(|name| {
+            let entry = path.join(name);
+            !self
+                .ignored
+                .matches_entry(entry.as_path(), name.is_directory())
+        });
+        Some(names)
+    }
+
+    fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
+        self.view.source(path, hash)
+    }
+}
