@@ -605,3 +605,25 @@ fn a_worker_that_cannot_separate_refuses_several_namespaces() {
         &["can serve only one namespace"],
     );
 }
+
+#[test]
+fn a_side_file_in_the_home_of_a_run_is_suggested_and_ignored() {
+    let teams = Teams::start(&[], &[]);
+    let report_of = |name: &str, cache: Json| {
+        let steps = json!({
+            "a": {"command": "echo a >> ~/history"},
+            "b": {"command": "cat ~/history; echo b >> ~/history", "needs": ["a"]},
+        });
+        teams.submit_pipeline(name, &json!({"cache": cache, "steps": steps}));
+        teams.dagmar("wait", name).err
+    };
+
+    let first = report_of("ml/first", json!(true));
+    assert!(
+        first.contains(r#"cache: {ignore: ["~/history"]}"#),
+        "{first}"
+    );
+    report_of("ml/pasted", json!({"ignore": ["~/history"]}));
+    let last = report_of("ml/last", json!({"ignore": ["~/history"]}));
+    assert!(last.contains("2 cached, 0 ran"), "{last}");
+}

@@ -4,7 +4,8 @@ use dagmar_api::CompletedRun;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_runs::{python_mismatch, step_trace};
+use dagmar_runs::cache_advice::{self, TracedSteps};
+use dagmar_runs::python_mismatch;
 
 use super::{FollowOptions, Verbosity};
 use crate::exit::Exit;
@@ -116,12 +117,14 @@ fn print_advice(
     let mut imports = SlowImports::default();
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
+    let mut traced = TracedSteps::default();
     if may_have_notable_steps(completion) {
         for entry in session.service.run_log(run)?.entries {
             let entry = entry?;
             failures.push(&entry);
             unstored.push(&entry);
             cache.push(&entry);
+            traced.push(&entry);
             imports.push(&entry);
             restored.push(&entry);
         }
@@ -134,10 +137,12 @@ fn print_advice(
     let failure_lines = failures.lines(run.as_str(), &session.err);
     let has_failures = !failure_lines.is_empty();
 
-    // A trace that cannot be downloaded only makes the advice less specific.
-    let mut lines = cache.lines(run, |blob| {
-        step_trace::download(&*session.service, blob).ok()
-    });
+    let advice = if traced.may_need_advice() {
+        cache_advice::find(&*session.service, run)
+    } else {
+        Vec::new()
+    };
+    let mut lines = cache.lines(run, &advice);
     lines.extend(restored.lines(run));
     lines.extend(imports.lines());
     lines.extend(unstored.lines());

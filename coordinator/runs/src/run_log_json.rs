@@ -19,6 +19,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::StoreLister;
 
+use crate::cache_advice::{CacheAdvice, TracedSteps};
 use crate::metrics::SeriesCursor;
 use crate::{RunBackend, Runs};
 
@@ -97,8 +98,11 @@ fn write(
         .with_environments(&read_environment);
     // Series of metrics are in the logs of the steps. Read those only once a step needs them.
     let mut series = None;
+    let mut traced = TracedSteps::default();
     for entry in run_log.entries {
-        filter.apply(entry?, &mut |mut entry| {
+        let entry = entry?;
+        traced.push(&entry);
+        filter.apply(entry, &mut |mut entry| {
             if let RunLogEntry::Node(node) = &mut entry {
                 step_metrics::expand_outputs(&mut node.outputs, |visit| {
                     let series = series.get_or_insert_with(|| SeriesCursor::new(read_metrics()));
@@ -109,6 +113,12 @@ fn write(
         })?;
     }
     filter.check_found(&record.run_id)?;
+
+    // A step that has yet to run may show that a file is a real input.
+    if record.ended_at.is_some() {
+        let advice = traced.advice(record, &graph, store);
+        writer.cache_advice = advice.iter().map(CacheAdvice::to_json).collect();
+    }
     writer.finish().map(drop).map_err(to_error)
 }
 

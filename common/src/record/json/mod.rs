@@ -47,6 +47,8 @@ pub struct RunLogWriter<'a, W> {
     /// The environments that the steps so far refer to.
     environments: BTreeSet<Digest>,
     read_environment: ReadEnvironment<'a>,
+    /// Suggested options of `cache`, which are written after the steps.
+    pub cache_advice: Vec<serde_json::Value>,
 }
 
 /// Reads an environment from the catalog; None if it is not there.
@@ -94,6 +96,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             open: Vec::new(),
             environments: BTreeSet::new(),
             read_environment: &|_| None,
+            cache_advice: Vec::new(),
         })
     }
 
@@ -127,6 +130,10 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
 
         run_config::write(&mut self.json, self.header)?;
         self.write_environments()?;
+        if !self.cache_advice.is_empty() {
+            let advice = std::mem::take(&mut self.cache_advice);
+            run_config::write_field(&mut self.json, "cache_advice", &advice.into())?;
+        }
         self.json.field("generation", record.generation)?;
         self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;
