@@ -7,8 +7,9 @@
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
+use std::os::fd::AsFd;
 
-use rustix::process::Signal;
+use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
 
 use crate::control::TaskEnd;
 use crate::event_loop::Supervisor;
@@ -62,12 +63,23 @@ impl Supervisor {
         // If the daemon does not read, the rest stays in the pipe.
         let drained = self.drain(slot, now);
         let timed_out = now >= killed_at + KILL_TIMEOUT_US;
-        if drained && (survivors.is_empty() || timed_out) {
+        let is_gone = survivors.is_empty() && !self.is_leader_held_by_tracer(slot);
+        if drained && (is_gone || timed_out) {
             self.report_exit(slot, &leader_exit, now);
         } else {
             self.tasks
                 .set_timer(slot, Some(now + KILL_POLL_INTERVAL_US));
         }
+    }
+
+    /// The parent of a traced process gets its exit status only after the tracer has seen it. All
+    /// leaders are traced if Dagmar itself runs in a cached step, or under `strace -f`.
+    fn is_leader_held_by_tracer(&mut self, slot: u32) -> bool {
+        let Some(process) = self.process(slot) else {
+            return false;
+        };
+        let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        matches!(waitid(WaitId::PidFd(process.pidfd.as_fd()), peek), Ok(None))
     }
 
     /// Lets the survivors end by themselves, with a TERM if the task is being stopped. Returns when
@@ -139,7 +151,7 @@ impl Supervisor {
             return;
         };
 
-        // A status is missing only if another thread reaped the process, and none does.
+        // A status is missing only if a tracer has held the process beyond the timeout.
         let reaped = reap(&process.pidfd, process.fork.as_ref()).unwrap_or(Reaped {
             exit: ProcessExit::Signal(0),
             usage: Usage::default(),
