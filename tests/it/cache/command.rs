@@ -1,6 +1,9 @@
 //! `dagmar run --cache -- COMMAND`. The oracle is the same command without Dagmar.
 
 use std::io::{BufRead, BufReader};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Output};
 
@@ -107,12 +110,61 @@ fn redirected_input_is_passed_on_and_never_cached() {
         ("$RUN cat <(echo d)", Miss),
         ("$RUN cat <(echo e)", Miss),
         // Once the first `cat` has ended, the pipe has neither data nor a writer.
-        ("echo f | { cat; $RUN cat; }", Hit),
+        ("echo f | { cat; $RUN cat; }", Miss),
+        ("echo g | { cat; $RUN cat; }", Hit),
     ]);
 
     let project = TestProject::new();
     cached(&project, "echo a | $RUN sh -c '! grep a'");
     assert_exit(project.dagmar(&["retry", "@latest"]), 1, &["not recorded"]);
+}
+
+#[test]
+fn an_input_that_is_left_open_is_reported_and_one_that_has_ended_is_cached() {
+    let project = TestProject::new();
+    let (sender, input) = UnixStream::pair().unwrap();
+    let stderr_of_run = || {
+        let mut command = project.command(&["run", "--cache", "--", "true"]);
+        command.stdin(OwnedFd::from(input.try_clone().unwrap()));
+        String::from_utf8(command.output().unwrap().stderr).unwrap()
+    };
+    assert!(stderr_of_run().contains("add `< /dev/null`"));
+
+    sender.shutdown(Shutdown::Write).unwrap();
+    for expected in [Miss, Hit] {
+        assert_eq!(stderr_of_run(), "");
+        assert_last(&project, expected, "true");
+    }
+}
+
+#[test]
+fn the_link_through_which_the_project_was_entered_counts() {
+    check(&[
+        ("ln -s . a; cd a; $RUN sh -c 'basename $PWD'", Miss),
+        ("ln -s . b; cd b; $RUN sh -c 'basename $PWD'", Miss),
+        ("cd a; $RUN sh -c 'basename $PWD'", Hit),
+    ]);
+}
+
+#[test]
+fn a_hit_does_not_separate_an_output_from_its_hard_links() {
+    check(&[
+        ("$RUN sh -c 'echo a > out'; ln out alias", Miss),
+        ("$RUN sh -c 'echo a > out'; cat alias", Hit),
+        ("$RUN sh -c 'echo b > out'; cat alias", Miss),
+        ("$RUN sh -c 'echo a > out'; cat alias", Miss),
+    ]);
+}
+
+#[test]
+fn a_cached_command_can_start_another() {
+    let project = TestProject::new();
+    for content in ["a", "b"] {
+        project.write("in", content);
+        let output = cached(&project, "$RUN $RUN cat in");
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(output.stdout, content.as_bytes());
+    }
 }
 
 #[test]

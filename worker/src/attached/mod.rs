@@ -19,7 +19,8 @@ pub use caller::{CommandCaller, EndedCommand};
 use dagmar_common::graph::{AttachedStreams, CommandInput};
 pub use dagmar_tracer::exit_like;
 pub use output::replay;
-pub use streams::prepare_streams;
+pub(crate) use streams::ended_input;
+pub use streams::{is_input_idle, prepare_streams};
 
 /// A command with more output than this is not cached.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 32 << 20;

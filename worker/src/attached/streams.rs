@@ -4,6 +4,7 @@
 //! caching, or is not passed on.
 
 use std::os::fd::RawFd;
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use dagmar_common::graph::{AttachedStreams, CommandInput};
@@ -12,6 +13,9 @@ use rustix::fs::{FileType, fstat, stat};
 use rustix::stdio;
 
 use crate::task::make_flags;
+
+/// See [`ended_input`]. A process has only one stdin.
+static ENDED_INPUT: OnceLock<&str> = OnceLock::new();
 
 /// Describes the streams of this process, and keeps its other open files from a command that may be
 /// cached.
@@ -41,23 +45,43 @@ fn standard_input() -> io::Result<CommandInput> {
     }
 
     let file = fstat(stdin)?;
-    let is_empty = match FileType::from_raw_mode(file.st_mode) {
-        FileType::CharacterDevice => file.st_rdev == stat("/dev/null")?.st_rdev,
-        // `make -j` and CI runners give their jobs a pipe that has neither data nor a writer. A pipe
-        // with a name does not qualify, since it can get a new writer.
-        FileType::Fifo => {
-            let mut watched = [PollFd::new(&stdin, PollFlags::IN)];
-            poll(&mut watched, Some(&Timespec::default()))?;
-            let has_name = fs::read_link("/proc/self/fd/0")?.is_absolute();
-            watched[0].revents() == PollFlags::HUP && !has_name
+    let has_name = fs::read_link("/proc/self/fd/0")?.is_absolute();
+    // `make -j`, CI runners and `ssh -n` give their jobs a pipe or a socket that has neither data nor
+    // a writer. A pipe with a name does not qualify, since it can get a new writer.
+    let stream = match FileType::from_raw_mode(file.st_mode) {
+        FileType::CharacterDevice if file.st_rdev == stat("/dev/null")?.st_rdev => {
+            return Ok(CommandInput::Empty);
         }
-        _ => false,
+        FileType::Fifo if !has_name && has_input_ended()? => "pipe",
+        FileType::Socket if has_input_ended()? => "socket",
+        _ => return Ok(CommandInput::Redirected),
     };
-    Ok(if is_empty {
-        CommandInput::Empty
-    } else {
-        CommandInput::Redirected
-    })
+    ENDED_INPUT.get_or_init(|| stream);
+    Ok(CommandInput::Empty)
+}
+
+/// Whether the command's empty input is a `pipe` or a `socket`. This is part of the cache key:
+/// ripgrep, for one, searches such a stream, but searches its directory if it has `/dev/null`.
+pub(crate) fn ended_input() -> Option<&'static str> {
+    ENDED_INPUT.get().copied()
+}
+
+/// Whether somebody keeps our stdin open without sending anything, as ssh and some CI runners do.
+pub fn is_input_idle() -> bool {
+    !rustix::termios::isatty(stdio::stdin()) && input_events().is_ok_and(|events| events.is_empty())
+}
+
+fn has_input_ended() -> io::Result<bool> {
+    // The writer is checked first, since it could otherwise send data between the two checks.
+    let has_no_writer = input_events()?.intersects(PollFlags::HUP | PollFlags::RDHUP);
+    Ok(has_no_writer && rustix::io::ioctl_fionread(stdio::stdin()) == Ok(0))
+}
+
+fn input_events() -> io::Result<PollFlags> {
+    let stdin = stdio::stdin();
+    let mut watched = [PollFd::new(&stdin, PollFlags::IN | PollFlags::RDHUP)];
+    poll(&mut watched, Some(&Timespec::default()))?;
+    Ok(watched[0].revents())
 }
 
 /// Editors and CI runners leak descriptors to their children, so one that is open must not prevent

@@ -37,6 +37,8 @@ use crate::session::Session;
 use crate::{render, single_command, source, terminal};
 
 const HEADING: &str = "Caching a command";
+const IDLE_INPUT: &str = "dagmar cannot cache a command whose stdin is left open; \
+                          add `< /dev/null` if it needs no input";
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct CacheArguments {
@@ -124,7 +126,14 @@ pub fn execute(session: &Session, arguments: &RunArguments) -> CommandResult {
     }
 
     let caller = CommandCaller::listen(streams).map_err(cannot_run)?;
-    run(session, &caller, builder.build(pipeline)?, explains)
+    let was_input_idle = attached::is_input_idle();
+    let exit = run(session, &caller, builder.build(pipeline)?, explains)?;
+
+    // The user has not asked for this pipe, and would otherwise never learn why nothing is cached.
+    if was_input_idle && attached::is_input_idle() && !explains && !verbosity.quiet {
+        session.notices().warn(IDLE_INPUT);
+    }
+    Ok(exit)
 }
 
 fn compile(

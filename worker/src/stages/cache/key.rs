@@ -37,6 +37,7 @@ use sha2::{Digest as _, Sha256};
 use super::canonical;
 use super::memo::{Fresh, RunMemo, StepMemo};
 use super::session_variables::is_session_variable;
+use crate::attached;
 use crate::container::{local_image_id, secret_files};
 use crate::stages::Attempt;
 use crate::stages::attempts::DataRequests;
@@ -161,8 +162,7 @@ impl<'a> Trial<'a> {
 
         // A copy has another path in every attempt, so no result can rely on that path.
         if self.is_in_place() {
-            let directory = Digest::of(canonical(project).as_os_str().as_bytes());
-            parts.insert(KeyPart::Directory, directory);
+            parts.insert(KeyPart::Directory, self.directory_identity(project));
         }
 
         // The requirements are in the key because no trace has them: the worker reads them, not the
@@ -198,6 +198,23 @@ impl<'a> Trial<'a> {
             selectors_entry: key.digest(|part| *part == command),
             key,
         })
+    }
+
+    /// Identifies the paths by which a step knows its project. If the user has entered the project
+    /// through a symbolic link, a shell takes that path from `PWD`, and `pwd` prints it.
+    fn directory_identity(&self, project: &Path) -> Digest {
+        let project = canonical(project);
+        let mut paths = vec![project.as_os_str().as_bytes()];
+        for (name, value) in self.workspaces.cache.inherited() {
+            if name == "PWD" && self.workspaces.is_inherited(&self.start.task, name) {
+                let entered = Path::new(value);
+                let resolved = canonical(entered);
+                if resolved != entered && resolved.starts_with(&project) {
+                    paths.push(value.as_bytes());
+                }
+            }
+        }
+        Digest::of(&paths.join(&0))
     }
 
     /// Identifies the task's virtual environment by the path of its interpreter, which depends on
@@ -532,6 +549,11 @@ fn execution_parts(task: &Task) -> BTreeMap<KeyPart, Digest> {
             let hash = Digest::of(field.value.raw_json().as_bytes());
             parts.insert(KeyPart::Setting(field.name()), hash);
         }
+    }
+
+    if let Some(stream) = attached::ended_input() {
+        let hash = Digest::of(stream.as_bytes());
+        parts.insert(KeyPart::Setting("stdin".to_owned()), hash);
     }
 
     // Only the exact name has this effect, so that a broad pattern does not have it by accident.

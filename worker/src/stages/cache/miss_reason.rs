@@ -3,7 +3,7 @@
 use std::fmt;
 
 use dagmar_common::error::Error;
-use dagmar_storage::trace::{Change, Conflict, Doubt, KeyPart};
+use dagmar_storage::trace::{Change, Conflict, Doubt, KeyPart, TracedPath};
 
 use crate::error_text::error_text;
 
@@ -15,6 +15,8 @@ pub enum MissReason {
     Conflict(Conflict),
     /// An older result, from the step with this reference, has the same inputs but does not fit.
     OlderResult(String, Conflict),
+    /// A hit would replace this file, which also has other names.
+    HardLinked(TracedPath),
     Doubt(Doubt),
     /// The step connected to this address.
     Network(String),
@@ -44,6 +46,7 @@ impl fmt::Display for MissReason {
             Self::OlderResult(step, conflict) => {
                 write!(f, "{step} had the same inputs, but {conflict}")
             }
+            Self::HardLinked(path) => write!(f, "restoring {path} would break its hard links"),
             Self::Doubt(doubt) => doubt.fmt(f),
             Self::Network(address) => write!(
                 f,

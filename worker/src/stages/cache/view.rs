@@ -4,6 +4,7 @@
 //! disk. A dry run writes nothing, so it lays `PredictedFiles` over the disk.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use dagmar_common::ids::Digest;
@@ -42,6 +43,12 @@ impl<'a> StepView<'a> {
             files,
             predicted,
         }
+    }
+
+    /// Whether a file of the project has more than one name.
+    pub fn has_hard_links(&self, path: &TracedPath) -> bool {
+        let metadata = self.files.project.join(path.as_path()).symlink_metadata();
+        metadata.is_ok_and(|file| file.is_file() && file.nlink() > 1)
     }
 }
 
