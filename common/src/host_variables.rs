@@ -11,6 +11,9 @@ pub const MOUNTS_VARIABLE: &str = "DAGMAR_MOUNTS";
 /// Defines the names that steps select with `registry_credentials`.
 pub const CREDENTIALS_VARIABLE: &str = "DAGMAR_REGISTRY_CREDENTIALS";
 
+/// The directories above which git does not look for a repository.
+pub const GIT_CEILING: &str = "GIT_CEILING_DIRECTORIES";
+
 /// The thread count on which most libraries fall back. If a user sets it, its value is therefore
 /// also the default of the other [`THREAD_COUNTS`].
 pub const OPENMP: &str = "OMP_NUM_THREADS";

@@ -6,9 +6,11 @@
 //!
 //! The root is in the run's live directory, so it survives an interruption and ends with the run.
 
+mod local_copies;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -16,9 +18,11 @@ use std::path::{Path, PathBuf};
 use dagmar_common::context::FreshDirectory;
 use dagmar_common::data::{display_path, is_plain_path};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::host_variables::GIT_CEILING;
 use dagmar_storage::code_snapshot::create_base_dir;
 use dagmar_storage::tree::{Existing, Tree, Unpacker, escapes_directory};
 use dagmar_storage::{BlobSource, files, hash, regular_file};
+use dagmar_worker::executor::process::ExecutorConfig;
 
 use crate::live_directory::LiveRun;
 
@@ -71,6 +75,13 @@ pub(crate) fn create(
     let directory = root.join(path_in_root);
     files::create_dir_all(directory.parent().unwrap_or(&root))?;
     fill(blobs, contents, &working_tree, &directory)?;
+    for (path, source) in &contents.local_files {
+        let location = working_tree.join(path);
+        let path = location.strip_prefix("/").unwrap_or(&location);
+        local_copies::install(Path::new(source), &root, path, &contents.commit)?;
+    }
+    // Links come last, so that no file is written through them.
+    create_links(contents, &directory)?;
     create_base_dir(blobs, &directory, base_dir)?;
     for path in &contents.outside_links {
         let link = prepare_path(&root, Path::new(path))?;
@@ -80,7 +91,7 @@ pub(crate) fn create(
     Ok(())
 }
 
-/// Creates the files and the links of the project in `directory`.
+/// Creates the recorded files of the project in `directory`.
 fn fill(
     blobs: &dyn BlobSource,
     contents: &FreshDirectory,
@@ -114,50 +125,41 @@ fn fill(
         }
     }
 
-    for path in &contents.credential_paths {
-        copy_credentials(working_tree, &directory, Path::new(path))?;
-    }
-    // These links leave the project. They come last, so that no file is written through them.
+    Ok(())
+}
+
+/// Creates the links that leave the project, except where the user has supplied files instead.
+fn create_links(contents: &FreshDirectory, directory: &Path) -> Result<(), Error> {
     for (path, target) in &contents.links {
-        let link = prepare_path(&directory, Path::new(path))?;
-        symlink(target, &link).map_err(|error| Error::storage("create", &link, &error))?;
+        let link = prepare_path(directory, Path::new(path))?;
+        // A link is harmless only at its recorded depth, which another link could change.
+        let parent = link.parent().unwrap_or(directory);
+        if !parent.canonicalize().is_ok_and(|found| found == parent) {
+            return Err(escapes_directory(Path::new(path)));
+        }
+        if !link.exists() {
+            symlink(target, &link).map_err(|error| Error::storage("create", &link, &error))?;
+        }
     }
     Ok(())
 }
 
-/// Copies a file or a directory, unless it is missing or unreadable, or `directory` already has it.
-fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Result<(), Error> {
-    let from = working_tree.join(path);
-    if from.is_file() {
-        return match copy(&from, &prepare_path(directory, path)?, 0o600) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::AlreadyExists | ErrorKind::PermissionDenied
-                ) =>
-            {
-                Ok(())
-            }
-            copied => copied.map_err(|error| Error::storage("copy", &from, &error)),
-        };
-    }
-
-    let Ok(entries) = fs::read_dir(&from) else {
-        return Ok(());
-    };
-    for entry in entries.flatten() {
-        // A link to a directory could lead in a circle.
-        if entry.path().is_symlink() && entry.path().is_dir() {
-            continue;
-        }
-        copy_credentials(working_tree, directory, &path.join(entry.file_name()))?;
-    }
-    Ok(())
+/// The live directory is usually inside the user's checkout. This keeps git from finding that, where
+/// a step could read or change it.
+pub(crate) fn hide_outer_repository(config: &mut ExecutorConfig, live_dir: &Path) {
+    let ceiling = live_dir
+        .canonicalize()
+        .unwrap_or_else(|_| live_dir.to_owned());
+    config.environment.retain(|(name, _)| name != GIT_CEILING);
+    config
+        .environment
+        .push((GIT_CEILING.into(), ceiling.into()));
+    config.pass_env.withheld.retain(|name| name != GIT_CEILING);
 }
 
 /// Joins `path` to the canonical `directory`, and creates the parents of the result. The path may
 /// come from an imported run, so it is refused if `..` or a link leads out of `directory`.
-fn prepare_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
+pub(crate) fn prepare_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
     let location = directory.join(path);
     let existing_ancestor = location
         .ancestors()
@@ -186,8 +188,6 @@ fn copy(from: &Path, to: &Path, mode: u32) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_storage::NoBlobs;
-
     use super::*;
 
     #[test]
@@ -205,8 +205,9 @@ mod tests {
                 links: links.into(),
                 ..FreshDirectory::default()
             };
-            let error =
-                fill(&NoBlobs, &contents, temp.path(), &temp.path().join(name)).unwrap_err();
+            let directory = temp.path().canonicalize().unwrap().join(name);
+            fs::create_dir(&directory).unwrap();
+            let error = create_links(&contents, &directory).unwrap_err();
             assert_eq!(error.code, Code::BadProject);
         }
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);

@@ -272,3 +272,48 @@ fn an_export_warns_of_a_tracked_key_with_an_ordinary_name() {
         "{exported:?}"
     );
 }
+
+#[test]
+fn a_reproduction_gets_a_copy_of_the_repository_at_the_recorded_commit() {
+    let main = TestProject::with(
+        "steps: {a: {trace: true, command: 'git status --short && git rev-parse HEAD'}}",
+    );
+    git(&main, &["init", "-q"]);
+    git(&main, &["config", "user.name", "anna"]);
+    git(&main, &["config", "user.email", "anna@example.com"]);
+    git(&main, &["add", "."]);
+    git(&main, &["commit", "-qm", "first"]);
+    let linked = TestProject::new();
+    git(
+        &main,
+        &[
+            "worktree",
+            "add",
+            "-qb",
+            "linked",
+            linked.path("").to_str().unwrap(),
+        ],
+    );
+
+    for project in [&main, &linked] {
+        assert_success(project.dagmar(&["run", "--run-id", "r"]));
+        project.write("newer", "");
+        git(project, &["add", "newer"]);
+        git(project, &["commit", "-qm", "second"]);
+        assert_success(project.dagmar(&["reproduce", "r"]));
+
+        // An imported run does not find the repository around it.
+        assert_success(project.dagmar(&["export", "r"]));
+        assert_success(project.dagmar(&["rm", "r"]));
+        assert_success(project.dagmar(&["import", "r.tar"]));
+        let report = project.dagmar(&["reproduce", "r", "--run-id", "s"]);
+        assert_eq!(report.code, Some(8), "{report:?}");
+        assert!(report.out.contains("ran without .git"), "{report:?}");
+        assert!(report.out.contains("a  state  different"), "{report:?}");
+        assert_success(project.dagmar(&["reproduce", "r", "--input", ".git"]));
+
+        // Neither the user's branch nor the index was reset.
+        git(project, &["cat-file", "-e", "HEAD:newer"]);
+        git(project, &["diff", "--cached", "--quiet"]);
+    }
+}

@@ -3,10 +3,10 @@
 //! By default it uses the recorded code, to check that a result is reproducible. With
 //! `--with-changes` it uses the working tree, which makes past runs a regression test.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use dagmar_api::{ReproduceRequest, ReproducedCode, new_request_id};
+use dagmar_api::{ReproduceRequest, ReproducedCode, SuppliedInput, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::RunStatus;
@@ -47,6 +47,13 @@ pub struct ReproduceArguments {
     /// Can be repeated
     #[arg(long, value_name = "PATTERN")]
     pub recorded_input: Vec<String>,
+    /// Give the steps a copy of a file or directory that the run lacks, such as .git or .env. PATH
+    /// is relative to the project. Can be repeated
+    #[arg(long, value_name = "PATH[=SOURCE]")]
+    pub input: Vec<String>,
+    /// Leave a path or an output out of the comparison, such as logs or stdout. Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub ignore: Vec<String>,
     /// Also run steps with `idempotent: false`, instead of keeping their recorded results
     #[arg(long, conflicts_with_all = ["with_changes", "last"])]
     pub run_non_idempotent: bool,
@@ -102,9 +109,12 @@ impl ReproduceArguments {
 /// The worst verdict among the runs decides the exit code.
 pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResult {
     arguments.check()?;
+    // A local run can change the current directory, so resolve the sources first.
+    let inputs = arguments.input.iter().map(|text| parse_input(text));
+    let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
     let mut reports = Vec::new();
     for original in originals(session, arguments)? {
-        let report = match reproduce(session, arguments, &original) {
+        let report = match reproduce(session, arguments, &inputs, &original) {
             Ok(Some(report)) => report,
             Ok(None) => return Ok(Exit::Cancelled),
             // A run whose files are gone counts as not verified, and does not stop the others.
@@ -123,6 +133,9 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
                 arguments.uses_working_tree(),
                 arguments.verbose,
             ))?;
+            if let Some(line) = reproduction::advice(&report) {
+                session.hint(&line);
+            }
         }
         reports.push(report);
     }
@@ -146,6 +159,23 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         Exit::NotVerified
     } else {
         Exit::Success
+    })
+}
+
+/// Parses `PATH` or `PATH=SOURCE`.
+fn parse_input(text: &str) -> Result<SuppliedInput, Error> {
+    // The name of a partition, such as `data/year=2026`, has a `=` of its own.
+    let (path, source) = match text.split_once('=') {
+        Some((path, source)) if !Path::new(text).exists() => (path, Some(source)),
+        _ => (text, None),
+    };
+    let source = source
+        .map(std::path::absolute)
+        .transpose()
+        .map_err(|error| Error::new(Code::Usage, format!("invalid --input `{text}`: {error}")))?;
+    Ok(SuppliedInput {
+        path: path.into(),
+        source,
     })
 }
 
@@ -183,6 +213,7 @@ fn given_file(
 fn reproduce(
     session: &Session,
     arguments: &ReproduceArguments,
+    inputs: &[SuppliedInput],
     original: &RunId,
 ) -> Result<Option<Report>, Failure> {
     let code = if arguments.uses_working_tree() {
@@ -215,6 +246,8 @@ fn reproduce(
             .map_or_else(|| Ok(run_names::generate()), check_run_id)?,
         is_id_generated: arguments.run_id.is_none(),
         code,
+        inputs: inputs.to_vec(),
+        ignored: arguments.ignore.clone(),
         overwrite: arguments.overwrite,
         submitter: None,
     };

@@ -3,7 +3,7 @@
 //! A report compares the outputs of an original run with those of its reproduction. A caveat is a
 //! limit of that comparison; some caveats make the verdict "not verified" although nothing differs.
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{
@@ -23,7 +23,7 @@ const VALUE_WIDTH_MAX: usize = 60;
 pub fn refused(original: &RunId, error: &Error) -> Report {
     let caveat = ReproductionCaveat {
         step: String::new(),
-        kind: "not_started".to_owned(),
+        kind: "not_run".to_owned(),
         message: error.message.clone(),
         prevents_verification: true,
     };
@@ -39,7 +39,16 @@ pub fn refused(original: &RunId, error: &Error) -> Report {
 /// may have kept their results. `is_verbose` also lists the outputs that do not differ.
 pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String> {
     let mut lines = Vec::new();
+    let states = differences(report).filter(|output| output.name == "state");
+    let steps_in_other_state: Vec<&String> = states.map(|output| &output.step).collect();
     for output in &report.outputs {
+        // A step that has failed lacks all of its outputs, which need not be listed.
+        let is_implied = output.name != "state"
+            && output.reproduced.is_none()
+            && steps_in_other_state.contains(&&output.step);
+        if is_implied && !is_verbose {
+            continue;
+        }
         let result = match output.result() {
             ReproducedOutputResult::Different => {
                 format!("different: {}", values(output).join(" → "))
@@ -73,6 +82,15 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
     lines
 }
 
+/// The flags that would leave out whatever is not equal.
+pub fn advice(report: &Report) -> Option<String> {
+    let patterns = report.suggested_ignores.iter();
+    let flags: Vec<String> = patterns
+        .map(|pattern| format!("--ignore {}", shell_quote(&escaped(pattern))))
+        .collect();
+    (!flags.is_empty()).then(|| format!("  if these are not results, add: {}", flags.join(" ")))
+}
+
 /// `etl-1 and etl-2 first differ in fit; 3 outputs identical`
 fn conclusion(report: &Report, has_changes: bool) -> String {
     let Report {
@@ -82,12 +100,12 @@ fn conclusion(report: &Report, has_changes: bool) -> String {
     } = report;
     let mut conclusion = match (report.verdict(), differences(report).next()) {
         (ReproductionVerdict::Same, _) => format!("{original} and {run} have the same results"),
-        (_, Some(first)) => format!(
+        (ReproductionVerdict::Different, Some(first)) => format!(
             "{original} and {run} first differ in {}; {} identical",
             escaped(&first.step),
             format_count(report.same_count, "output")
         ),
-        (_, None) => {
+        _ => {
             format!(
                 "{original} is not verified; {} identical",
                 format_count(report.same_count, "output")
@@ -181,6 +199,7 @@ pub fn json(report: &Report) -> Json {
         "executed_count": report.executed_count,
         "replayed_count": report.replayed_count,
         "changed_files": report.changed_files,
+        "suggested_ignores": report.suggested_ignores,
     })
 }
 

@@ -43,7 +43,9 @@ pub use metrics::{MetricPages, collect_metrics};
 pub use notices::{DataProgress, NoticeLevel, Notices};
 pub use pipelines::PipelineService;
 pub use pools::PoolService;
-pub use retry::{DueTicket, ReproduceRequest, ReproducedCode, RetryRequest, RetrySource};
+pub use retry::{
+    DueTicket, ReproduceRequest, ReproducedCode, RetryRequest, RetrySource, SuppliedInput,
+};
 pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};

@@ -3,6 +3,8 @@
 //! A *retry* continues the same run in its next generation, and keeps the results that are still
 //! valid. A *reproduction* is a new run from the recorded inputs, to be compared with the original.
 
+use std::path::PathBuf;
+
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::Submission;
@@ -69,10 +71,23 @@ pub struct ReproduceRequest {
     /// Whether `run` gets a suffix if it is taken.
     pub is_id_generated: bool,
     pub code: ReproducedCode,
+    /// Files of this machine that the steps get. A cluster refuses them.
+    pub inputs: Vec<SuppliedInput>,
+    /// Patterns of the paths and outputs that are not compared.
+    pub ignored: Vec<String>,
     /// Whether steps may replace the results that the original has left outside the project.
     pub overwrite: bool,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,
+}
+
+/// A file or a directory that the user gives to a reproduction.
+#[derive(Clone, Debug)]
+pub struct SuppliedInput {
+    /// Where steps find the copy, relative to the project.
+    pub path: PathBuf,
+    /// None for the same path in the working tree.
+    pub source: Option<PathBuf>,
 }
 
 /// The pipeline and the code of a reproduction.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dagmar_common::record::CodeIdentity;
 use dagmar_storage::tree::Tree;
-use git2::{ErrorCode, Index, Repository, Status, StatusOptions};
+use git2::{ErrorCode, Index, Oid, Repository, ResetType, Status, StatusOptions};
 
 use crate::code_changes::DeclaredOutputs;
 use crate::code_snapshot::list_paths;
@@ -390,6 +390,17 @@ fn unknown(reason: &str) -> CodeIdentity {
         message: reason.to_owned(),
         ..CodeIdentity::default()
     }
+}
+
+/// Moves the branch and the index of a copied repository to `commit`, and leaves its files alone.
+pub fn reset_copy(git_dir: &Path, commit: &str) -> Result<(), git2::Error> {
+    let repository = Repository::open(git_dir)?;
+    let commit = repository.find_commit(Oid::from_str(commit)?)?;
+    // Without a newer commit, the staged changes are probably still those of the recorded run.
+    if repository.refname_to_id("HEAD").ok() == Some(commit.id()) {
+        return Ok(());
+    }
+    repository.reset(commit.as_object(), ResetType::Mixed, None)
 }
 
 #[cfg(test)]

@@ -620,6 +620,8 @@ impl run_service_server::RunService for RunGrpc {
                 run,
                 is_id_generated,
                 code,
+                inputs: Vec::new(),
+                ignored: request.ignored,
                 overwrite,
                 submitter,
             };

@@ -55,7 +55,7 @@ fn a_retry_and_a_reproduction_do_not_wait_again() {
 steps:
   pause: {type: wait, for: 10ms}
   ready: {type: wait, until: test -e flag}
-  load: {needs: [pause, ready], command: test -e fixed}
+  load: {needs: [pause, ready], command: ls fixed}
 ",
     );
     project.write("flag", "");

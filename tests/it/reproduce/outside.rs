@@ -29,10 +29,10 @@ fn a_relative_input_of_an_untraced_run_is_named() {
     let project = reading(&outside.sibling_path("data"));
     dagmar(&project, "run --run-id r", 0);
     let directory = outside.path("").display().to_string();
-    let expected = format!("looked for {}", directory.trim_end_matches('/'));
+    let expected = format!("ran without {}", directory.trim_end_matches('/'));
     assert_report(
-        &dagmar(&project, "reproduce r", DIFFERENT),
-        DIFFERENT,
+        &dagmar(&project, "reproduce r", NOT_VERIFIED),
+        NOT_VERIFIED,
         &[&expected],
     );
 }
@@ -59,7 +59,7 @@ fn missing_data_is_named_unless_its_stored_copy_is_found() {
         outside.remove("data");
         let reproduced = dagmar(&other, "reproduce r", code);
         assert_eq!(
-            reproduced.out.contains("this machine lacks"),
+            reproduced.out.contains("ran without"),
             code != SAME,
             "{reproduced:?}"
         );
@@ -70,12 +70,22 @@ fn missing_data_is_named_unless_its_stored_copy_is_found() {
     outside.write("data", "never exported");
     dagmar(&project, "run --trace --run-id r", 0);
     outside.remove("data");
-    let refused = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
-    assert!(
-        refused.err.contains(&format!("are missing: {absolute}")),
-        "{refused:?}"
+    assert_report(
+        &project.dagmar(&["reproduce", "r"]),
+        NOT_VERIFIED,
+        &[&format!("ran without {absolute}")],
     );
-    assert_eq!(project.run_log("s"), None);
+}
+
+#[test]
+fn an_empty_lock_file_is_not_a_result() {
+    let outside = TestProject::new();
+    let project = TestProject::with(&format!(
+        "steps: {{a: {{command: ': >> {}'}}}}",
+        outside.path("lock").display()
+    ));
+    dagmar(&project, "run --trace --run-id r", 0);
+    dagmar(&project, "reproduce r", SAME);
 }
 
 #[test]

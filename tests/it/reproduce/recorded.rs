@@ -74,16 +74,13 @@ fn an_input_that_an_untraced_run_did_not_record_is_named() {
     project.write(".gitignore", ".hidden");
     project.write(".hidden", "raw");
     dagmar(&project, "run --run-id r", 0);
-    let reproduced = dagmar(&project, "reproduce r", DIFFERENT);
-    assert_report(
-        &reproduced,
-        DIFFERENT,
-        &["looked for .hidden, which the original did not record"],
-    );
+    let reproduced = dagmar(&project, "reproduce r", NOT_VERIFIED);
+    assert_report(&reproduced, NOT_VERIFIED, &["ran without .hidden"]);
+    dagmar(&project, "reproduce r --input .hidden", SAME);
 }
 
 #[test]
-fn an_input_that_is_neither_stored_nor_in_the_project_is_named_before_anything_runs() {
+fn an_input_that_is_neither_stored_nor_in_the_project_is_named() {
     let project = TestProject::with(
         "steps: {a: {trace: true, command: 'echo n=$(wc -c < .data) >> $DAGMAR_OUTPUT'}}",
     );
@@ -99,12 +96,8 @@ fn an_input_that_is_neither_stored_nor_in_the_project_is_named_before_anything_r
 
     lose_data();
     project.write(".data", "other");
-    let refused = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
-    assert!(
-        refused.err.contains("inputs of r are missing: .data"),
-        "{refused:?}"
-    );
-    assert_eq!(project.run_log("s"), None);
+    let report = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
+    assert!(report.out.contains("ran without .data"), "{report:?}");
 }
 
 #[test]
@@ -114,21 +107,22 @@ fn credentials_come_from_the_working_tree() {
     );
     project.write(".env", "KEY=first");
     dagmar(&project, "run --run-id r", 0);
-    assert!(!dagmar(&project, "reproduce r", SAME).out.contains(".env"));
+    assert!(
+        dagmar(&project, "reproduce r", SAME)
+            .out
+            .contains("used your .env")
+    );
 
     project.write(".env", "KEY=other");
     assert_report(
         &dagmar(&project, "reproduce r", SAME),
         SAME,
-        &["today's .env, which has changed"],
+        &["other inputs than the original: .env"],
     );
 
     project.remove(".env");
-    let refused = dagmar(&project, "reproduce r", NOT_VERIFIED);
-    assert!(
-        refused.err.contains("inputs of r are missing: .env"),
-        "{refused:?}"
-    );
+    let report = dagmar(&project, "reproduce r", NOT_VERIFIED);
+    assert!(report.out.contains("ran without .env"), "{report:?}");
 }
 
 #[test]

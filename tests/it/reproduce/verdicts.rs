@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar};
+use super::{DIFFERENT, NOT_VERIFIED, SAME, assert_report, dagmar, imported};
 use crate::service::on_each_backend;
 use crate::support::project::TestProject;
 
@@ -20,12 +20,9 @@ steps:
     on_each_backend(&steps, |target| {
         assert_eq!(target.dagmar(&["run", "--run-id", "plain"]).code, Some(0));
         assert_report(
-            &target.dagmar(&["reproduce", "plain"]),
+            &target.dagmar(&["reproduce", "plain", "--ignore", "stdout"]),
             NOT_VERIFIED,
-            &[
-                "prints  not verified: has no outputs",
-                "writes  not verified: wrote noise",
-            ],
+            &["note: ignored stdout", "writes  not verified: wrote noise"],
         );
         assert_eq!(
             target
@@ -40,13 +37,12 @@ steps:
         assert_eq!(report["verdict"], "different");
 
         let outputs = report["outputs"].as_array().unwrap().iter();
-        let different: Vec<_> = outputs
+        let mut different: Vec<_> = outputs
             .filter(|output| output["result"] == "different")
+            .filter_map(|output| output["name"].as_str())
             .collect();
-        assert!(
-            matches!(&different[..], [output] if output["name"] == "file noise"),
-            "{report}"
-        );
+        different.sort_unstable();
+        assert_eq!(different, ["file noise", "stdout"], "{report}");
     });
 }
 
@@ -64,20 +60,21 @@ fn varies_applies_to_undeclared_files() {
 }
 
 #[test]
-fn other_stdout_is_noted_and_stderr_is_not_compared() {
+fn stdout_is_a_result_and_stderr_is_not() {
     let project = TestProject::with(
         "
 steps:
   a: {command: 'echo $DAGMAR_RUN; echo n=1 >> $DAGMAR_OUTPUT'}
-  b: {command: 'echo $DAGMAR_RUN >&2'}
+  b: {trace: true, command: 'echo $DAGMAR_RUN >&2'}
 ",
     );
     dagmar(&project, "run --run-id r", 0);
     assert_report(
-        &dagmar(&project, "reproduce r", SAME),
-        SAME,
-        &["its stdout differs"],
+        &dagmar(&project, "reproduce r", DIFFERENT),
+        DIFFERENT,
+        &["a  stdout  different"],
     );
+    dagmar(&project, "reproduce r --ignore stdout", SAME);
 }
 
 #[test]
@@ -130,7 +127,7 @@ fn a_run_that_changes_its_outside_input_is_refused() {
     assert!(
         dagmar(&project, "reproduce r", NOT_VERIFIED)
             .err
-            .contains("would see files that r wrote")
+            .contains("would overwrite results of r")
     );
     assert_eq!(outside.read("count"), "1\n1\n");
 }
@@ -154,4 +151,56 @@ fn a_changed_variable_is_named_without_its_values() {
         report.contains("variable REGION") && !report.contains("-value"),
         "{report}"
     );
+}
+
+#[test]
+fn a_variable_that_another_machine_lacks_is_named() {
+    let project = TestProject::with("steps: {a: {trace: true, command: 'echo $ZONE'}}");
+    let mut run = project.command(&["run", "--run-id", "r"]);
+    assert!(run.env("ZONE", "1").output().unwrap().status.success());
+    let report = imported(&project, "r").dagmar(&["reproduce", "r"]);
+    assert_report(&report, DIFFERENT, &["not set here: ZONE"]);
+}
+
+#[test]
+fn a_reused_result_is_computed_again_from_the_files_before_it() {
+    for (command, code) in [
+        (format!("[ -e out ] || {RANDOM} > out"), DIFFERENT),
+        ("[ -e out ] || echo 1 > out".to_owned(), SAME),
+        ("echo 1 >> out".to_owned(), SAME),
+    ] {
+        let project = TestProject::with(&format!(
+            "steps: {{a: {{cache: true, command: '{command}'}}}}"
+        ));
+        dagmar(&project, "run", 0);
+        dagmar(&project, "run --run-id r", 0);
+        let report = imported(&project, "r").dagmar(&["reproduce", "r", "-v"]);
+        assert_report(&report, code, &["a  file out"]);
+    }
+}
+
+#[test]
+fn ignored_paths_are_listed_and_not_compared() {
+    let project = TestProject::with(
+        "steps: {a: {cache: {ignore: [log]}, command: 'echo $DAGMAR_RUN | tee -a log > other'}}",
+    );
+    dagmar(&project, "run --run-id r", 0);
+    dagmar(&project, "reproduce r", DIFFERENT);
+    let report = project.dagmar(&["reproduce", "r", "--ignore", "other"]);
+    assert_report(&report, SAME, &["ignored log", "ignored other"]);
+}
+
+#[test]
+fn the_suggested_flags_cover_names_that_change_in_every_run() {
+    let project = TestProject::with(
+        "steps: {a: {command: 'mkdir runs; echo $DAGMAR_RUN | tee runs/$DAGMAR_RUN; echo > model'}}",
+    );
+    dagmar(&project, "run --trace --run-id r", 0);
+    let flags = "--ignore runs --ignore stdout";
+    let report = dagmar(&project, "reproduce r", DIFFERENT);
+    assert!(
+        report.err.contains(&format!("add: {flags}\n")),
+        "{report:?}"
+    );
+    dagmar(&project, &format!("reproduce r {flags}"), SAME);
 }

@@ -63,10 +63,7 @@ fn a_new_step_without_cache_does_not_run() {
     project.write("pipeline.yaml", &(STEPS.to_owned() + &step));
     let tried = dagmar(&project, "reproduce --with-changes r -o json", NOT_VERIFIED);
     let reports: Json = serde_json::from_str(&tried.out).unwrap();
-    assert_eq!(
-        reports[0]["caveats"][0]["kind"], "no_recorded_result",
-        "{reports}"
-    );
+    assert_eq!(reports[0]["caveats"][0]["kind"], "not_run", "{reports}");
     assert_eq!(outside.list(""), Vec::<String>::new());
 }
 

@@ -146,7 +146,7 @@ fn secret_files_and_earlier_exports_are_not_exported() {
         &format!("import {}", project.path("first.tar").display()),
         0,
     );
-    run_expecting(&other, "reproduce first --run-id again", 0);
+    run_expecting(&other, "reproduce first --run-id again --input prod.env", 0);
     assert_eq!(run_expecting(&other, "logs again/a", 0).out, "7\n");
 }
 

@@ -134,7 +134,7 @@ fn a_trace_has_the_version_that_ran() {
     assert_eq!(result_of_new_run(&project, "clean"), "old");
 
     // The snapshot has the old version, which must not stand in for it.
-    assert_prints(&project, &["reproduce", "r"], "are missing: helper.py");
+    assert_prints(&project, &["reproduce", "r"], "ran without helper.py");
     project.write("helper.py", NEW);
     project.dagmar(&["reproduce", "r", "--run-id", "again"]);
     assert_eq!(step(&project, "again")["outputs"]["v"], "newer");

@@ -16,7 +16,7 @@ use dagmar_api::{
     StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::eta::Eta;
@@ -179,12 +179,22 @@ impl RunService for Client {
     }
 
     fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
+        if !request.inputs.is_empty() {
+            return Err(
+                Error::new(Code::Usage, "--input does not work on a cluster")
+                    .with_detail("supplied files may be credentials, so they are never uploaded")
+                    .with_help(
+                        "export the run, import it into a directory, and reproduce it there",
+                    ),
+            );
+        }
         let mut message = v1::ReproduceRunRequest {
             request_id: request_id_bytes(request.request),
             original_run_id: request.original.to_string(),
             run_id: request.run.to_string(),
             run_id_generated: request.is_id_generated,
             overwrite: request.overwrite,
+            ignored: request.ignored,
             ..v1::ReproduceRunRequest::default()
         };
         match request.code {

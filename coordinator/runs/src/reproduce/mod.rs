@@ -1,6 +1,7 @@
 //! Reproductions: new runs on the recorded inputs of an ended one (decision 0065).
 //!
 //! [`project_files`] and [`outside_files`] restore the files that the original found,
+//! [`local_files`] adds those that are never stored,
 //! [`replayed_results`] collects what the steps that must not run return instead, and
 //! [`report`](mod@report) compares the two runs afterwards.
 //!
@@ -10,6 +11,7 @@
 
 mod caveat;
 mod earlier_writes;
+mod local_files;
 mod outside_files;
 mod project_files;
 mod replayed_results;
@@ -24,14 +26,17 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::record::artifacts::is_unavailable;
 use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::References;
 use dagmar_storage::replay::RecordedResults;
+use dagmar_storage::trace::{BYTECODE_DIR, FileState, TracedPath};
 use dagmar_storage::tree::Tree;
 pub(crate) use earlier_writes::record_writes;
+use local_files::LocalFiles;
 use outside_files::OutsideFiles;
 use project_files::ProjectFiles;
 pub(crate) use report::report;
@@ -45,6 +50,10 @@ use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
 /// How many names a message lists.
 const LISTED_MAX: usize = 5;
 
+/// The limits of `--ignore`, whose patterns the report adds to every task.
+const IGNORED_MAX: usize = 32;
+const IGNORED_BYTES_MAX: usize = 1 << 10;
+
 pub(crate) fn reproduce(
     backend: &impl RunBackend,
     request: ReproduceRequest,
@@ -56,36 +65,46 @@ pub(crate) fn reproduce(
         run,
         is_id_generated,
         code,
+        inputs,
+        ignored,
         overwrite,
         submitter,
     } = request;
     check_run_id(run.as_str())?;
+    check_ignored(&ignored)?;
     let archive = backend
         .archive_if_ended(&original)?
         .ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
     let recording = RecordedRun::open(backend, &archive)?;
     let mut reproduction = settings(&original, &code, &recording)?;
+    reproduction.ignored = ignored;
+    let mut local = LocalFiles::of(backend, &recording, &inputs)?;
 
     // Files outside the project are shared with the original, so check them before storing
     // anything.
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
-    if let Some(outside) = &outside {
-        // Changed code may need other inputs.
-        if !reproduction.with_changes {
-            outside.check_inputs(backend)?;
-        }
-        if !overwrite {
-            outside.check_results()?;
-        }
+    if !overwrite && let Some(outside) = &outside {
+        outside.check_overwrites()?;
     }
 
-    let (mut submission, mut warnings) = restore(backend, &archive, &recording, code, request)?;
+    let (mut submission, mut warnings) =
+        restore(backend, &archive, &recording, code, request, local.as_mut())?;
     if let Some(outside) = outside {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }
 
     let mut graph = submission.decode_graph()?;
+    if let Some(local) = &local {
+        // With changes, the pipeline that names the secrets is the user's own.
+        if !reproduction.with_changes {
+            local.check_secret_files(&graph, &submission.context)?;
+        }
+        if submission.context.fresh_directory.is_none() {
+            local.check_for_copies(&graph)?;
+        }
+    }
+
     // Steps that must not run again, such as approvals, get their recorded results.
     let is_cluster = backend.working_tree().is_none();
     replayed_results::replay_waits(&mut graph, &reproduction, is_cluster);
@@ -113,6 +132,22 @@ pub(crate) fn reproduce(
         warnings,
         ..started
     })
+}
+
+fn check_ignored(patterns: &[String]) -> Result<(), Error> {
+    let bytes: usize = patterns.iter().map(String::len).sum();
+    if patterns.len() > IGNORED_MAX || bytes > IGNORED_BYTES_MAX {
+        let message =
+            format!("--ignore takes at most {IGNORED_MAX} patterns and {IGNORED_BYTES_MAX} bytes");
+        return Err(Error::new(Code::Usage, message).with_help("use wildcards, as in 'logs/**'"));
+    }
+    for pattern in patterns {
+        IgnoredPaths::validate(pattern).map_err(|reason| {
+            let message = format!("cannot ignore `{}`: {reason}", sanitize(pattern));
+            Error::new(Code::Usage, message)
+        })?;
+    }
+    Ok(())
 }
 
 fn settings(
@@ -160,20 +195,22 @@ fn restore(
     recording: &RecordedRun<'_>,
     code: ReproducedCode,
     request: RequestId,
+    local: Option<&mut LocalFiles>,
 ) -> Result<(Submission, Vec<String>), Error> {
     match code {
         ReproducedCode::Recorded { .. } => {
             let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
             let mut submission = Submission::from_record(recording.record.clone(), graph, request);
             environments::pin(backend, archive, &mut submission)?;
-            let warnings = restore_recorded(backend, archive, recording, &mut submission)?;
+            let warnings = restore_recorded(backend, archive, recording, &mut submission, local)?;
             Ok((submission, warnings))
         }
         ReproducedCode::Changed {
             mut submission,
             recorded_inputs,
         } => {
-            let warnings = restore_changed(backend, recording, &mut submission, &recorded_inputs)?;
+            let warnings =
+                restore_changed(backend, recording, &mut submission, &recorded_inputs, local)?;
             Ok((*submission, warnings))
         }
     }
@@ -185,6 +222,7 @@ fn restore_recorded(
     archive: &Archive,
     recording: &RecordedRun<'_>,
     submission: &mut Submission,
+    local: Option<&mut LocalFiles>,
 ) -> Result<Vec<String>, Error> {
     let record = &recording.record;
     let graph = submission.decode_graph()?;
@@ -234,7 +272,7 @@ fn restore_recorded(
             "leaving out what changed while steps of {run} were running: {names}"
         ));
     }
-    warnings.extend(files.install(backend, recording, &graph, context)?);
+    warnings.extend(files.install(backend, recording, &graph, context, local)?);
     Ok(warnings)
 }
 
@@ -257,6 +295,7 @@ fn restore_changed(
     recording: &RecordedRun<'_>,
     submission: &mut Submission,
     recorded_inputs: &[String],
+    local: Option<&mut LocalFiles>,
 ) -> Result<Vec<String>, Error> {
     let patterns = recorded_inputs
         .iter()
@@ -272,7 +311,7 @@ fn restore_changed(
         );
     };
 
-    let mut files = ProjectFiles::of_snapshot(backend, current)?;
+    let mut files = ProjectFiles::of_working_tree(backend, recording, current)?;
     let recorded = load_snapshot(backend, recording, recording.last_snapshot())?;
     files.take_from(&recorded, &patterns);
     let original = &recording.record.context;
@@ -281,7 +320,7 @@ fn restore_changed(
         files.undo_writes(recording)?;
         files.add_inputs_not_in(recording, &recorded)?;
     }
-    files.install(backend, recording, &graph, context)
+    files.install(backend, recording, &graph, context, local)
 }
 
 fn parse_input_pattern(text: &str) -> Result<PathPattern, Error> {
@@ -351,7 +390,6 @@ pub(crate) fn restore_for_retry(
     let graph = submission.decode_graph()?;
     let mut files = ProjectFiles::of_run(backend, recording, &submission.context)?;
     files.add_inputs(recording)?;
-    files.tolerate_missing();
     let mut has_untraced = false;
     for step in recording.tasks()? {
         if step.node.status == NodeStatus::Succeeded && !plan.discards(&step.node.path) {
@@ -367,7 +405,19 @@ pub(crate) fn restore_for_retry(
     }
 
     warnings.extend(edited_code_warning(&recording.record));
-    warnings.extend(files.install(backend, recording, &graph, &mut submission.context)?);
+    let mut local = LocalFiles::of(backend, recording, &[])?;
+    if let Some(local) = &mut local {
+        // The steps that have not run yet have no traces, and may need the repository.
+        local.add_enclosing_repository();
+        if !local.is_own_run {
+            let run = &recording.record.run_id;
+            warnings.push(format!(
+                "  it gets none of your files; `dagmar retry {run} FILE` runs in your project"
+            ));
+        }
+    }
+    let context = &mut submission.context;
+    warnings.extend(files.install(backend, recording, &graph, context, local.as_mut())?);
     if let Some(outside) = OutsideFiles::of(backend, recording, None)? {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }
@@ -435,12 +485,27 @@ fn no_snapshot_error(run: &RunId) -> Error {
         ))
 }
 
+/// Whether a tool derives a file from others, and stamps it with their times or inodes. Such a file
+/// differs in every copy of a project, so it is not a result.
+fn is_derived(path: &Path) -> bool {
+    path.ends_with(".git/index") || path.iter().any(|name| name == BYTECODE_DIR)
+}
+
+/// An empty file outside the project, such as a lock, holds nothing to compare, reuse or lose.
+fn is_empty_outside_file(path: &TracedPath, state: &FileState) -> bool {
+    !path.is_in_project() && matches!(state, FileState::File { size: 0, .. })
+}
+
 /// Formats items for a message: `a, b, c, d, e and 3 more`. The text is empty if there are none.
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    list_up_to(LISTED_MAX, items)
+}
+
+fn list_up_to<T: ToString>(count: usize, items: impl IntoIterator<Item = T>) -> String {
     let mut items = items.into_iter();
     let listed: Vec<String> = items
         .by_ref()
-        .take(LISTED_MAX)
+        .take(count)
         .map(|item| item.to_string())
         .collect();
     match items.count() {

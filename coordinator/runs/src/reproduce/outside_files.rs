@@ -1,5 +1,4 @@
-//! The files that traced steps used, and that no snapshot has: those outside the project, and
-//! credentials.
+//! The files that traced steps used outside the project, which no snapshot has.
 //!
 //! A trace does not say whether a step named a file by an absolute or a relative path. So an
 //! outside file has two places: its recorded path, and the same position beside the working tree.
@@ -15,10 +14,10 @@ use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::ReplayMode;
 use dagmar_common::ids::Digest;
-use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, Trace, TracedPath};
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
-use super::{list, load_snapshot};
+use super::{is_derived, list};
 use crate::path_owner::PathOwner;
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask};
@@ -32,12 +31,8 @@ pub(super) struct OutsideFiles<'a> {
     recording: &'a RecordedRun<'a>,
     /// Canonical.
     working_tree: PathBuf,
-    /// The files that steps read and that no earlier traced step had written. The only paths inside
-    /// the project are those of credentials.
+    /// The files that steps read and that no earlier traced step had written.
     inputs: BTreeMap<TracedPath, FileState>,
-    /// The inputs that were first read after an untraced step. That step may have created them and
-    /// would do so again, so they need not exist at the start.
-    possible_results: HashSet<TracedPath>,
     /// The paths that a step looked at, and that the same or a later step then wrote.
     overwritten_inputs: BTreeSet<TracedPath>,
     /// The files that steps wrote, with their last hashes.
@@ -66,7 +61,6 @@ impl<'a> OutsideFiles<'a> {
             recording,
             working_tree,
             inputs: BTreeMap::new(),
-            possible_results: HashSet::new(),
             overwritten_inputs: BTreeSet::new(),
             results: BTreeMap::new(),
             stored: HashSet::new(),
@@ -96,9 +90,7 @@ impl<'a> OutsideFiles<'a> {
         let all_writes = outside_writes(tasks);
         let mut written: HashSet<&TracedPath> = HashSet::new();
         let mut seen_shared_inputs = HashSet::new();
-        let mut follows_untraced = false;
         for step in tasks {
-            follows_untraced |= step.complete_trace().is_none();
             let Some(trace) = &step.trace else { continue };
 
             let mode = recording
@@ -117,7 +109,7 @@ impl<'a> OutsideFiles<'a> {
                 }
                 for input in trace.inputs.iter().chain(&shared) {
                     if !written.contains(&input.path) {
-                        self.add_input(input, follows_untraced);
+                        self.add_input(input);
                     }
                 }
                 self.add_overwritten_inputs(trace, &all_writes, &written);
@@ -128,7 +120,7 @@ impl<'a> OutsideFiles<'a> {
         Ok(())
     }
 
-    fn add_input(&mut self, input: &Input, follows_untraced: bool) {
+    fn add_input(&mut self, input: &Input) {
         let Input { path, observed } = input;
         let state = match observed {
             Observation::State(FileState::Absent) => return,
@@ -136,14 +128,8 @@ impl<'a> OutsideFiles<'a> {
             Observation::Listing(_) => FileState::Directory,
             _ => return,
         };
-        let is_credential = matches!(state, FileState::Credential(_));
-        if path.is_in_project() && !is_credential {
-            return;
-        }
-
-        let is_new = self.inputs.insert(path.clone(), state).is_none();
-        if is_new && follows_untraced {
-            self.possible_results.insert(path.clone());
+        if !path.is_in_project() {
+            self.inputs.insert(path.clone(), state);
         }
     }
 
@@ -153,11 +139,12 @@ impl<'a> OutsideFiles<'a> {
         all_writes: &BTreeMap<&TracedPath, Digest>,
         earlier_writes: &HashSet<&TracedPath>,
     ) {
-        let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
-            Doubt::ModifiedInput(path) => Some(path),
-            _ => None,
-        });
-        for path in trace.inputs.iter().map(|input| &input.path).chain(modified) {
+        let context = &self.recording.record.context;
+        let inputs = trace.inputs.iter().map(|input| &input.path);
+        for path in inputs
+            .filter(|path| is_data(context, path))
+            .chain(trace.updated_paths())
+        {
             if all_writes.contains_key(path) && !earlier_writes.contains(path) {
                 self.overwritten_inputs.insert(path.clone());
             }
@@ -172,83 +159,35 @@ impl<'a> OutsideFiles<'a> {
         }
     }
 
-    /// Fails if steps would read a file that the original has overwritten, or would lack an input.
-    pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
-        let run = &self.recording.record.run_id;
-        let places = self
-            .overwritten_inputs
-            .iter()
-            .flat_map(|path| self.places(path));
-        let seen = names(places.filter(|place| place.is_file()));
-        if !seen.is_empty() {
-            let message = format!("steps would see files that {run} wrote: {seen}");
-            return Err(Error::new(Code::FilesMissing, message)
-                .with_detail("they are outside the project, and were read before they were written")
-                .with_help("move them away, then try again"));
-        }
-
-        let mut missing = self.missing_data();
-        missing.extend(self.missing_credentials(backend)?);
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let message = format!("inputs of {run} are missing: {}", list(missing));
-        Err(Error::new(Code::FilesMissing, message)
-            .with_detail("Dagmar never writes credentials, or files outside the project")
-            .with_help("put the files at these paths, then try again"))
-    }
-
-    /// Names the data inputs that do not exist and that `install` cannot restore.
-    fn missing_data(&self) -> Vec<String> {
-        let mut missing = Vec::new();
-        for (path, content) in self.data_inputs() {
-            let is_restorable =
-                self.stored.contains(&content.hash) && self.relocated(path).is_some();
-            if !is_restorable
-                && !self.possible_results.contains(path)
-                && !self.places(path).any(|place| place.exists())
-            {
-                missing.push(self.describe(path, content.hash));
-            }
-        }
-        missing
-    }
-
-    /// Names the credential files that steps read in the working tree, and that are gone.
-    fn missing_credentials(&self, backend: &impl RunBackend) -> Result<Vec<String>, Error> {
-        let recording = self.recording;
-        let ran_in_copies = recording.record.context.code_snapshot.is_some();
-        if ran_in_copies {
-            return Ok(Vec::new());
-        }
-        let snapshot = load_snapshot(backend, recording, recording.last_snapshot())?;
-        let credentials = self
-            .inputs
-            .keys()
-            .filter(|path| path.is_in_project() && !self.possible_results.contains(*path));
-        let absent = credentials
-            .map(|path| path.as_path())
-            .filter(|path| snapshot.get(path).is_none() && !self.working_tree.join(path).exists());
-        Ok(absent.map(display_path).collect())
-    }
-
-    /// Fails if steps would overwrite results of the original, of which there are no other copies.
-    pub fn check_results(&self) -> Result<(), Error> {
+    /// Fails if steps would change results of the original, of which there are no other copies.
+    pub fn check_overwrites(&self) -> Result<(), Error> {
         let record = &self.recording.record;
         let results = self
             .results
             .iter()
             .filter(|(path, _)| is_data(&record.context, path));
-        let intact = names(results.flat_map(|(path, hash)| {
+        let intact = results.flat_map(|(path, hash)| {
             self.places(path)
                 .filter(move |place| self.has_content(place, *hash))
-        }));
-        if intact.is_empty() {
+        });
+        // A file that a step updates, such as a database, is at risk whatever it holds by now.
+        let updated = self
+            .overwritten_inputs
+            .iter()
+            .flat_map(|path| self.places(path));
+        // An empty file, such as a lock, has nothing to lose.
+        let has_bytes = |place: &PathBuf| {
+            place
+                .metadata()
+                .is_ok_and(|file| file.is_file() && file.len() > 0)
+        };
+        let at_risk = names(intact.chain(updated).filter(has_bytes));
+        if at_risk.is_empty() {
             return Ok(());
         }
 
         let message = format!(
-            "steps would overwrite results of {}: {intact}",
+            "steps would overwrite results of {}: {at_risk}",
             record.run_id
         );
         Err(Error::new(Code::FilesMissing, message)
@@ -269,21 +208,31 @@ impl<'a> OutsideFiles<'a> {
         let Some(directory) = &mut context.fresh_directory else {
             return Ok(None);
         };
+        let run = &self.recording.record.run_id;
+        let is_own_run = backend.working_tree().is_some_and(|tree| tree.is_own(run));
         let mut restored = BTreeMap::new();
         let mut absent = Vec::new();
         for (path, content) in self.data_inputs() {
             if self.stored.contains(&content.hash)
                 && let Some(place) = self.relocated(path)
-                && !self.has_content(&place, content.hash)
+                && !(is_own_run && self.has_content(&place, content.hash))
             {
                 if !path.as_path().exists() {
-                    absent.push(self.describe(path, content.hash));
+                    let hash = content.hash;
+                    absent.push(format!(
+                        "{path} (stored as catalog/{hash} in the state directory)"
+                    ));
                 }
                 restored.insert(place, content);
             }
         }
 
-        directory.outside_links = self.links(&restored);
+        // Somebody else's record must not choose which of the user's files its steps find.
+        if is_own_run {
+            let copies = directory.local_files.keys();
+            let copies: Vec<PathBuf> = copies.map(|path| self.working_tree.join(path)).collect();
+            directory.outside_links = self.links(&restored, &copies);
+        }
 
         let entries: Vec<Entry> = restored
             .into_iter()
@@ -311,13 +260,17 @@ impl<'a> OutsideFiles<'a> {
     }
 
     /// The paths below the private root that become links to the same paths below `/`. For each
-    /// file, this is its highest ancestor that contains neither the project nor a restored file.
-    fn links(&self, restored: &BTreeMap<PathBuf, FileContent>) -> Vec<String> {
-        let real_paths = restored.keys().chain([&self.working_tree]);
+    /// file, this is its highest ancestor that contains neither the project nor a restored file,
+    /// nor one of the `copies` of local files.
+    fn links(&self, restored: &BTreeMap<PathBuf, FileContent>, copies: &[PathBuf]) -> Vec<String> {
+        let real_paths = restored.keys().chain(copies).chain([&self.working_tree]);
         let unlinkable: HashSet<&Path> = real_paths.flat_map(|path| path.ancestors()).collect();
         let used = self.inputs.keys().chain(self.results.keys().copied());
         let links = used.filter_map(|path| {
             let place = self.relocated(path)?;
+            if copies.iter().any(|copy| place.starts_with(copy)) {
+                return None;
+            }
             let link = place
                 .ancestors()
                 .take_while(|ancestor| !unlinkable.contains(ancestor))
@@ -346,15 +299,6 @@ impl<'a> OutsideFiles<'a> {
             )),
             _ => None,
         })
-    }
-
-    /// Names an input, with its stored copy if there is one.
-    fn describe(&self, path: &TracedPath, hash: Digest) -> String {
-        if self.stored.contains(&hash) {
-            format!("{path} (stored as catalog/{hash} in the state directory)")
-        } else {
-            path.to_string()
-        }
     }
 
     /// The paths at which a step may open a recorded file.
@@ -395,7 +339,8 @@ fn outside_writes(tasks: &[RecordedTask]) -> BTreeMap<&TracedPath, Digest> {
         .iter()
         .flat_map(|step| &step.trace)
         .flat_map(|trace| &trace.writes);
-    let outside = writes.filter(|write| !write.path.is_in_project());
+    let outside =
+        writes.filter(|write| !write.path.is_in_project() && !is_derived(write.path.as_path()));
     outside
         .filter_map(|write| Some((&write.path, write.state.hash()?)))
         .collect()

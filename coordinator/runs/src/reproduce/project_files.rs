@@ -6,43 +6,53 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::context::{FreshDirectory, RunContext};
 use dagmar_common::data::{FileContent, FileLocation, display_path, is_plain_path};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_common::error::Error;
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_storage::BlobSource;
-use dagmar_storage::credential_files::is_credential;
-use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
+use dagmar_storage::credential_files::is_private_state;
+use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Prior, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree, stays_inside};
 
-use super::{list, load_snapshot};
+use super::local_files::{LocalFiles, secret_files};
+use super::{is_derived, list, load_snapshot};
+use crate::project_environments::ProjectEnvironments;
 use crate::recorded_inputs::tree_or_empty;
 use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::{RunBackend, blobs};
-
-/// How many missing inputs an error names.
-const MISSING_LISTED_MAX: usize = 20;
 
 pub(super) struct ProjectFiles<'a> {
     blobs: &'a dyn BlobSource,
     /// Unlike a stored tree, this may have links that leave the project. Where the content of a
     /// file is may be unknown until `install`.
     entries: BTreeMap<PathBuf, EntryKind>,
-    /// The files that a step is known to read. `install` fails if one of them is unavailable.
-    required: BTreeSet<PathBuf>,
-    /// Credential files are never stored, so they are copied from the working tree.
+    /// The credential files that steps have read. They are never stored.
     credentials: BTreeSet<PathBuf>,
+    /// The virtual environments in the project, which are rebuilt instead of restored.
+    environments: ProjectEnvironments,
+    /// With `--with-changes`: the snapshot of the working tree, which the user has asked to try.
+    current: Option<Tree>,
 }
 
 impl<'a> ProjectFiles<'a> {
-    pub fn of_snapshot(blobs: &'a dyn BlobSource, root: Digest) -> Result<Self, Error> {
-        Ok(ProjectFiles::new(blobs, Tree::load_root(blobs, root)?))
+    /// Today's project, whose snapshot is `root`.
+    pub fn of_working_tree(
+        blobs: &'a dyn BlobSource,
+        recording: &RecordedRun<'_>,
+        root: Digest,
+    ) -> Result<Self, Error> {
+        let snapshot = Tree::load_root(blobs, root)?;
+        let environments = ProjectEnvironments::of(blobs, recording)?.as_installed_today();
+        let mut files = ProjectFiles::new(blobs, snapshot.clone(), environments);
+        files.current = Some(snapshot);
+        Ok(files)
     }
 
     /// The recorded snapshot that `context` names, without what the run has written.
@@ -52,7 +62,9 @@ impl<'a> ProjectFiles<'a> {
         context: &RunContext,
     ) -> Result<Self, Error> {
         let root = context.snapshot();
-        let mut files = ProjectFiles::new(blobs, load_snapshot(blobs, recording, root)?);
+        let snapshot = load_snapshot(blobs, recording, root)?;
+        let environments = ProjectEnvironments::of(blobs, recording)?;
+        let mut files = ProjectFiles::new(blobs, snapshot, environments);
         // The snapshot of a retry has the files of the earlier generations.
         if root != recording.first_snapshot() {
             files.undo_writes(recording)?;
@@ -60,7 +72,7 @@ impl<'a> ProjectFiles<'a> {
         Ok(files)
     }
 
-    fn new(blobs: &'a dyn BlobSource, snapshot: Tree) -> Self {
+    fn new(blobs: &'a dyn BlobSource, snapshot: Tree, environments: ProjectEnvironments) -> Self {
         let entries = snapshot
             .into_entries()
             .into_iter()
@@ -68,8 +80,9 @@ impl<'a> ProjectFiles<'a> {
         ProjectFiles {
             blobs,
             entries: entries.collect(),
-            required: BTreeSet::new(),
             credentials: BTreeSet::new(),
+            environments,
+            current: None,
         }
     }
 
@@ -108,7 +121,6 @@ impl<'a> ProjectFiles<'a> {
                 continue;
             }
             self.insert(&entry.path, entry.kind.clone());
-            self.required.insert(entry.path.to_path_buf());
         }
     }
 
@@ -125,6 +137,7 @@ impl<'a> ProjectFiles<'a> {
         superseded: &Tree,
     ) -> Result<(), Error> {
         let mut written = HashSet::new();
+        let mut found_paths = HashSet::new();
         let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
         let mut snapshots = recording.snapshots();
         for step in recording.tasks()? {
@@ -134,9 +147,10 @@ impl<'a> ProjectFiles<'a> {
                 let own_snapshot = snapshots.get(root)?.unwrap_or_default();
 
                 for (path, found) in trace.inputs.iter().flat_map(found_entries) {
-                    if !is_plain_path(&path) || written.contains(&*path) {
+                    if !self.is_restorable(&path) || written.contains(&*path) {
                         continue;
                     }
+                    found_paths.insert(path.clone());
                     let kind = match found {
                         Found::Entry(kind) => kind,
                         Found::Credential => {
@@ -155,6 +169,12 @@ impl<'a> ProjectFiles<'a> {
                         wanted.insert(path, kind);
                     }
                 }
+
+                for path in reused_results(step, trace) {
+                    if !found_paths.contains(path) && !written.contains(path) {
+                        self.entries.remove(path);
+                    }
+                }
             }
             written.extend(step.written());
         }
@@ -163,14 +183,42 @@ impl<'a> ProjectFiles<'a> {
             if !self.has(&path, &kind) {
                 self.insert(&path, kind);
             }
-            self.required.insert(path);
         }
+        self.add_output_directories(recording.tasks()?);
         Ok(())
     }
 
-    /// Makes missing inputs a warning, for a run in which not every step runs.
-    pub fn tolerate_missing(&mut self) {
-        self.required.clear();
+    /// Adds the directories into which steps wrote without creating them. A snapshot lacks those
+    /// that git ignores.
+    fn add_output_directories(&mut self, steps: &[RecordedTask]) {
+        let mut written = HashSet::new();
+        // An untraced step may create any directory, and fail if it exists already.
+        for trace in steps.iter().map_while(RecordedTask::complete_trace) {
+            let writes = trace
+                .writes
+                .iter()
+                .filter(|write| write.state != FileState::Absent);
+            let paths = writes
+                .map(|write| &write.path)
+                .chain(&trace.ignored.written);
+            let paths: Vec<&Path> = paths.map(TracedPath::as_path).collect();
+            written.extend(paths.iter().copied());
+            for directory in paths.into_iter().filter_map(Path::parent) {
+                let is_created = directory.ancestors().any(|path| written.contains(path));
+                if !is_created && self.is_restorable(directory) {
+                    self.insert(directory, EntryKind::EmptyDir);
+                }
+            }
+        }
+    }
+
+    /// Whether a file that a step has read can be put back on its own. Parts of a repository or of
+    /// a virtual environment would not work without the rest.
+    fn is_restorable(&self, path: &Path) -> bool {
+        is_plain_path(path)
+            && !is_private_state(path)
+            && !is_derived(path)
+            && !self.environments.contains(path)
     }
 
     /// Adds what a step has left in the project.
@@ -206,64 +254,103 @@ impl<'a> ProjectFiles<'a> {
         recording: &RecordedRun<'_>,
         graph: &Graph,
         context: &mut RunContext,
+        mut local: Option<&mut LocalFiles>,
     ) -> Result<Vec<String>, Error> {
-        // None if the steps will run in copies, which cannot take files from the working tree.
-        let working_tree = match backend.working_tree() {
-            Some(tree) if context.code_snapshot.is_none() => Some(tree.root()),
-            _ => None,
-        };
-        let unavailable = self.locate_contents(backend, working_tree)?;
-        for path in &unavailable {
+        // Steps that run in copies cannot take files from this machine.
+        if context.code_snapshot.is_some() {
+            local = None;
+        }
+        self.entries
+            .retain(|path, _| !self.environments.contains(path));
+        let mut missing = self.locate_contents(backend, local.as_deref())?;
+        for path in &missing {
             self.entries.remove(path);
+            // Its directory existed, and steps may write into it.
+            if let Some(directory) = path.parent().filter(|parent| is_plain_path(parent)) {
+                self.insert(directory, EntryKind::EmptyDir);
+            }
         }
-        let (missing, unneeded): (Vec<_>, Vec<_>) = unavailable
-            .into_iter()
-            .partition(|path| self.required.contains(path));
+
+        if let Some(local) = &mut local {
+            self.add_local_files(local, recording, graph)?;
+            missing.extend(self.remove_foreign_links(local));
+        }
+        missing.extend(self.credentials);
+        missing.retain(|path| {
+            let is_local = local.as_ref().is_some_and(|local| local.covers(path));
+            !is_local && !self.entries.contains_key(path)
+        });
+        let mut warnings = Vec::new();
         if !missing.is_empty() {
-            return Err(missing_inputs_error(recording, &missing));
-        }
-
-        let warnings = self.warnings(&unneeded, working_tree);
-
-        if let Some(root) = working_tree {
-            self.credentials.extend(secret_files(graph));
-            // Untraced steps, changed code and steps that had not run yet may need any of them.
-            self.credentials.extend(self.credentials_in(root));
+            let names = list(missing.iter().map(|path| display_path(path)));
+            warnings.push(format!(
+                "running without files that are not stored: {names}"
+            ));
         }
 
         let mut directory = store_listing(backend, self.entries)?;
-        if working_tree.is_some() {
-            let paths = self.credentials.iter().filter_map(|path| path.to_str());
-            directory.credential_paths = paths.map(str::to_owned).collect();
+        if let Some(local) = local {
+            directory.local_files = local.to_message();
+            directory.python_environments = self.environments.to_message();
+            let identity = context.code_identities.last();
+            directory.commit = identity
+                .map(|code| code.identifier.clone())
+                .unwrap_or_default();
             context.fresh_directory = Some(directory);
         } else {
+            warnings.extend(self.environments.warning_for_copies());
             context.code_snapshot = directory.files;
             context.fresh_directory = None;
         }
         Ok(warnings)
     }
 
-    /// Names the files that steps will not find.
-    fn warnings(&self, unavailable: &[PathBuf], working_tree: Option<&Path>) -> Vec<String> {
-        let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
-        let mut warnings = Vec::new();
-        if !unavailable.is_empty() {
-            warnings.push(format!(
-                "cannot restore files that are not stored: {}",
-                names(unavailable)
-            ));
+    /// Selects the credentials and repositories that the user's own run gets without `--input`.
+    fn add_local_files(
+        &mut self,
+        local: &mut LocalFiles,
+        recording: &RecordedRun<'_>,
+        graph: &Graph,
+    ) -> Result<(), Error> {
+        local.add_repositories(recording.tasks()?);
+        // The traces do not say what changed code needs.
+        if self.current.is_some() {
+            local.add_enclosing_repository();
         }
 
-        let is_absent =
-            |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
-        let absent: Vec<PathBuf> = self.credentials.iter().filter(is_absent).cloned().collect();
-        if !absent.is_empty() {
-            warnings.push(format!(
-                "credential files are never stored, and these are missing: {}",
-                names(&absent)
-            ));
+        self.credentials
+            .extend(secret_files(graph).filter(|path| is_plain_path(path)));
+        // Untraced steps, changed code and steps that had not run yet may need any of these.
+        let others = local.credentials_beside(self.entries.keys());
+        for path in self.credentials.iter().chain(&others) {
+            // A credential file that git tracks is in the snapshot, and keeps its recorded version.
+            if self.entries.get(path).and_then(file_content).is_none() {
+                local.add_if_own(path);
+            }
         }
-        warnings
+        Ok(())
+    }
+
+    /// Removes and returns the links by which somebody else's record would lead to the user's
+    /// files. A link such as `../data` stays, because the fresh directory has private parents.
+    fn remove_foreign_links(&mut self, local: &LocalFiles) -> Vec<PathBuf> {
+        let project = local
+            .working_tree
+            .strip_prefix("/")
+            .unwrap_or(Path::new(""));
+        let mut removed = Vec::new();
+        for (path, kind) in &self.entries {
+            if let EntryKind::Link(target) = kind
+                && !local.is_own_run
+                && !stays_inside(&project.join(path), target)
+            {
+                removed.push(path.clone());
+            }
+        }
+        for path in &removed {
+            self.entries.remove(path);
+        }
+        removed
     }
 
     /// Updates the location of each file to the catalog or the working tree, whichever has its
@@ -271,7 +358,7 @@ impl<'a> ProjectFiles<'a> {
     fn locate_contents(
         &mut self,
         backend: &impl RunBackend,
-        working_tree: Option<&Path>,
+        local: Option<&LocalFiles>,
     ) -> Result<Vec<PathBuf>, Error> {
         let contents = || self.entries.values().filter_map(file_content);
         let stored: BTreeSet<Digest> = contents().filter_map(FileContent::blob).collect();
@@ -304,8 +391,15 @@ impl<'a> ProjectFiles<'a> {
                 continue;
             }
 
-            // As a last resort, use the file in the working tree if it is unchanged.
-            let found = working_tree.and_then(|root| hashes.state(&root.join(path)).ok());
+            // As a last resort, use the file in the working tree if it is unchanged. Somebody
+            // else's record must not get a file merely by knowing its hash.
+            let is_current = self
+                .current
+                .as_ref()
+                .is_some_and(|tree| tree.get(path).is_some());
+            let found = local
+                .filter(|local| local.is_own_run || is_current)
+                .and_then(|local| hashes.state(&local.working_tree.join(path)).ok());
             if let Some((FileState::File { hash, size, .. }, _)) = found
                 && hash == file.hash
             {
@@ -316,26 +410,6 @@ impl<'a> ProjectFiles<'a> {
             }
         }
         Ok(unavailable)
-    }
-
-    /// The credential files that the working tree has in the directories of the project.
-    fn credentials_in(&self, root: &Path) -> Vec<PathBuf> {
-        let directories: BTreeSet<&Path> = self
-            .entries
-            .keys()
-            .flat_map(|path| path.ancestors().skip(1))
-            .chain([Path::new("")])
-            .collect();
-        let paths = directories.into_iter().flat_map(|directory| {
-            let entries = fs::read_dir(root.join(directory))
-                .into_iter()
-                .flatten()
-                .flatten();
-            entries.map(move |entry| directory.join(entry.file_name()))
-        });
-        paths
-            .filter(|path| !self.entries.contains_key(path) && is_credential(root, path))
-            .collect()
     }
 
     fn has(&self, path: &Path, kind: &EntryKind) -> bool {
@@ -397,6 +471,31 @@ fn store_listing(
         Ok(())
     })?;
     Ok(directory)
+}
+
+/// The files of a result that was reused from an earlier run. The snapshot was taken after that run,
+/// so it may have them, and a step that found them could skip its work.
+fn reused_results<'t>(step: &RecordedTask, trace: &'t Trace) -> Vec<&'t Path> {
+    let is_hit = matches!(
+        CacheStatus::find(&step.node.outputs),
+        Some(CacheStatus::Hit { .. })
+    );
+    // A result from `--use-cached` has no attempts.
+    if !is_hit && !step.node.attempts.is_empty() {
+        return Vec::new();
+    }
+    // A file stays if the step depended on its presence. One that it updated is among its inputs.
+    let conditions = trace.preconditions.iter();
+    let existing: HashSet<_> = conditions
+        .filter(|condition| !matches!(condition.found, Prior::State(FileState::Absent)))
+        .filter(|condition| !condition.found.is_update())
+        .map(|condition| &condition.path)
+        .collect();
+    let writes = trace
+        .writes
+        .iter()
+        .filter(|write| !existing.contains(&write.path));
+    writes.map(|write| write.path.as_path()).collect()
 }
 
 /// What a step found at a path.
@@ -499,34 +598,4 @@ fn file_content(kind: &EntryKind) -> Option<&FileContent> {
         EntryKind::File(content) => Some(content),
         EntryKind::Link(_) | EntryKind::EmptyDir => None,
     }
-}
-
-/// The files of the project from which the secrets of steps are read.
-fn secret_files(graph: &Graph) -> impl Iterator<Item = PathBuf> {
-    let secrets = graph.tasks.iter().flat_map(|task| task.secrets.all());
-    secrets
-        .filter_map(|(source, name)| match source {
-            SecretSource::Dotenv { file } => Some(PathBuf::from(file)),
-            SecretSource::Files { folder } if !folder.is_empty() => {
-                Some(Path::new(folder).join(name))
-            }
-            _ => None,
-        })
-        .map(|path| path.iter().filter(|name| *name != ".").collect::<PathBuf>())
-        .filter(|path| is_plain_path(path))
-}
-
-fn missing_inputs_error(recording: &RecordedRun<'_>, missing: &[PathBuf]) -> Error {
-    let run = &recording.record.run_id;
-    let names: Vec<String> = missing.iter().map(|path| display_path(path)).collect();
-    let message = format!("inputs of {run} are missing: {}", list(&names));
-    // The message has named the first `LISTED_MAX` files.
-    let more = names
-        .iter()
-        .take(MISSING_LISTED_MAX)
-        .skip(super::LISTED_MAX);
-    more.map(|name| format!("also missing: {name}"))
-        .fold(Error::new(Code::FilesMissing, message), Error::with_detail)
-        .with_detail("only their hashes were recorded, and the project has no such files now")
-        .with_help("put the recorded versions at these paths, then try again")
 }

@@ -2,10 +2,11 @@
 //!
 //! The verdict is "same" only if every known result is equal, and nothing suggests an unknown one.
 //!
-//! Values, artifacts and written files are compared step by step; `old` is the original, and `new`
-//! the reproduction. Whatever cannot be compared becomes a `Caveat`.
+//! Values, artifacts, written files and stdout are compared step by step; `old` is the original,
+//! and `new` the reproduction. Whatever cannot be compared becomes a `Caveat`.
 
 mod inputs;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
@@ -17,21 +18,27 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{ReplayMode, Task};
 use dagmar_common::host_environment::HostEnvironment;
+use dagmar_common::host_variables::GIT_CEILING;
 use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::{OutputComparison, Outputs, wildcard_path};
-use dagmar_common::record::watch::{LogFragment, LogQuery, LogStream};
-use dagmar_common::record::{NodeRecord, RunStatus, display};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 use dagmar_common::step_path::format_step_path;
-use dagmar_proto::v1::{self, ReproducedOutputResult, ReproductionVerdict};
+use dagmar_proto::v1::{self, ReproducedOutputResult};
 use dagmar_storage::BlobSource;
 use dagmar_storage::replay::ReplayStatus;
-use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
+use dagmar_storage::trace::KeyPart;
 use inputs::InputAudit;
+use writes::{StepWrites, written_files};
 
-use super::caveat::{Caveat, Evidence};
+use super::caveat::CaveatKind::{Excluded, MissingInput, NotCompared, NotRun, OtherInput};
+use super::caveat::{Caveat, CaveatKind, Differences, verdict};
+use super::local_files::LocalFiles;
 use super::project_files::is_same;
-use super::{list, load_snapshot};
+use super::{check_ignored, list, list_up_to, load_snapshot};
+use crate::printed_output::{Printed, PrintedOutputs, STDOUT};
+use crate::project_environments::is_set_by_activation;
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::retry::not_ended_error;
@@ -41,6 +48,9 @@ use crate::{RunBackend, Runs, diff, environments, images};
 const ITEMS_MAX: usize = 1_000;
 
 const VALUE_CHARS_MAX: usize = 1_000;
+
+/// How many missing variables or ignored paths are named. Any one of them may be the one that matters.
+const NAMES_MAX: usize = 100;
 
 /// The path of a caveat that concerns no single step.
 const WHOLE_RUN: &str = "";
@@ -63,22 +73,25 @@ pub(crate) fn report(
     if run_log.record.status == RunStatus::Running {
         return Err(not_ended_error(run));
     }
-    let new = RecordedRun::load(&runs.0, run_log)?;
-    let old = RecordedRun::load(
+    let mut new = RecordedRun::load(&runs.0, run_log)?;
+    let mut old = RecordedRun::load(
         &runs.0,
         runs.run_log(&check_run_id(&settings.original_run_id)?)?,
     )?;
-    let working_tree = runs
-        .0
-        .working_tree()
-        .and_then(|tree| tree.root().canonicalize().ok());
+    // The settings may come from a forged record.
+    check_ignored(&settings.ignored)?;
+    for task in old.graph.tasks.iter_mut().chain(&mut new.graph.tasks) {
+        task.varies.extend_from_slice(&settings.ignored);
+    }
+    let local = LocalFiles::of(&runs.0, &old, &[])?;
     let mut comparison = Comparison {
         blobs: &runs.0,
         settings: &settings,
         old: &old,
         new: &new,
         outputs: diff::outputs(runs, [&old, &new])?,
-        pending_stdout: BTreeMap::new(),
+        local: local.as_ref(),
+        unequal: BTreeSet::new(),
         caveats: BTreeMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
@@ -86,9 +99,17 @@ pub(crate) fn report(
             ..Default::default()
         },
     };
-    comparison.compare_steps(working_tree.as_deref())?;
-    comparison.compare_stdout(runs);
-    Ok(comparison.finish())
+    // So far, only the declared outputs have been compared.
+    let are_declared_outputs_equal = comparison.changed_tasks().is_empty();
+    comparison.add_caveats_of_run();
+    comparison.compare_steps(&PrintedOutputs::read(runs, [&old, &new])?)?;
+    let unequal = outermost_paths(&comparison.unequal);
+
+    let mut report = comparison.finish()?;
+    if are_declared_outputs_equal && report.same_count > 0 && check_ignored(&unequal).is_ok() {
+        report.suggested_ignores = unequal;
+    }
+    Ok(report)
 }
 
 struct Comparison<'a> {
@@ -98,33 +119,14 @@ struct Comparison<'a> {
     new: &'a RecordedRun<'a>,
     /// The dot path and the compared outputs of each step.
     outputs: Vec<(Arc<str>, Outputs)>,
-    /// The steps whose stdout is still to be compared. The logs are read once for all of them.
-    pending_stdout: BTreeMap<Arc<str>, StdoutRole>,
+    /// None on a cluster.
+    local: Option<&'a LocalFiles>,
+    /// The patterns of the undeclared files and the stdout that are not known to be equal.
+    unequal: BTreeSet<String>,
     /// The steps that have each caveat, by the path of their task, such as `each.*.fit`. So the
     /// items of a map share one line of the report.
     caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
     report: v1::GetReproductionReportResponse,
-}
-
-/// What the stdout of a step means for the verdict.
-enum StdoutRole {
-    /// The step has outputs, so a difference in its stdout is only mentioned.
-    Informational,
-    /// The step has no outputs that could be compared.
-    OnlyEvidence,
-}
-
-impl StdoutRole {
-    /// `is_same` is None if the logs of either run cannot be read.
-    fn caveat(&self, is_same: Option<bool>) -> Option<Caveat> {
-        Some(match (self, is_same) {
-            (StdoutRole::Informational, Some(false)) => Caveat::OtherStdout,
-            (StdoutRole::Informational, _) => return None,
-            (StdoutRole::OnlyEvidence, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
-            (StdoutRole::OnlyEvidence, Some(false)) => Caveat::NoOutputs(Evidence::DifferentLog),
-            (StdoutRole::OnlyEvidence, None) => Caveat::NoOutputs(Evidence::UnreadableLog),
-        })
-    }
 }
 
 /// A step that kept its result instead of running.
@@ -136,8 +138,23 @@ struct ReplayedStep<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    fn add_caveats_of_run(&mut self) {
+        if !self.settings.ignored.is_empty() {
+            let names = self.settings.ignored.join(", ");
+            self.add(WHOLE_RUN, Excluded.with(format!("ignored {names}")));
+        }
+        let new = self.new;
+        if let Some(directory) = &new.record.context.fresh_directory {
+            self.add_list(WHOLE_RUN, &directory.missing_packages, |names| {
+                MissingInput.with(format!(
+                    "ran without {names}; install it there in this project, and reproduce again"
+                ))
+            });
+        }
+    }
+
     /// Adds the written files and the caveats of all steps.
-    fn compare_steps(&mut self, working_tree: Option<&Path>) -> Result<(), Error> {
+    fn compare_steps(&mut self, printed: &PrintedOutputs<'_>) -> Result<(), Error> {
         let old = self.old;
         let new = self.new;
         let originals: HashMap<_, _> = old
@@ -149,7 +166,7 @@ impl<'a> Comparison<'a> {
         let mut audit = InputAudit::new(
             self.blobs,
             [old, new],
-            working_tree,
+            self.local,
             self.settings.with_changes,
         )?;
 
@@ -177,68 +194,154 @@ impl<'a> Comparison<'a> {
             }
 
             self.report.executed_count += 1;
-            for caveat in audit.check(step, original)? {
+            let ignored = self.ignored_paths(task, step, original);
+            if let Some(original) = original {
+                let files = self.compare_writes(task, [original, step], &audit, &ignored);
+                let stdout = self.compare_stdout(path, printed)?;
+                let (_, outputs) = &mut self.outputs[position];
+                add_new_outputs(outputs, files);
+                let has_outputs = outputs
+                    .iter()
+                    .any(|(name, result)| name != STATE && *result != OutputComparison::Varies);
+                outputs.extend(stdout.map(|result| (STDOUT.to_owned(), result)));
+                self.check_network([original, step], has_outputs);
+
+                // Once for each task, not for every item of a map.
+                if compared_tasks.insert(wildcard_path(path)) {
+                    self.compare_software(original, step)?;
+                    self.compare_variables(original, step);
+                }
+            }
+            for caveat in audit.check(step, original, &ignored)? {
                 self.add(path, caveat);
             }
-            let Some(original) = original else { continue };
-            let files = self.compare_writes(task, original, step);
-            let (_, outputs) = &mut self.outputs[position];
-            add_new_outputs(outputs, files);
-            let has_outputs = outputs.iter().any(|(name, _)| name != STATE) || has_files(step);
-            self.check_side_effects(original, step, has_outputs);
-
-            // Once for each task, not for every item of a map.
-            if compared_tasks.insert(wildcard_path(path)) {
-                self.compare_software(original, step)?;
-                self.compare_variables(original, step);
+            if step.node.status == NodeStatus::Failed {
+                self.check_failure(task, step, original);
+            } else if original.is_some_and(|original| original.complete_trace().is_none()) {
+                self.check_untraced_original(step, position);
             }
+        }
+        // With other code or data, the differences are what the user wants to see.
+        if self.settings.with_changes || audit.has_other_data {
+            self.unequal.clear();
         }
         self.flag_replayed(replayed)
     }
 
-    /// Reports a step's use of the network, and decides whether its stdout is compared.
-    fn check_side_effects(
+    /// Lists the step's `cache.ignore` in the report, and returns a matcher for it and `--ignore`.
+    fn ignored_paths(
         &mut self,
-        original: &RecordedTask,
+        task: &Task,
         step: &RecordedTask,
-        has_outputs: bool,
-    ) {
-        let path = &step.node.path;
-        let connections = connections_of([original, step]);
-        if !connections.is_empty() {
-            self.add(path, Caveat::Network(list(&connections)));
+        original: Option<&RecordedTask>,
+    ) -> IgnoredPaths {
+        let declared = task.cache.iter().flat_map(|policy| &policy.ignored_paths);
+        let mut patterns: Vec<String> = declared.cloned().collect();
+        if !patterns.is_empty() {
+            let names = list_up_to(NAMES_MAX, &patterns);
+            self.add(&step.node.path, Excluded.with(format!("ignored {names}")));
         }
-        if original.node.status != step.node.status {
-            return;
+        // A trace has the patterns with `~` and links resolved for its machine.
+        for trace in original
+            .into_iter()
+            .chain([step])
+            .flat_map(|side| &side.trace)
+        {
+            patterns.extend_from_slice(&trace.ignored.patterns);
         }
+        patterns.extend_from_slice(&self.settings.ignored);
+        // The two runs may have had different home directories.
+        for pattern in &mut patterns {
+            if let Some(rest) = pattern.strip_prefix("~/") {
+                *pattern = format!("/**/{rest}");
+            }
+        }
+        IgnoredPaths::new(&patterns)
+    }
 
-        if has_outputs {
-            self.pending_stdout
-                .insert(path.clone(), StdoutRole::Informational);
-        } else if connections.is_empty() {
-            self.pending_stdout
-                .insert(path.clone(), StdoutRole::OnlyEvidence);
-        } else {
-            // The real result may be on another machine, so equal stdout would prove nothing.
-            self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
+    /// None if there is nothing that could be compared.
+    fn compare_stdout(
+        &mut self,
+        path: &str,
+        printed: &PrintedOutputs<'_>,
+    ) -> Result<Option<OutputComparison>, Error> {
+        let stdout = printed.stdout(path)?;
+        if matches!(stdout, Printed::Different(_) | Printed::Unknown(_)) {
+            self.unequal.insert(STDOUT.to_owned());
+        }
+        Ok(match stdout {
+            Printed::Nothing => None,
+            Printed::Same => Some(OutputComparison::Same),
+            Printed::Varies => Some(OutputComparison::Varies),
+            Printed::Different(lines) => Some(OutputComparison::Different(lines)),
+            Printed::Unknown(gap) => {
+                let message = format!("cannot compare stdout: {gap}");
+                self.add(path, NotCompared.with(message));
+                None
+            }
+        })
+    }
+
+    fn check_network(&mut self, sides: [&RecordedTask; 2], has_outputs: bool) {
+        self.add_list(&sides[1].node.path, connections_of(sides), |addresses| {
+            if has_outputs {
+                OtherInput.with(format!("used the network: {addresses}"))
+            } else {
+                // The real result may be on another machine, so equal stdout would prove nothing.
+                NotCompared.with(format!("has no outputs, and used the network: {addresses}"))
+            }
+        });
+    }
+
+    /// An untraced original may have turned files that were not recorded into others that were not
+    /// recorded either. A step that then finds nothing to do must not count as the same.
+    fn check_untraced_original(&mut self, step: &RecordedTask, position: usize) {
+        let path = &step.node.path;
+        let (_, outputs) = &self.outputs[position];
+        let has_no_results = outputs.iter().all(|(name, _)| name == STATE) && !has_files(step);
+        let ran_in_place = self.old.record.context.code_snapshot.is_none();
+        if ran_in_place && (has_no_results || self.lacks_input(&wildcard_path(path))) {
+            let message =
+                "the original may have written files that it did not record: add `trace: true`";
+            self.add(path, NotCompared.with(message));
         }
     }
 
-    fn compare_stdout(&mut self, runs: &dyn RunAccess) {
-        let steps = std::mem::take(&mut self.pending_stdout);
-        if steps.is_empty() {
+    /// Says if a step may have failed because of a missing input.
+    fn check_failure(&mut self, task: &Task, step: &RecordedTask, original: Option<&RecordedTask>) {
+        let Some(original) = original else { return };
+        let path = &step.node.path;
+        // A step whose secrets cannot be found does not start, and so has no trace.
+        if step.complete_trace().is_none() {
+            let secrets = task.secrets.all().map(|(_, name)| name);
+            self.add_list(path, secrets, |names| {
+                MissingInput.with(format!("may lack the secrets {names}"))
+            });
+        }
+
+        if original.node.status == NodeStatus::Failed {
+            if self.lacks_input(&wildcard_path(path)) {
+                let message = "failed like the original, but perhaps because of a missing input";
+                self.add(path, NotCompared.with(message));
+            }
             return;
         }
-        let [before, after] = [self.old, self.new].map(|side| stdout_checksums(runs, side, &steps));
-        let checksums = before.ok().zip(after.ok());
-        for (path, role) in &steps {
-            let is_same = checksums
-                .as_ref()
-                .map(|(old, new)| old.get(path) == new.get(path));
-            if let Some(caveat) = role.caveat(is_same) {
-                self.add(path, caveat);
-            }
+        // For the user's own run, the working tree shows which files the original may have read.
+        let is_own_run = self.local.is_some_and(|local| local.is_own_run);
+        let ran_in_place = self.old.record.context.code_snapshot.is_none();
+        if !is_own_run && ran_in_place && original.complete_trace().is_none() {
+            let message = "may lack a file that the original did not record, as it was not traced";
+            self.add(path, MissingInput.with(message));
         }
+    }
+
+    /// Whether a step of the task at a path, such as `each.*.fit`, lacked an input.
+    fn lacks_input(&self, task: &str) -> bool {
+        [WHOLE_RUN, task].into_iter().any(|subject| {
+            let first = (subject.to_owned(), MissingInput.with(""));
+            let next = self.caveats.range(first..).next();
+            next.is_some_and(|((path, caveat), _)| path == subject && caveat.kind == MissingInput)
+        })
     }
 
     /// The index of each step in `outputs`.
@@ -254,8 +357,9 @@ impl<'a> Comparison<'a> {
     fn compare_writes(
         &mut self,
         task: &Task,
-        original: &RecordedTask,
-        step: &RecordedTask,
+        [original, step]: [&RecordedTask; 2],
+        audit: &InputAudit<'_>,
+        ignored: &IgnoredPaths,
     ) -> Outputs {
         let path = &step.node.path;
         let Some(trace) = step.complete_trace() else {
@@ -268,61 +372,44 @@ impl<'a> Comparison<'a> {
             };
             let is_in_place = self.new.record.context.code_snapshot.is_none();
             let may_have_written = is_in_place || has_unstored(original) || has_unstored(step);
-            self.add(path, Caveat::NotTraced { may_have_written });
+            let kind = if may_have_written {
+                NotCompared
+            } else {
+                Excluded
+            };
+            let message = "cannot be traced, so only its declared outputs were compared";
+            self.add(path, kind.with(message));
             return Outputs::new();
         };
 
         let artifacts: HashSet<&Path> = step.artifacts.iter().map(|entry| &*entry.path).collect();
         let varies = step.matcher(&task.varies);
-        let recorded = original.complete_trace();
-        let [before, after] =
-            [recorded, Some(trace)].map(|trace| trace.map(written_files).unwrap_or_default());
-        let mut outputs = Outputs::new();
-        let mut unrecorded = Vec::new();
-        let mut unrepeated = Vec::new();
-        let mut added = Vec::new();
-        let files: BTreeSet<_> = before.keys().chain(after.keys()).copied().collect();
-        for file in files {
-            if artifacts.contains(file.as_path()) {
-                continue;
-            }
-            let states = [&before, &after].map(|side| side.get(file).copied());
-            let result = match (recorded, states) {
-                (_, [Some(old), Some(new)]) if old == new => OutputComparison::Same,
-                _ if varies(file.as_path()) => OutputComparison::Varies,
-                // If the original rewrote the file with the content that it already had, its trace
-                // lists the file as an input and not as a write.
-                (Some(recorded), [None, Some(new)]) if has_read(recorded, file, new) => {
-                    OutputComparison::Same
-                }
-                (None, _) => {
-                    unrecorded.push(file);
-                    continue;
-                }
-                // Credentials have salted hashes, which cannot be compared across salts.
-                (Some(recorded), [Some(FileState::Credential(_)), Some(_)])
-                    if recorded.key.salt != trace.key.salt =>
-                {
-                    unrecorded.push(file);
-                    continue;
-                }
-                (_, [_, None]) if !file.is_in_project() => {
-                    unrepeated.push(file);
-                    continue;
-                }
-                (_, [None, _]) if !file.is_in_project() => {
-                    added.push(file);
-                    continue;
-                }
-                _ => OutputComparison::Different(states.map(|state| state.map(describe))),
-            };
-            outputs.push((format!("file {file}"), result));
-        }
+        let writes = StepWrites {
+            old: original.complete_trace(),
+            new: trace,
+            is_skipped: &|file| {
+                artifacts.contains(file) || audit.is_side_file(file, &IgnoredPaths::default())
+            },
+            // So the verdict counts the ignored files among those that were not compared.
+            varies: &|file| varies(file) || audit.is_side_file(file, ignored),
+            existed: &|file| audit.existed(file),
+        };
+        let compared = writes.compare();
+        self.unequal
+            .extend(compared.unequal.into_iter().map(display_path));
 
-        self.add_list(path, Caveat::UnrecordedWrites, unrecorded);
-        self.add_list(path, Caveat::UnrepeatedWrites, unrepeated);
-        self.add_list(path, Caveat::NewOutsideWrites, added);
-        outputs
+        self.add_list(path, compared.unknown, |files| {
+            NotCompared.with(match writes.old {
+                Some(_) => format!("cannot compare {files}"),
+                None => {
+                    format!("wrote {files}, which the original did not record: add `trace: true`")
+                }
+            })
+        });
+        self.add_list(path, compared.added, |files| {
+            Excluded.with(format!("also wrote {files}"))
+        });
+        compared.outputs
     }
 
     fn compare_software(
@@ -347,7 +434,9 @@ impl<'a> Comparison<'a> {
                         [&before, &after].map(|side| side.get(name).map_or("none", String::as_str));
                     format!("{} {old} → {new}", name.text)
                 });
-            self.add_list(path, Caveat::Environment, changed);
+            self.add_list(path, changed, |changes| {
+                OtherInput.with(format!("ran in another environment: {changes}"))
+            });
         }
         Ok(())
     }
@@ -358,20 +447,35 @@ impl<'a> Comparison<'a> {
         let (Some(before), Some(after)) = (&original.trace, &step.trace) else {
             return;
         };
-        if before.key.salt != after.key.salt {
-            self.add(WHOLE_RUN, Caveat::UncomparedVariables);
+        // Names can be compared between machines, although values cannot.
+        let is_missing = |part: &KeyPart| !after.key.parts.contains_key(part);
+        let missing = before.key.parts.keys().filter_map(|part| match part {
+            KeyPart::Variable(name) if is_missing(part) => Some(name),
+            _ => None,
+        });
+        let names = list_up_to(NAMES_MAX, missing);
+        if !names.is_empty() {
+            let message = format!("the original had variables that are not set here: {names}");
+            self.add(WHOLE_RUN, OtherInput.with(message));
         }
 
         // The original's key lacks the variables that its cache ignored.
         let task = self.old.graph.task_at(&original.node.path);
         let policy = task.and_then(|task| task.cache.as_ref());
         let has_all_variables = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
+        let context = &self.new.record.context;
+        let is_set_by_dagmar =
+            |name: &str| name == GIT_CEILING || is_set_by_activation(context, name);
         let parts = before
             .key
             .differences(&after.key)
-            .filter(|part| part.is_salted())
+            .filter(|part| part.is_salted() || (**part == KeyPart::HostCpus && !before.is_outdated))
+            .filter(|part| !is_missing(part))
+            .filter(|part| !matches!(part, KeyPart::Variable(name) if is_set_by_dagmar(name)))
             .filter(|part| has_all_variables || before.key.parts.contains_key(part));
-        self.add_list(path, Caveat::Variables, parts.map(KeyPart::to_string));
+        self.add_list(path, parts, |names| {
+            OtherInput.with(format!("had other values of {names}"))
+        });
     }
 
     /// Says which of the steps that kept their results might have others if they ran.
@@ -412,7 +516,7 @@ impl<'a> Comparison<'a> {
         });
 
         if !status.is_recorded {
-            self.add(path, Caveat::NoRecordedResult);
+            self.add(path, NotRun.with("was not run, and has no recorded result"));
             // The step neither ran nor had a result to replay, so a differing state is not an
             // effect of the changed code.
             if with_changes
@@ -437,16 +541,36 @@ impl<'a> Comparison<'a> {
                 }
             }
             if status.changes.is_empty() {
-                self.add_list(path, Caveat::PossiblyOutdated, changed_files);
+                self.add_list(path, changed_files, |files| {
+                    NotRun.with(format!(
+                        "kept its result; it was not traced, and may read changed files: {files}"
+                    ))
+                });
             }
         }
 
         if !with_changes {
-            let has_outputs = has_values(step) || has_files(step);
-            self.add(path, Caveat::NotRun { has_outputs });
+            // Without a trace, a step in a shared directory may have written any file. A poll
+            // only waits for something.
+            let is_in_place = self.old.record.context.code_snapshot.is_none();
+            let may_have_files =
+                is_in_place && step.complete_trace().is_none() && task.poll.is_none();
+            let has_results = has_values(step) || has_files(step) || may_have_files;
+            let kind = if has_results { NotRun } else { Excluded };
+            let message =
+                "kept its result because of `idempotent: false`; --run-non-idempotent runs it";
+            self.add(path, kind.with(message));
         }
-        self.add_list(path, Caveat::Outdated, status.changes);
-        self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
+        self.add_list(path, status.changes, |changes| {
+            NotRun.with(format!(
+                "kept its result, but its inputs would differ: {changes}"
+            ))
+        });
+        self.add_list(path, status.unrestored, |files| {
+            MissingInput.with(format!(
+                "kept its result, but {files} could not be restored"
+            ))
+        });
         Ok(())
     }
 
@@ -465,7 +589,11 @@ impl<'a> Comparison<'a> {
                     .any(|given| *given.0 == *name && old.record.initial_parameters.contains(given))
         });
         let names = ignored.map(|parameter| &parameter.name);
-        self.add_list(WHOLE_RUN, Caveat::IgnoredDefaults, names);
+        self.add_list(WHOLE_RUN, names, |names| {
+            Excluded.with(format!(
+                "the recorded values replace the new defaults of {names}; -p sets them"
+            ))
+        });
     }
 
     /// The tasks of which a step has an output that differs.
@@ -529,8 +657,8 @@ impl<'a> Comparison<'a> {
     fn add_list<T: ToString>(
         &mut self,
         path: &str,
-        caveat: fn(String) -> Caveat,
         items: impl IntoIterator<Item = T>,
+        caveat: impl FnOnce(String) -> Caveat,
     ) {
         let names = list(items);
         if !names.is_empty() {
@@ -538,49 +666,73 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    fn finish(self) -> v1::GetReproductionReportResponse {
+    /// A step that lacked an input says nothing about the original by differing, nor do the steps
+    /// after it.
+    fn differences(&self) -> Result<Differences, Error> {
+        let changed = self.changed_tasks();
+        if changed.is_empty() {
+            return Ok(Differences::None);
+        }
+        let steps = self.new.tasks()?.iter();
+        let ended: BTreeSet<String> = steps.map(|step| wildcard_path(&step.node.path)).collect();
+        let lacking: Vec<&String> = ended.iter().filter(|task| self.lacks_input(task)).collect();
+        let is_explained = |task: &String| {
+            lacking
+                .iter()
+                .any(|other| *other == task || self.new.graph.precedes(other, task))
+        };
+        // Composites and skipped steps only reflect the tasks that have ended.
+        if !lacking.is_empty() && changed.intersection(&ended).all(is_explained) {
+            Ok(Differences::AfterMissingInputs)
+        } else {
+            Ok(Differences::Unexplained)
+        }
+    }
+
+    fn finish(self) -> Result<v1::GetReproductionReportResponse, Error> {
+        let differences = self.differences()?;
+        let kinds = self.caveats.keys().map(|(_, caveat)| caveat.kind);
         let mut report = self.report;
+        report.set_verdict(verdict(differences, kinds));
         for (path, outputs) in self.outputs {
             for (name, output) in outputs {
                 add_output(&mut report, &path, name, output);
             }
         }
 
-        // If this machine lacks an input, differing results do not show that the original is
-        // irreproducible. The verdict is then "not verified".
-        let lacks_inputs = self
-            .caveats
-            .keys()
-            .any(|(_, caveat)| matches!(caveat, Caveat::MissingInputs(_)));
+        let prevents_verification = |kind: CaveatKind| match kind {
+            MissingInput => differences == Differences::AfterMissingInputs,
+            _ => kind.prevents_verification(),
+        };
         let caveats =
             self.caveats
                 .into_iter()
                 .map(|((task, caveat), steps)| v1::ReproductionCaveat {
                     step: format_step_path(if let [step] = &steps[..] { step } else { &task }),
-                    kind: caveat.kind().to_owned(),
-                    message: caveat.to_string(),
-                    prevents_verification: caveat.prevents_verification(),
+                    kind: caveat.kind.name().to_owned(),
+                    message: caveat.message,
+                    prevents_verification: prevents_verification(caveat.kind),
                 });
         report.caveats = caveats.collect();
         report
             .caveats
             .sort_by_key(|caveat| !caveat.prevents_verification);
         report.caveats.truncate(ITEMS_MAX);
-
-        let is_unverified = report
-            .caveats
-            .iter()
-            .any(|caveat| caveat.prevents_verification);
-        let verdict = if report.different_count > 0 && !lacks_inputs {
-            ReproductionVerdict::Different
-        } else if is_unverified {
-            ReproductionVerdict::NotVerified
-        } else {
-            ReproductionVerdict::Same
-        };
-        report.set_verdict(verdict);
-        report
+        Ok(report)
     }
+}
+
+/// Leaves out the paths that are inside another one.
+fn outermost_paths(paths: &BTreeSet<String>) -> Vec<String> {
+    let is_inside = |path: &str| {
+        path.match_indices('/')
+            .any(|(end, _)| paths.contains(&path[..end]))
+    };
+    paths
+        .iter()
+        .filter(|path| !is_inside(path))
+        .cloned()
+        .collect()
 }
 
 /// Counts an output, and lists it if there is room.
@@ -635,17 +787,6 @@ fn connections_of(steps: [&RecordedTask; 2]) -> BTreeSet<&String> {
     traces.flat_map(|trace| &trace.connections).collect()
 }
 
-/// The files and links that a step has left.
-fn written_files(trace: &Trace) -> BTreeMap<&TracedPath, &FileState> {
-    let writes = trace.writes.iter().filter(|write| {
-        matches!(
-            write.state,
-            FileState::File { .. } | FileState::Credential(_) | FileState::Link(_)
-        )
-    });
-    writes.map(|write| (&write.path, &write.state)).collect()
-}
-
 fn has_values(step: &RecordedTask) -> bool {
     step.node.outputs.iter().any(|(key, _)| {
         matches!(
@@ -659,26 +800,6 @@ fn has_files(step: &RecordedTask) -> bool {
     step.trace
         .as_ref()
         .is_some_and(|trace| !written_files(trace).is_empty())
-}
-
-fn has_read(trace: &Trace, path: &TracedPath, state: &FileState) -> bool {
-    let mut observations = inputs::observations(&trace.inputs, path);
-    observations.any(|observed| matches!(observed, Observation::State(found) if found == state))
-}
-
-fn describe(state: &FileState) -> String {
-    match state {
-        FileState::File {
-            hash,
-            size,
-            is_executable,
-        } => {
-            let mode = if *is_executable { ", executable" } else { "" };
-            format!("{hash:.12} ({}{mode})", display::format_bytes(*size))
-        }
-        FileState::Link(target) => format!("link to {}", String::from_utf8_lossy(target)),
-        _ => "credentials".to_owned(),
-    }
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -724,49 +845,4 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<Softwa
         }
     }
     versions
-}
-
-/// The length and the checksum of what the last attempts of these steps have printed. Neither
-/// depends on how the text was cut into fragments. Stderr also has Dagmar's own messages.
-fn stdout_checksums(
-    runs: &dyn RunAccess,
-    run: &RecordedRun<'_>,
-    steps: &BTreeMap<Arc<str>, StdoutRole>,
-) -> Result<HashMap<Arc<str>, (usize, u32)>, Error> {
-    let recorded = run.steps()?;
-    let mut checksums = HashMap::<_, (usize, u32)>::new();
-    for fragment in runs.logs(&run.record.run_id, LogQuery::default())? {
-        let LogFragment {
-            path,
-            attempt,
-            stream,
-            bytes,
-            ..
-        } = fragment?;
-        let is_last = recorded
-            .at(&path)
-            .is_some_and(|node| node.last_attempt() == attempt);
-        if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
-        {
-            let (length, checksum) = checksums.entry(path).or_default();
-            *length += bytes.len();
-            *checksum = crc32c::crc32c_append(*checksum, &bytes);
-        }
-    }
-    Ok(checksums)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::StdoutRole;
-
-    #[test]
-    fn unreadable_logs_are_neither_equal_nor_different() {
-        let caveat = StdoutRole::OnlyEvidence
-            .caveat(None)
-            .expect("nothing was compared");
-        assert!(caveat.prevents_verification());
-        assert!(caveat.to_string().contains("could not be read"), "{caveat}");
-        assert!(StdoutRole::Informational.caveat(None).is_none());
-    }
 }

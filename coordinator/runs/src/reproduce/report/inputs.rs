@@ -6,28 +6,34 @@
 //! with its *baseline*: the trace of the same step in the original, or else the original's
 //! snapshot.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use dagmar_common::context::ProjectEdit;
-use dagmar_common::error::Error;
+use dagmar_common::context::{ProjectEdit, RunContext};
+use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::Digest;
+use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::record::NodeStatus;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
+use dagmar_storage::credential_files::is_private_state;
 use dagmar_storage::trace::{
     FileState, Input, Listing, Observation, SharedInputs, Trace, TracedPath,
 };
 use dagmar_storage::tree::Tree;
 
+use crate::project_environments::is_rebuilt;
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask, Snapshots};
-use crate::reproduce::caveat::Caveat;
+use crate::reproduce::caveat::{Caveat, CaveatKind};
 use crate::reproduce::earlier_writes::possible_writes;
-use crate::reproduce::list;
+use crate::reproduce::local_files::{LocalFiles, repository_of};
 use crate::reproduce::outside_files::is_data;
+use crate::reproduce::{LISTED_MAX, is_derived, is_empty_outside_file, list};
 
 /// The start of the name of a state directory, which has Dagmar's own files.
 const STATE_DIR_PREFIX: &[u8] = b".dagmar";
@@ -39,6 +45,9 @@ const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
 pub(super) struct InputAudit<'a> {
     blobs: &'a dyn BlobSource,
     old: &'a RecordedRun<'a>,
+    new_context: &'a RunContext,
+    /// The recorded files with which the reproduction started.
+    restored: Rc<Tree>,
     /// Canonical. None on a cluster, whose coordinator cannot see the files of its workers.
     working_tree: Option<&'a Path>,
     /// Whether the steps run in a project directory, not in workspaces made from a snapshot.
@@ -56,17 +65,22 @@ pub(super) struct InputAudit<'a> {
     /// `OutsideFiles::install`.
     fresh_root: PathBuf,
     written_by_either_run: HashSet<&'a Path>,
+    /// The paths that the originals of the steps visited so far have written.
+    written_by_earlier_originals: HashSet<&'a Path>,
     /// The paths that the reproduction's steps visited so far have written.
     written_by_earlier_steps: HashSet<&'a Path>,
     snapshots: Snapshots<'a>,
     /// The shared inputs that have been loaded, by their blobs.
     shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
     checked_shared: HashSet<SharedInputBlobs>,
+    /// Whether a step has read a local file that differs from the recorded one.
+    pub has_other_data: bool,
 }
 
-/// The blobs with the shared inputs of one step in the two runs.
+/// The blobs with the shared inputs of one task in the two runs.
 #[derive(PartialEq, Eq, Hash)]
 struct SharedInputBlobs {
+    task: String,
     old: Option<Digest>,
     new: Option<Digest>,
 }
@@ -100,27 +114,21 @@ enum Finding {
     Contaminated,
     /// The step used the user's working tree instead of the reproduction's copy of the project.
     UsedWorkingTree,
-    /// The step did not find a file that the original's snapshot has.
-    NotRestored,
-    /// The step did not find a file that exists here, but that the original did not record.
-    NotRecorded,
-    /// The step did not find data outside the project that the original has read.
+    /// The step lacked a file that the original had, or may have had.
     Missing,
     /// The file was edited while the original ran, so that may have read another version.
     Edited,
+    /// The input came from this machine, because the user supplied it or it is never stored.
+    Local,
     /// The input differs from what the original found.
     Changed,
-    /// A file with credentials differs from the one that the original read.
-    ChangedCredentials,
-    /// The original has no hash of these credentials, or one with another salt.
-    UncomparedCredentials,
 }
 
 impl<'a> InputAudit<'a> {
     pub fn new(
         blobs: &'a dyn BlobSource,
         [old, new]: [&'a RecordedRun<'a>; 2],
-        working_tree: Option<&'a Path>,
+        local: Option<&'a LocalFiles>,
         with_changes: bool,
     ) -> Result<Self, Error> {
         let originals = old.tasks()?;
@@ -146,10 +154,17 @@ impl<'a> InputAudit<'a> {
             .flat_map(RecordedTask::written)
             .collect();
         let is_in_place = new.record.context.code_snapshot.is_none();
+        let fresh_directory = new.record.context.fresh_directory.as_ref();
+        let restored = fresh_directory.map_or(new.last_snapshot(), |directory| directory.files);
+        // What failed attempts left behind was withheld on purpose, so it is not missing.
+        let replaced = old.record.context.replaced_snapshots.iter();
+        let leftovers = replaced.flat_map(|snapshot| &snapshot.written_paths);
         Ok(InputAudit {
             blobs,
             old,
-            working_tree,
+            new_context: &new.record.context,
+            restored: new.snapshots().get(restored)?.unwrap_or_default(),
+            working_tree: local.map(|local| &*local.working_tree),
             is_in_place,
             with_changes,
             has_untraced: originals.iter().any(|step| step.complete_trace().is_none()),
@@ -157,10 +172,12 @@ impl<'a> InputAudit<'a> {
             snapshot_leftovers: possible_writes(blobs, &old.record.context)?,
             fresh_root: format!("live/{}/project", new.record.run_id).into(),
             written_by_either_run,
+            written_by_earlier_originals: leftovers.map(Path::new).collect(),
             written_by_earlier_steps: HashSet::new(),
             snapshots: old.snapshots(),
             shared: HashMap::new(),
             checked_shared: HashSet::new(),
+            has_other_data: false,
         })
     }
 
@@ -170,75 +187,208 @@ impl<'a> InputAudit<'a> {
         self.written_by_earlier_steps.extend(step.written());
     }
 
+    /// Whether the reproduction had a project file before the next step.
+    pub fn existed(&self, path: &Path) -> bool {
+        let entry = self.restored.get(path);
+        entry.is_some_and(|entry| entry.content().is_some())
+            || self.written_by_earlier_steps.contains(path)
+    }
+
+    /// Whether a path is neither an input nor a result of a step that has these `ignored` paths.
+    pub fn is_side_file(&self, path: &Path, ignored: &IgnoredPaths) -> bool {
+        let relative = self
+            .working_tree
+            .and_then(|root| path.strip_prefix(root).ok());
+        is_derived(path)
+            || is_rebuilt(self.new_context, path)
+            || ignored.matches(path)
+            || relative.is_some_and(|path| !is_private_state(path) && ignored.matches(path))
+    }
+
     pub fn check(
         &mut self,
         step: &'a RecordedTask,
         original: Option<&'a RecordedTask>,
+        ignored: &IgnoredPaths,
     ) -> Result<Vec<Caveat>, Error> {
-        let mut caveats = Vec::new();
-        if let Some(trace) = step.complete_trace() {
-            let baseline = self.baseline(original, trace)?;
-            let blobs = SharedInputBlobs {
-                old: baseline.trace.and_then(|trace| trace.shared_inputs),
-                new: trace.shared_inputs,
-            };
-            // Many steps have the same shared inputs. Report those only for the first.
-            let shared = if self.checked_shared.insert(blobs) {
-                self.shared(Some(trace))?
-            } else {
-                Rc::default()
-            };
-
-            let has_new_failure = step.node.status == NodeStatus::Failed
-                && original.is_some_and(|original| original.node.status == NodeStatus::Succeeded);
-            let findings = self.findings(trace, &shared, &baseline);
-            caveats.extend(
-                findings
-                    .into_iter()
-                    .map(|(finding, paths)| finding.caveat(list(paths))),
-            );
-            if has_new_failure && baseline.trace.is_none() && self.is_in_place {
-                caveats.push(Caveat::UnknownInputs);
+        let mut findings = BTreeMap::<Finding, BTreeSet<TracedPath>>::new();
+        for (finding, path) in self.findings(step, original)? {
+            let path = path.as_path();
+            // A step can need a file whose content does not matter. One that steps write themselves,
+            // such as a log, is suspected only after a failure.
+            let may_matter = self.is_source(path) || step.node.status == NodeStatus::Failed;
+            let is_needed = finding == Finding::Missing && ignored.matches(path) && may_matter;
+            if is_needed || !self.is_side_file(path, ignored) {
+                self.has_other_data |=
+                    finding == Finding::Changed && self.local_source(path).is_some();
+                let name = TracedPath::new(repository_of(path).unwrap_or(path));
+                findings.entry(finding).or_default().insert(name);
             }
         }
+        // A missing file also differs from what the original found, which need not be said twice.
+        let missing = findings.get(&Finding::Missing).cloned().unwrap_or_default();
+        if let Some(changed) = findings.get_mut(&Finding::Changed) {
+            changed.retain(|path| !missing.contains(path));
+        }
+        findings.retain(|_, paths| !paths.is_empty());
+
         self.record_writes(step);
-        Ok(caveats)
+        self.written_by_earlier_originals
+            .extend(original.into_iter().flat_map(RecordedTask::written));
+        let caveats = findings
+            .into_iter()
+            .map(|(finding, paths)| finding.caveat(&paths));
+        Ok(caveats.collect())
     }
 
-    /// The paths in a trace that must be reported, by the reason.
+    /// The paths of a step that must be reported, with the reasons.
     fn findings(
-        &self,
-        trace: &Trace,
-        shared: &SharedInputs,
-        baseline: &Baseline<'_>,
-    ) -> BTreeMap<Finding, BTreeSet<TracedPath>> {
-        let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
-        for input in trace.inputs.iter().chain(&shared.inputs) {
-            if let Some(finding) = self.examine(input, baseline) {
-                findings
-                    .entry(finding)
-                    .or_default()
-                    .insert(input.path.clone());
+        &mut self,
+        step: &'a RecordedTask,
+        original: Option<&'a RecordedTask>,
+    ) -> Result<Vec<(Finding, TracedPath)>, Error> {
+        let Some(trace) = step.complete_trace() else {
+            return Ok(Vec::new());
+        };
+        let baseline = self.baseline(original, trace)?;
+        let shared = self.shared(Some(trace))?;
+        let mut inputs = Vec::from_iter(&trace.inputs);
+        let mut old_inputs = Vec::from_iter(baseline.trace.iter().flat_map(|old| &old.inputs));
+        // The items of a map have the same shared inputs. Report those only for the first.
+        let blobs = SharedInputBlobs {
+            task: wildcard_path(&step.node.path),
+            old: baseline.trace.and_then(|trace| trace.shared_inputs),
+            new: trace.shared_inputs,
+        };
+        if self.checked_shared.insert(blobs) {
+            inputs.extend(&shared.inputs);
+            old_inputs.extend(&baseline.shared.inputs);
+        }
+
+        let mut findings = Vec::new();
+        for input in inputs {
+            if let Some(finding) = self.examine(input, &baseline) {
+                findings.push((finding, self.outside_fresh_root(&input.path)));
             } else if baseline.trace.is_none()
                 && let Some(path) = self.missed_outside_data(input)
             {
-                findings
-                    .entry(Finding::NotRecorded)
-                    .or_default()
-                    .insert(path);
+                findings.push((Finding::Missing, path));
             }
         }
 
+        for path in self.missing_files(old_inputs, trace, &shared, &baseline) {
+            findings.push((Finding::Missing, path));
+        }
         for write in &trace.writes {
             if self.in_working_tree(&write.path).is_some() {
-                findings
-                    .entry(Finding::UsedWorkingTree)
-                    .or_default()
-                    .insert(write.path.clone());
+                findings.push((Finding::UsedWorkingTree, write.path.clone()));
             }
         }
+        Ok(findings)
+    }
 
-        findings
+    /// The files among `old_inputs` that the step with `trace` and `shared` lacked. Its own trace
+    /// cannot tell, because a step that lists a directory never asks for a file that is gone.
+    fn missing_files(
+        &self,
+        old_inputs: Vec<&Input>,
+        trace: &Trace,
+        shared: &SharedInputs,
+        baseline: &Baseline<'_>,
+    ) -> Vec<TracedPath> {
+        let mut missing = Vec::new();
+        let found = trace
+            .inputs
+            .iter()
+            .chain(&shared.inputs)
+            .filter(|input| is_file(input));
+        let found_names = LazyCell::new(|| {
+            found
+                .map(|input| input.path.as_path().file_name())
+                .collect::<HashSet<_>>()
+        });
+        for input in old_inputs.into_iter().filter(|input| is_file(input)) {
+            let path = input.path.as_path();
+            let is_missing = if input.path.is_in_project() {
+                let is_found =
+                    observations(&trace.inputs, &input.path).any(|found| *found == input.observed);
+                !is_found && self.lacks_project_file(path, baseline)
+            } else {
+                // The directories above an outside file may differ between machines.
+                self.needs_outside_file(input, [&trace.inputs, &shared.inputs])
+                    && !found_names.contains(&path.file_name())
+            };
+            if is_missing && !self.written_by_earlier_originals.contains(path) {
+                missing.push(input.path.clone());
+            }
+        }
+        // The original's trace names the ignored files only apart from its inputs.
+        for ignored in baseline.trace.iter().map(|old| &old.ignored) {
+            for path in &ignored.read {
+                let is_input = path.is_in_project() && !ignored.written.contains(path);
+                if is_input && self.lacks_project_file(path.as_path(), baseline) {
+                    missing.push(path.clone());
+                }
+            }
+        }
+        missing
+    }
+
+    /// Whether nothing has provided a project file that the original read.
+    fn lacks_project_file(&self, path: &Path, baseline: &Baseline<'_>) -> bool {
+        let old_context = &self.old.record.context;
+        // An original that ran in copies had only its snapshot and artifacts.
+        let ran_in_copies = old_context.code_snapshot.is_some() && old_context.transfer.is_none();
+        let is_deleted_by_user = self.with_changes && baseline.snapshot.get(path).is_some();
+        let is_dagmars = is_private_state(path) && repository_of(path).is_none();
+        let is_provided = self.existed(path)
+            || !self.restored.below(path).is_empty()
+            || self.local_source(path).is_some();
+        !(is_provided || ran_in_copies || is_deleted_by_user || is_dagmars)
+    }
+
+    /// Whether an outside input of the original is one that the user must provide to the step.
+    fn needs_outside_file(&self, input: &Input, new_inputs: [&[Input]; 2]) -> bool {
+        if matches!(&input.observed, Observation::State(state) if is_empty_outside_file(&input.path, state))
+        {
+            return false;
+        }
+        let was_looked_for = new_inputs
+            .iter()
+            .any(|inputs| observations(inputs, &input.path).next().is_some());
+        // Changed code may no longer need the file.
+        if self.with_changes && !was_looked_for {
+            return false;
+        }
+        let path = input.path.as_path();
+        let project = Path::new(&self.old.record.context.project_directory);
+        let checkout = repository_of(path).and_then(Path::parent);
+        let is_credential = matches!(input.observed, Observation::State(FileState::Credential(_)));
+        match checkout {
+            // Git reads `HEAD` whenever it finds a repository. Its other files come and go.
+            Some(checkout) => project.starts_with(checkout) && path.ends_with(".git/HEAD"),
+            None => is_credential || is_data(&self.old.record.context, &input.path),
+        }
+    }
+
+    /// The file of this machine from which a path of the fresh directory was copied.
+    fn local_source(&self, path: &Path) -> Option<PathBuf> {
+        let sources = &self.new_context.fresh_directory.as_ref()?.local_files;
+        path.ancestors().find_map(|copy| {
+            let mut source = PathBuf::from(sources.get(copy.to_str()?)?);
+            source.extend(path.strip_prefix(copy).ok()?);
+            Some(source)
+        })
+    }
+
+    /// The path for which one below the private root stands. Other paths are returned unchanged.
+    fn outside_fresh_root(&self, path: &TracedPath) -> TracedPath {
+        let mut ancestors = path.as_path().ancestors();
+        let root = ancestors.find(|ancestor| ancestor.ends_with(&self.fresh_root));
+        match root.and_then(|root| path.as_path().strip_prefix(root).ok()) {
+            Some(rest) => TracedPath::new(Path::new("/").join(rest)),
+            None => path.clone(),
+        }
     }
 
     /// The first finding that applies to an input, from the most specific to a mere difference.
@@ -248,11 +398,29 @@ impl<'a> InputAudit<'a> {
         if self.written_by_earlier_steps.contains(path.as_path()) {
             return None;
         }
-        if let Observation::State(FileState::Credential(_)) = observed {
-            return baseline.examine_credentials(input);
+        if matches!(observed, Observation::State(state) if is_empty_outside_file(path, state)) {
+            return None;
         }
-        if self.is_missing_data(input, baseline) {
-            return Some(Finding::Missing);
+        if let Observation::State(FileState::Credential(_)) = observed {
+            let is_changed =
+                baseline.has_same_salt && baseline.compare(input) == InputMatch::Different;
+            return Some(if is_changed {
+                Finding::Changed
+            } else {
+                Finding::Local
+            });
+        }
+        if repository_of(path.as_path()).is_some() {
+            if is_file(input) {
+                return Some(Finding::Local);
+            }
+            // Git looks for many files that a repository need not have.
+            if !path.as_path().ends_with(".git") {
+                return None;
+            }
+        }
+        if let Some(source) = self.local_source(self.outside_fresh_root(path).as_path()) {
+            return self.examine_supplied(input, &source, baseline);
         }
 
         if self.expects_recorded_project() {
@@ -287,12 +455,30 @@ impl<'a> InputAudit<'a> {
         !self.written_by_either_run.contains(path)
     }
 
-    fn is_missing_data(&self, Input { path, observed }: &Input, baseline: &Baseline<'_>) -> bool {
-        *observed == Observation::State(FileState::Absent)
-            && is_data(&self.old.record.context, path)
-            && baseline
-                .observations(path)
-                .any(|observation| content_hash(observation).is_some())
+    /// The user may have supplied a directory that also holds results of the original.
+    fn examine_supplied(
+        &self,
+        input: &Input,
+        source: &Path,
+        baseline: &Baseline<'_>,
+    ) -> Option<Finding> {
+        let hash = content_hash(&input.observed)?;
+        let comparison = baseline.compare(input);
+        let path = input.path.as_path();
+        let mut writes = self
+            .original_writes_by_hash
+            .get(&hash)
+            .into_iter()
+            .flatten();
+        let is_result = writes.any(|written| written.file_name() == path.file_name());
+        let may_be_result =
+            self.examine_modification_time(source, baseline) == Some(Finding::Contaminated);
+        Some(match comparison {
+            InputMatch::Same => Finding::Local,
+            _ if is_result || may_be_result => Finding::Contaminated,
+            InputMatch::Different => Finding::Changed,
+            InputMatch::Unknown => Finding::Local,
+        })
     }
 
     fn is_snapshot_leftover(&self, Input { path, observed }: &Input) -> bool {
@@ -317,12 +503,9 @@ impl<'a> InputAudit<'a> {
         if *observed != Observation::State(FileState::Absent) {
             return None;
         }
-        let root = path
-            .as_path()
-            .ancestors()
-            .find(|ancestor| ancestor.ends_with(&self.fresh_root))?;
-        let meant = TracedPath::new(Path::new("/").join(path.as_path().strip_prefix(root).ok()?));
-        (is_data(&self.old.record.context, &meant) && meant.as_path().exists()).then_some(meant)
+        let meant = self.outside_fresh_root(path);
+        let is_outside_data = meant != *path && is_data(&self.old.record.context, &meant);
+        (is_outside_data && meant.as_path().exists()).then_some(meant)
     }
 
     /// Compares a project file with the original's snapshot. This is needed only if the original
@@ -359,7 +542,7 @@ impl<'a> InputAudit<'a> {
             return None;
         }
         if baseline.snapshot_hash(path).is_some() {
-            return Some(Finding::NotRestored);
+            return Some(Finding::Missing);
         }
 
         // Without a trace, the only sign that the original found the file is that it exists now.
@@ -368,7 +551,7 @@ impl<'a> InputAudit<'a> {
                 .working_tree
                 .is_some_and(|root| root.join(path).exists());
         let is_unrecorded = may_have_been_read && baseline.snapshot.below(path).is_empty();
-        is_unrecorded.then_some(Finding::NotRecorded)
+        is_unrecorded.then_some(Finding::Missing)
     }
 
     /// A step reaches the working tree through an absolute path or an editable package. That is
@@ -418,18 +601,16 @@ impl<'a> InputAudit<'a> {
         if writes.any(|written| path == *written || (!was_input && path.ends_with(written))) {
             return Some(Finding::Contaminated);
         }
+        // Ignore Dagmar's state directory. Other paths in the working tree never get here.
+        if path.starts_with(self.working_tree?) {
+            return None;
+        }
         self.examine_modification_time(path, baseline)
     }
 
-    /// Judges an outside file by whether it was last modified before, during or after the original.
+    /// Judges a local file by whether it was last modified before, during or after the original.
     fn examine_modification_time(&self, path: &Path, baseline: &Baseline<'_>) -> Option<Finding> {
         let record = &self.old.record;
-        let root = self.working_tree?;
-        // Ignore Dagmar's state directory. Other paths in the working tree never get here.
-        if path.starts_with(root) {
-            return None;
-        }
-
         let modified = fs::symlink_metadata(path)
             .and_then(|metadata| metadata.modified())
             .ok()?;
@@ -499,14 +680,6 @@ impl Baseline<'_> {
         Some(self.snapshot.get(path)?.content()?.hash)
     }
 
-    fn examine_credentials(&self, input: &Input) -> Option<Finding> {
-        match self.compare(input) {
-            InputMatch::Same if self.has_same_salt => None,
-            InputMatch::Different if self.has_same_salt => Some(Finding::ChangedCredentials),
-            _ => Some(Finding::UncomparedCredentials),
-        }
-    }
-
     fn observations<'s>(
         &'s self,
         path: &TracedPath,
@@ -546,6 +719,8 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
             Some(names(old) == names(new))
         }
         (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
+        // The hashes are those of what the step then wrote, which is compared as a result.
+        (Observation::AbsentOrOwn(_), Observation::AbsentOrOwn(_)) => Some(true),
         _ => Some(match (content_hash(recorded), content_hash(observed)) {
             (None, None) => recorded == observed,
             (old, new) => old == new,
@@ -554,19 +729,52 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
 }
 
 impl Finding {
-    fn caveat(self, paths: String) -> Caveat {
+    fn caveat(self, files: &BTreeSet<TracedPath>) -> Caveat {
+        use CaveatKind::{Contaminated, MissingInput, NotCompared, OtherInput};
+        let paths = list(files);
         match self {
-            Finding::Contaminated => Caveat::Contaminated(paths),
-            Finding::UsedWorkingTree => Caveat::UsedWorkingTree(paths),
-            Finding::NotRestored => Caveat::NotRestored(paths),
-            Finding::NotRecorded => Caveat::NotRecorded(paths),
-            Finding::Missing => Caveat::MissingInputs(paths),
-            Finding::Edited => Caveat::EditedInputs(paths),
-            Finding::Changed => Caveat::ChangedInputs(paths),
-            Finding::ChangedCredentials => Caveat::ChangedCredentials(paths),
-            Finding::UncomparedCredentials => Caveat::UncomparedCredentials(paths),
+            Finding::Contaminated => {
+                Contaminated.with(format!("read {paths}, which the original may have written"))
+            }
+            Finding::UsedWorkingTree => Contaminated.with(format!(
+                "used the working tree instead of its copy: {paths}"
+            )),
+            Finding::Missing => {
+                MissingInput.with(format!("ran without {paths}{}", input_flags(files)))
+            }
+            Finding::Edited => NotCompared.with(format!(
+                "read {paths}, which changed during the original run"
+            )),
+            Finding::Local => OtherInput.with(format!("used your {paths}")),
+            Finding::Changed => {
+                OtherInput.with(format!("found other inputs than the original: {paths}"))
+            }
         }
     }
+}
+
+/// The end of a message about missing files, with the flags that supply those in the project.
+fn input_flags(files: &BTreeSet<TracedPath>) -> String {
+    let in_project = files
+        .iter()
+        .take(LISTED_MAX)
+        .filter(|file| file.is_in_project());
+    let flags: Vec<String> = in_project
+        .map(|file| format!("--input {}", shell_quote(&file.to_string())))
+        .collect();
+    if flags.is_empty() {
+        return String::new();
+    }
+    format!("; to supply yours, add {}", flags.join(" "))
+}
+
+/// Whether the step found a regular file.
+fn is_file(input: &Input) -> bool {
+    matches!(
+        input.observed,
+        Observation::Module(_)
+            | Observation::State(FileState::File { .. } | FileState::Credential(_))
+    )
 }
 
 /// The observations of one path among sorted inputs.

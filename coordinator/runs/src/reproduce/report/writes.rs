@@ -1,0 +1,286 @@
+//! Compares the files that one step wrote in the original run and in its reproduction.
+//!
+//! The traces of the two attempts list these files. Artifacts are left out here, because they are
+//! compared with the step's other declared outputs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::path::Path;
+
+use dagmar_common::record::compare::{OutputComparison, Outputs};
+use dagmar_common::record::display;
+use dagmar_storage::trace::{Doubt, FileState, Observation, Trace, TracedPath};
+
+use super::inputs::observations;
+use crate::reproduce::is_empty_outside_file;
+
+type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
+
+pub(super) struct StepWrites<'a> {
+    /// None if the original was not traced.
+    pub old: Option<&'a Trace>,
+    pub new: &'a Trace,
+    /// Whether a path is not to be compared here.
+    pub is_skipped: &'a dyn Fn(&Path) -> bool,
+    pub varies: &'a dyn Fn(&Path) -> bool,
+    /// Whether the reproduction had a file at a path before the step.
+    pub existed: &'a dyn Fn(&Path) -> bool,
+}
+
+#[derive(Default)]
+pub(super) struct ComparedWrites<'a> {
+    pub outputs: Outputs,
+    /// The files of which one run has no hash that could be compared.
+    pub unknown: BTreeSet<&'a TracedPath>,
+    /// The files outside the project that only the reproduction wrote, such as the cache of a tool.
+    pub added: Vec<&'a TracedPath>,
+    /// The files and directories that the user would have to ignore for the rest to be equal.
+    pub unequal: BTreeSet<&'a Path>,
+}
+
+impl<'a> StepWrites<'a> {
+    pub fn compare(&self) -> ComparedWrites<'a> {
+        let before = self.old.map(|old| self.files(old)).unwrap_or_default();
+        let mut after = self.files(self.new);
+        match_moved_files(&before, &mut after);
+
+        let mut compared = ComparedWrites::default();
+        for trace in self.old.into_iter().chain([self.new]) {
+            compared.unknown.extend(self.unsettled_files(trace));
+        }
+        let files: BTreeSet<_> = before.keys().chain(after.keys()).copied().collect();
+        for file in files {
+            if compared.unknown.contains(file) {
+                continue;
+            }
+            let states = [&before, &after].map(|side| side.get(file).copied());
+            let result = self.compare_file(file, states);
+            let is_unequal = match &result {
+                Some(result) => matches!(result, OutputComparison::Different(_)),
+                None => states[0].is_some(),
+            };
+            if is_unequal {
+                compared
+                    .unequal
+                    .insert(common_path(file, [&before, &after]));
+            }
+            match result {
+                Some(result) => compared.outputs.push((format!("file {file}"), result)),
+                None if self.old.is_some() && states[0].is_none() => compared.added.push(file),
+                None => {
+                    compared.unknown.insert(file);
+                }
+            }
+        }
+        compared
+    }
+
+    /// None if the two states cannot be compared.
+    fn compare_file(
+        &self,
+        file: &TracedPath,
+        states: [Option<&FileState>; 2],
+    ) -> Option<OutputComparison> {
+        if states[0] == states[1] {
+            return Some(OutputComparison::Same);
+        }
+        if (self.varies)(file.as_path()) {
+            return Some(OutputComparison::Varies);
+        }
+        let old = self.old?;
+        match states {
+            // If the original rewrote the file with the content that it already had, its trace
+            // lists the file as an input and not as a write.
+            [None, Some(new)] if has_read(old, file, new) => Some(OutputComparison::Same),
+            // Credentials have salted hashes, which cannot be compared across salts.
+            [Some(FileState::Credential(_)), Some(_)] if old.key.salt != self.new.key.salt => None,
+            // The files outside the project were not reset, so the step may have had other work.
+            [None, _] | [_, None] if !file.is_in_project() => None,
+            _ => Some(OutputComparison::Different(
+                states.map(|state| state.map(describe)),
+            )),
+        }
+    }
+
+    fn files(&self, trace: &'a Trace) -> WrittenFiles<'a> {
+        let mut files = written_files(trace);
+        // A deletion is a result only if the reproduction had something to delete.
+        for write in &trace.writes {
+            if write.state == FileState::Absent && (self.existed)(write.path.as_path()) {
+                files.insert(&write.path, &write.state);
+            }
+        }
+        files.retain(|path, state| {
+            !(self.is_skipped)(path.as_path()) && !is_empty_outside_file(path, state)
+        });
+        files
+    }
+
+    /// The project files that another process changed during the step. The trace has no hash of
+    /// them, although the step may have written them too.
+    fn unsettled_files(&self, trace: &'a Trace) -> Vec<&'a TracedPath> {
+        let mut files = Vec::new();
+        for doubt in &trace.doubts {
+            let Doubt::ChangedWhileRunning(file) = doubt else {
+                continue;
+            };
+            let is_directory = observations(&trace.inputs, file)
+                .any(|observed| matches!(observed, Observation::Listing(_)));
+            let is_excluded = (self.is_skipped)(file.as_path()) || (self.varies)(file.as_path());
+            if file.is_in_project() && !is_directory && !is_excluded {
+                files.push(file);
+            }
+        }
+        files
+    }
+}
+
+/// The nearest path at or above a file at which both runs wrote, or else the file. For a name that
+/// changes in every run, such as `runs/4f2a/meta`, this is the directory `runs`.
+fn common_path<'t>(file: &'t TracedPath, sides: [&WrittenFiles<'_>; 2]) -> &'t Path {
+    let is_common = |path: &&Path| {
+        let start = TracedPath::new(*path);
+        sides.iter().all(|side| {
+            let next = side.range::<TracedPath, _>(&start..).next();
+            next.is_some_and(|(written, _)| written.as_path().starts_with(path))
+        })
+    };
+    let mut named = file
+        .as_path()
+        .ancestors()
+        .filter(|path| path.file_name().is_some());
+    named.find(is_common).unwrap_or(file.as_path())
+}
+
+/// A file such as `../model` or `~/model` has another absolute path for another user. If each run
+/// has written exactly one outside file of a name, this gives the new one the path of the old one.
+fn match_moved_files<'t>(before: &WrittenFiles<'t>, after: &mut WrittenFiles<'t>) {
+    let new_paths = outside_files_by_name(after);
+    for (name, old_paths) in outside_files_by_name(before) {
+        if let [old] = old_paths[..]
+            && let Some([new]) = new_paths.get(&name).map(Vec::as_slice)
+            && let Some(state) = after.remove(new)
+        {
+            after.insert(old, state);
+        }
+    }
+}
+
+fn outside_files_by_name<'t>(
+    files: &WrittenFiles<'t>,
+) -> BTreeMap<Option<&'t OsStr>, Vec<&'t TracedPath>> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for &file in files.keys().filter(|file| !file.is_in_project()) {
+        let name = file.as_path().file_name();
+        by_name.entry(name).or_default().push(file);
+    }
+    by_name
+}
+
+/// The files and links that a step has left.
+pub(super) fn written_files(trace: &Trace) -> WrittenFiles<'_> {
+    let writes = trace.writes.iter().filter(|write| {
+        matches!(
+            write.state,
+            FileState::File { .. } | FileState::Credential(_) | FileState::Link(_)
+        )
+    });
+    writes.map(|write| (&write.path, &write.state)).collect()
+}
+
+fn has_read(trace: &Trace, path: &TracedPath, state: &FileState) -> bool {
+    observations(&trace.inputs, path)
+        .any(|observed| matches!(observed, Observation::State(found) if found == state))
+}
+
+fn describe(state: &FileState) -> String {
+    match state {
+        FileState::File {
+            hash,
+            size,
+            is_executable,
+        } => {
+            let mode = if *is_executable { ", executable" } else { "" };
+            format!("{hash:.12} ({}{mode})", display::format_bytes(*size))
+        }
+        FileState::Link(target) => format!("link to {}", String::from_utf8_lossy(target)),
+        FileState::Absent => "deleted".to_owned(),
+        _ => "credentials".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_storage::trace::{Input, Write};
+
+    use super::*;
+
+    /// Each word is `PATH=CONTENT` for a write, `PATH<CONTENT` for a read, or the path of a file
+    /// that another process changed. An empty content is a deletion.
+    fn trace(words: &str) -> Trace {
+        let state = |content: &str| match content {
+            "" => FileState::Absent,
+            _ => FileState::Link(content.into()),
+        };
+        let mut trace = Trace::default();
+        for word in words.split_whitespace() {
+            if let Some((path, content)) = word.split_once('=') {
+                trace.writes.push(Write {
+                    path: TracedPath::new(path),
+                    state: state(content),
+                    mode: 0,
+                });
+            } else if let Some((path, content)) = word.split_once('<') {
+                trace.inputs.push(Input {
+                    path: TracedPath::new(path),
+                    observed: Observation::State(state(content)),
+                });
+            } else {
+                trace
+                    .doubts
+                    .push(Doubt::ChangedWhileRunning(TracedPath::new(word)));
+            }
+        }
+        trace
+    }
+
+    #[test]
+    fn every_written_file_is_compared_or_named() {
+        for (old, new, expected) in [
+            (Some("a=1"), "a=1", "same"),
+            (Some("a=1"), "a=2", "different"),
+            (Some("a=1"), "", "different"),
+            (Some("a<1"), "a=1", "same"),
+            (Some("a<2"), "a=1", "different"),
+            (Some("existing="), "", "different"),
+            (Some("a="), "", ""),
+            (Some("a"), "a=1", "unknown"),
+            (Some(""), "/a skipped varying", ""),
+            (None, "a=1", "unknown"),
+            (None, "varying=1 skipped=1", "varies"),
+            (Some("/x/a=1"), "/y/a=1", "same"),
+            (Some("/x/a=1"), "/y/a=2", "different"),
+            (Some("/x/a=1"), "/x/b=1", "unknown added"),
+            (Some("/x/a=1 /z/a=1"), "/y/a=1", "unknown unknown added"),
+        ] {
+            let old_trace = old.map(trace);
+            let writes = StepWrites {
+                old: old_trace.as_ref(),
+                new: &trace(new),
+                is_skipped: &|path| path.ends_with("skipped"),
+                varies: &|path| path.ends_with("varying"),
+                existed: &|path| path.ends_with("existing"),
+            };
+            let compared = writes.compare();
+            let mut found =
+                Vec::from_iter(compared.outputs.iter().map(|(_, result)| match result {
+                    OutputComparison::Same => "same",
+                    OutputComparison::Different(_) => "different",
+                    OutputComparison::Varies => "varies",
+                }));
+            found.extend(compared.unknown.iter().map(|_| "unknown"));
+            found.extend(compared.added.iter().map(|_| "added"));
+            assert_eq!(found.join(" "), expected, "{old:?} and {new}");
+        }
+    }
+}
