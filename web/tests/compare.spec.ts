@@ -52,5 +52,5 @@ test("a missing run is replaced with an identical one", async ({ page, project }
   await page.getByRole("searchbox", { name: "Search runs" }).fill("tw");
   await expect(page.getByRole("rowheader")).toHaveText(["two"]);
   await page.getByRole("link", { name: "two" }).click();
-  await expect(page.getByText("The runs have the same results")).toBeVisible();
+  await expect(page.getByText("No difference found")).toBeVisible();
 });

@@ -37,13 +37,8 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         paragraphs.push(vec![format!("and {} more steps", diff.omitted_step_count)]);
     }
 
-    let heading = if diff.steps.is_empty() {
-        "inputs that differ"
-    } else {
-        "other differences"
-    };
     paragraphs.push(cause_section(
-        heading,
+        "other differences",
         &diff.causes,
         Relevance::Unrelated,
         "",

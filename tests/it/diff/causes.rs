@@ -361,11 +361,10 @@ a
         );
         assert!(diff.err.contains("dagmar run --trace"), "{diff:?}");
 
+        // Only a step that runs in place can leave files of which its record knows nothing.
         let same = target.dagmar(&["diff", "two", "untraced"]);
-        assert_eq!(
-            (same.code, &*same.out),
-            (Some(0), "two and untraced have the same results\n")
-        );
+        let code = if target.is_cluster() { 0 } else { 8 };
+        assert_eq!(same.code, Some(code), "{same:?}");
     });
 }
 
@@ -431,8 +430,7 @@ fn inputs_that_differ_are_listed_when_the_results_are_the_same() {
     }
 
     let diff = project.dagmar(&["diff", "one", "two"]);
-    let expected =
-        "one and two have the same results\n\ninputs that differ\n  file s.sh  changed\n";
+    let expected = "one and two have the same results\n\nother differences\n  file s.sh  changed\n";
     assert!(
         diff.code == Some(0) && diff.out.starts_with(expected),
         "{diff:?}"

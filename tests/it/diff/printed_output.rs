@@ -1,30 +1,12 @@
 //! What a step prints is one of its results.
 
+use super::{assert_diff, diff_with};
 use crate::service::on_each_backend;
-use crate::support::project::{CommandOutput, TestProject};
-
-#[track_caller]
-fn assert_diff(diff: &CommandOutput, code: i32, text: &str) {
-    assert!(
-        diff.code == Some(code) && diff.out.contains(text),
-        "{diff:?}"
-    );
-}
-
-/// Compares two runs, for which a file has these two texts.
-fn diff_with(pipeline: &str, file: &str, texts: [&str; 2]) -> CommandOutput {
-    let project = TestProject::with(pipeline);
-    for (run, text) in ["one", "two"].into_iter().zip(texts) {
-        project.write(file, text);
-        let output = project.dagmar(&["run", "--run-id", run]);
-        assert_eq!(output.code, Some(0), "{}", output.err);
-    }
-    project.dagmar(&["diff", "one", "two"])
-}
+use crate::support::project::TestProject;
 
 #[test]
 fn stdout_is_compared_even_for_a_result_of_an_earlier_run() {
-    on_each_backend("steps: {a: {command: cat score}}", |target| {
+    on_each_backend("steps: {a: {command: cat score, trace: true}}", |target| {
         for (run, score) in [("one", "0.75"), ("two", "0.76")] {
             target.project.write("score", &format!("fit\n{score}\n"));
             target.dagmar(&["run", "--run-id", run]);
@@ -41,13 +23,13 @@ fn stdout_is_compared_even_for_a_result_of_an_earlier_run() {
 
 #[test]
 fn stderr_and_the_order_of_the_streams_are_no_results() {
-    let pipeline = "steps: {a: {command: sh s}}";
+    let pipeline = "steps: {a: {command: sh s, trace: true}}";
     let swapped = diff_with(pipeline, "s", ["echo a; echo b >&2", "echo b >&2; echo a"]);
     assert_diff(&swapped, 0, "same results");
     let stderr = diff_with(pipeline, "s", ["echo a >&2", "echo b >&2"]);
     assert_diff(&stderr, 0, "differ only on stderr");
 
-    let varying = "steps: {a: {command: cat s, varies: [stdout]}}";
+    let varying = "steps: {a: {command: cat s, trace: true, varies: [stdout]}}";
     assert_diff(&diff_with(varying, "s", ["a", "b"]), 0, "same results");
 }
 

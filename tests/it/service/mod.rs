@@ -61,6 +61,10 @@ fn connect(address: &str) -> Arc<dyn RunService> {
 }
 
 impl Target<'_> {
+    pub fn is_cluster(&self) -> bool {
+        self.address.is_some()
+    }
+
     /// The same service; on a cluster, through a client of its own.
     pub fn another_client(&self) -> Arc<dyn RunService> {
         self.address.map_or_else(|| self.service.clone(), connect)

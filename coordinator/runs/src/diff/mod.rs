@@ -7,6 +7,7 @@ mod project_files;
 mod reads;
 mod results;
 mod text;
+mod writes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,22 +1,26 @@
 //! The first phase of `dagmar diff`: finds the steps whose results differ between two runs. A
-//! result is what the step's record says, its standard output, and the project files that it wrote
+//! result is what the step's record says, its standard output, and the files that it wrote
 //! according to its trace. The `causes` module then explains each difference.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
+use dagmar_common::graph::Function;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::NodeStatus;
 use dagmar_common::record::compare::{Difference, StepPair, result_differences, varying_outputs};
 use dagmar_common::record::display::format_count;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{FileState, Observation, Trace, TracedPath};
+use dagmar_storage::trace::{FileState, Trace, TracedPath};
 use dagmar_storage::tree::StoreLister;
 
 use super::ITEMS_MAX;
 use super::reads::describe_state;
+use super::writes::{ChangedFile, changed_files};
 use crate::printed_output::{Printed, PrintedOutputs, STDOUT};
 use crate::project_environments::is_rebuilt;
 use crate::recorded_inputs::CredentialPaths;
@@ -36,20 +40,32 @@ pub(super) struct Results {
     pub steps: Vec<DifferingStep>,
     /// How many more steps differ than `steps` may hold.
     pub omitted_steps: u64,
-    /// How many steps had their traces skipped because of `TRACED_STEPS_MAX`.
+    /// How many steps show no difference, but may have left files that were not compared.
     pub uncompared_steps: u64,
+    /// The names of those among them that lack a complete trace.
+    pub untraced_steps: Vec<String>,
+    /// The first files that traces name but cannot compare, each with the reason.
+    pub uncompared_files: BTreeMap<TracedPath, &'static str>,
     /// The steps whose standard output may differ although their logs do not show it.
     pub uncompared_logs: Vec<v1::UncomparedLog>,
     /// The steps with equal results that have printed something else to standard error.
     pub steps_with_other_stderr: Vec<String>,
     /// For each file, the steps that have left it in different states, in order. This includes
-    /// files that are no results, because they are outside the project or declared to vary.
+    /// files that are no results, because they are ignored or declared to vary.
     writers: HashMap<TracedPath, Vec<usize>>,
     /// The number of entries in all lists of `writers`.
     write_count: usize,
     shared_trace_count: usize,
     /// The project files that the compared traces have written.
     pub written: HashSet<TracedPath>,
+}
+
+/// Whether the undeclared files of a step were compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Complete,
+    Partial,
+    Untraced,
 }
 
 pub(super) struct DifferingStep {
@@ -87,13 +103,13 @@ pub(super) fn compare(
             continue;
         }
 
-        if let (path, [Some(left), Some(right)]) = *pair
-            && has_distinct_traces(pair)
-        {
+        let mut coverage = Coverage::Complete;
+        if is_traced(pair) && !is_one_cached_result(pair) {
             traced_steps += 1;
             if traced_steps > TRACED_STEPS_MAX {
-                results.uncompared_steps += 1;
-            } else if let Some(left) = sides[0].complete_trace(left)?
+                coverage = Coverage::Partial;
+            } else if let (path, [Some(left), Some(right)]) = *pair
+                && let Some(left) = sides[0].complete_trace(left)?
                 && let Some(right) = sides[1].complete_trace(right)?
             {
                 let step = TracedStep {
@@ -101,13 +117,18 @@ pub(super) fn compare(
                     path,
                     traces: [&left, &right],
                 };
-                results.compare_writes(sides, &step, &credentials, &mut differences);
+                coverage = results.compare_writes(sides, &step, &credentials, &mut differences);
+            } else {
+                coverage = Coverage::Untraced;
             }
+        } else if !is_traced(pair) && may_have_left_files(sides, pair) {
+            coverage = Coverage::Untraced;
         }
 
         results.remember_shared_writes(sides[0], pair)?;
         differences.extend(stdout);
         if differences.is_empty() {
+            results.note_coverage(pair, coverage);
             results.compare_stderr(printed, pair)?;
         } else {
             results.steps.push(DifferingStep { index, differences });
@@ -116,10 +137,47 @@ pub(super) fn compare(
     Ok(results)
 }
 
+/// Whether a step may have left files that its record does not have. In a copy of the project, the
+/// worker notes such files. In place, only a trace can tell.
+fn may_have_left_files(sides: [&RecordedRun<'_>; 2], (path, steps): &StepPair<'_>) -> bool {
+    sides.into_iter().zip(steps).any(|(run, step)| {
+        let (Some(step), Some(task)) = (step, run.graph.task_at(path)) else {
+            return false;
+        };
+        let has_run = step.status == NodeStatus::Succeeded || step.deciding_attempt().is_some();
+        if !has_run || matches!(task.function, Function::Noop) {
+            return false;
+        }
+        let is_in_place = run.record.context.code_snapshot.is_none();
+        let mut outputs = step.outputs.iter();
+        is_in_place || outputs.any(|(key, _)| OutputKind::UnstoredFiles.matches(key))
+    })
+}
+
+/// Whether both runs have a trace of a step.
+pub(super) fn is_traced((_, steps): &StepPair<'_>) -> bool {
+    steps
+        .iter()
+        .all(|step| step.is_some_and(|step| Trace::named_in(&step.outputs).is_some()))
+}
+
 /// Whether both runs have a trace of a step, and the two are not identical.
 pub(super) fn has_distinct_traces((_, pair): &StepPair<'_>) -> bool {
     let blobs = pair.map(|step| Trace::named_in(&step?.outputs));
     matches!(blobs, [Some(left), Some(right)] if left != right)
+}
+
+/// Whether both runs have the same entry of the cache. Other identical traces do not prove that the
+/// files are equal, because both may lack the same ones.
+fn is_one_cached_result(pair: &StepPair<'_>) -> bool {
+    let (_, steps) = pair;
+    let has_hit = steps.iter().flatten().any(|step| {
+        matches!(
+            CacheStatus::find(&step.outputs),
+            Some(CacheStatus::Hit { .. })
+        )
+    });
+    has_hit && is_traced(pair) && !has_distinct_traces(pair)
 }
 
 /// The patterns of `cache.ignore` in both pipelines, sorted.
@@ -144,20 +202,6 @@ struct TracedStep<'a> {
     traces: [&'a Trace; 2],
 }
 
-/// A written file that the two runs of a step have left in different states.
-struct ChangedFile<'a> {
-    path: &'a TracedPath,
-    states: [Option<&'a FileState>; 2],
-}
-
-impl ChangedFile<'_> {
-    /// The path as a step with this working directory names it.
-    fn path_from(&self, step_dir: &Path) -> &Path {
-        let path = self.path.as_path();
-        path.strip_prefix(step_dir).unwrap_or(path)
-    }
-}
-
 impl Results {
     /// Whether the step with this index is among `steps`.
     pub fn differs(&self, index: usize) -> bool {
@@ -170,6 +214,15 @@ impl Results {
     pub fn writer_before(&self, reader: usize, path: &TracedPath) -> Option<usize> {
         let writers = self.writers.get(path)?;
         writers.iter().copied().rfind(|writer| *writer < reader)
+    }
+
+    fn note_coverage(&mut self, (path, _): &StepPair<'_>, coverage: Coverage) {
+        if coverage != Coverage::Complete {
+            self.uncompared_steps += 1;
+        }
+        if coverage == Coverage::Untraced && self.untraced_steps.len() < ITEMS_MAX {
+            self.untraced_steps.push(format_step_path(path));
+        }
     }
 
     fn compare_stdout(
@@ -218,9 +271,9 @@ impl Results {
         run: &RecordedRun<'_>,
         pair: &StepPair<'_>,
     ) -> Result<(), Error> {
-        if let (_, [Some(left), Some(right)]) = pair
+        if let (_, [Some(left), _]) = pair
             && self.shared_trace_count < SHARED_TRACES_MAX
-            && Trace::named_in(&left.outputs) == Trace::named_in(&right.outputs)
+            && is_one_cached_result(pair)
             && let Some(trace) = run.complete_trace(left)?
         {
             self.shared_trace_count += 1;
@@ -243,13 +296,13 @@ impl Results {
         step: &TracedStep<'_>,
         credentials: &CredentialPaths,
         differences: &mut Vec<Difference>,
-    ) {
+    ) -> Coverage {
         let writes = step.traces.iter().flat_map(|trace| &trace.writes);
         let paths: BTreeSet<&TracedPath> = writes.map(|write| &write.path).collect();
         self.remember_written(&paths);
-        let changed = changed_files(step.traces, paths);
+        let changed = changed_files(step.traces);
         if changed.is_empty() {
-            return;
+            return Coverage::Complete;
         }
 
         let varying = sides
@@ -258,18 +311,26 @@ impl Results {
         let step_dir = sides[1].directory_of(step.path);
         // A trace has no ignored paths, but only one of the two runs may have ignored them.
         let ignored = step.traces.map(|trace| trace.ignored.matcher());
+        let mut coverage = Coverage::Complete;
         let mut result_files = Vec::new();
         for file in changed {
             self.remember_writer(file.path, step.index);
             let relative = file.path_from(&step_dir);
-            let is_result = file.path.is_in_project()
-                && !is_in_rebuilt_environment(sides, file.path)
+            let is_result = !is_in_rebuilt_environment(sides, file.path)
                 && !ignored
                     .iter()
                     .any(|paths| paths.matches(file.path.as_path()))
                 && !varying.iter().any(|pattern| pattern.matches(relative));
-            if is_result {
+            if !is_result {
+                continue;
+            }
+            let Some(reason) = file.uncertainty else {
                 result_files.push(file);
+                continue;
+            };
+            coverage = Coverage::Partial;
+            if self.uncompared_files.len() < NAMED_FILES_MAX {
+                self.uncompared_files.insert(file.path.clone(), reason);
             }
         }
 
@@ -284,6 +345,7 @@ impl Results {
         if !unnamed.is_empty() {
             differences.push(summarize_files(unnamed));
         }
+        coverage
     }
 
     fn remember_written(&mut self, paths: &BTreeSet<&TracedPath>) {
@@ -294,24 +356,6 @@ impl Results {
             }
         }
     }
-}
-
-fn changed_files<'a>(
-    traces: [&'a Trace; 2],
-    paths: BTreeSet<&'a TracedPath>,
-) -> Vec<ChangedFile<'a>> {
-    // The hashes of credential files are salted, and comparable only under the same salt.
-    let has_same_salt = traces[0].key.salt == traces[1].key.salt;
-    let mut changed = Vec::new();
-    for path in paths {
-        let states = traces.map(|trace| final_file(trace, path));
-        let is_comparable =
-            has_same_salt || !matches!(states, [Some(FileState::Credential(_)), Some(_)]);
-        if is_comparable && states[0] != states[1] {
-            changed.push(ChangedFile { path, states });
-        }
-    }
-    changed
 }
 
 fn describe_file(file: &ChangedFile<'_>, credentials: &CredentialPaths) -> Difference {
@@ -340,25 +384,4 @@ fn summarize_files(files: &[ChangedFile<'_>]) -> Difference {
         name: "other written files that differ".into(),
         values,
     }
-}
-
-/// The file or link that a step left at a path. If the step did not write the path, the state that
-/// it read counts, because it may have found its output up to date. Directories are ignored,
-/// because a step does not create one that exists.
-fn final_file<'t>(trace: &'t Trace, path: &TracedPath) -> Option<&'t FileState> {
-    // The writes and the inputs of a trace are both sorted by path.
-    let written = trace
-        .writes
-        .binary_search_by(|write| write.path.cmp(path))
-        .ok();
-    let state = written.map(|index| &trace.writes[index].state).or_else(|| {
-        let rest = &trace.inputs[trace.inputs.partition_point(|input| input.path < *path)..];
-        rest.iter()
-            .take_while(|input| input.path == *path)
-            .find_map(|input| match &input.observed {
-                Observation::State(state) => Some(state),
-                _ => None,
-            })
-    });
-    state.filter(|state| !matches!(state, FileState::Absent | FileState::Directory))
 }

@@ -9,7 +9,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::Difference;
 use dagmar_proto::v1::{CauseKind, Relevance};
-use dagmar_storage::trace::{FileState, TracedPath};
+use dagmar_storage::trace::{FileState, Trace, TracedPath};
 use dagmar_storage::tree::Entry;
 
 use super::list::{Blame, subject};
@@ -55,6 +55,7 @@ impl Search<'_> {
             }
         }
 
+        let updated = BTreeSet::from_iter(step.traces.into_iter().flat_map(Trace::updated_paths));
         let snapshots = self.snapshots_of(step.steps.map(Some));
         let mut has_unknown_origin = false;
         for (number, change) in changes.iter().enumerate() {
@@ -79,6 +80,14 @@ impl Search<'_> {
                 }
             }
 
+            // A log or a database that the step itself updates differs in every run, whether or
+            // not it affects the results.
+            let is_own_update = writer.is_none() && updated.contains(&change.path);
+            let blame = if is_own_update {
+                blame.with_relevance(Relevance::Candidate)
+            } else {
+                blame
+            };
             let blobs = self.blobs;
             let kind = file_kind(change);
             let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);

@@ -27,7 +27,7 @@ use dagmar_common::record::compare::{
     DefinitionChange, StepPair, compare_definitions, wildcard_path,
 };
 use dagmar_common::record::{NodeRecord, NodeStatus};
-use dagmar_proto::v1::{self, Relevance};
+use dagmar_proto::v1::{self, CauseKind, Relevance};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::TracedPath;
 
@@ -233,8 +233,8 @@ impl<'a> Search<'a> {
                 self.compare_images(blame, steps);
             }
         }
-        // There is nothing to explain, so a missing trace is not worth reporting.
-        self.untraced_steps.clear();
+        // There is nothing to explain, so a missing trace matters only if it can hide a result.
+        self.untraced_steps.clone_from(&self.results.untraced_steps);
         Ok(())
     }
 
@@ -244,6 +244,11 @@ impl<'a> Search<'a> {
             step: "",
             relevance: Relevance::Unrelated,
         };
+        for (path, reason) in &self.results.uncompared_files {
+            let sentence = format!("file {path} cannot be compared: {reason}");
+            self.causes
+                .note(blame, CauseKind::NotComparable, &path.to_string(), sentence);
+        }
         self.compare_initial_parameters(blame)?;
         for change in self.definitions.iter() {
             self.add_definition_change(blame, change);

@@ -7,15 +7,15 @@ use std::collections::HashSet;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::NodeRecord;
-use dagmar_common::record::compare::{StepPair, wildcard_path};
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::Relevance;
-use dagmar_storage::trace::Trace;
 
 use super::Search;
 use super::list::Blame;
 use crate::diff::ITEMS_MAX;
 use crate::diff::reads::Reads;
+use crate::diff::results::is_traced;
 
 /// How many earlier steps are considered as the writers of undeclared files.
 const PREDECESSORS_MAX: usize = 1_000;
@@ -122,10 +122,4 @@ impl Search<'_> {
         });
         Ok(())
     }
-}
-
-fn is_traced((_, steps): &StepPair<'_>) -> bool {
-    steps
-        .iter()
-        .all(|step| step.is_some_and(|step| Trace::named_in(&step.outputs).is_some()))
 }

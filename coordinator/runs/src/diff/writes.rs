@@ -1,0 +1,124 @@
+//! Compares the files that two executions of a step have left, according to their traces.
+//!
+//! A trace knows only the paths that its step has touched. So besides equal and different files,
+//! there are those that cannot be compared, and which must never pass as equal.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use dagmar_storage::trace::{Doubt, FileState, Observation, Trace, TracedPath};
+
+/// A file that the two executions have left in different states, or may have.
+pub(super) struct ChangedFile<'a> {
+    pub path: &'a TracedPath,
+    /// None where an execution has left no file.
+    pub states: [Option<&'a FileState>; 2],
+    /// Why the states prove neither a difference nor equality.
+    pub uncertainty: Option<&'static str>,
+}
+
+impl ChangedFile<'_> {
+    /// The path as a step with this working directory names it.
+    pub fn path_from(&self, step_dir: &Path) -> &Path {
+        let path = self.path.as_path();
+        path.strip_prefix(step_dir).unwrap_or(path)
+    }
+}
+
+/// Sorted by path.
+pub(super) fn changed_files(traces: [&Trace; 2]) -> Vec<ChangedFile<'_>> {
+    let unsettled: BTreeSet<_> = traces.into_iter().flat_map(unsettled_files).collect();
+    let writes = traces.into_iter().flat_map(|trace| &trace.writes);
+    let mut paths: BTreeSet<_> = writes.map(|write| &write.path).collect();
+    paths.extend(&unsettled);
+
+    let mut changed = Vec::new();
+    for path in paths {
+        let states = traces.map(|trace| final_file(trace, path));
+        let uncertainty = if unsettled.contains(path) {
+            Some("another process changed it")
+        } else {
+            uncertainty(traces, path, states)
+        };
+        if uncertainty.is_some() || states[0] != states[1] {
+            changed.push(ChangedFile {
+                path,
+                states,
+                uncertainty,
+            });
+        }
+    }
+    changed
+}
+
+fn uncertainty(
+    traces: [&Trace; 2],
+    path: &TracedPath,
+    states: [Option<&FileState>; 2],
+) -> Option<&'static str> {
+    let has_same_salt = traces[0].key.salt == traces[1].key.salt;
+    match states {
+        [Some(FileState::Credential(_)), Some(_)] if !has_same_salt => {
+            Some("the runs hashed it with different salts")
+        }
+        // It may be a result, or the cache of a tool, which only the first run has to fill.
+        [Some(_), None] | [None, Some(_)] if !path.is_in_project() => Some("only one run wrote it"),
+        [None, None] if path.is_in_project() && is_deleted_by_one(traces, path) => {
+            Some("only one run deleted it")
+        }
+        _ => None,
+    }
+}
+
+/// Whether one execution has deleted a file that the other may have left in place.
+fn is_deleted_by_one(traces: [&Trace; 2], path: &TracedPath) -> bool {
+    let has_deleted = |trace: &Trace| trace.written_state(path) == Some(&FileState::Absent);
+    let is_unaware = |trace: &Trace| {
+        trace.written_state(path).is_none() && observations(trace, path).next().is_none()
+    };
+    traces.into_iter().any(has_deleted) && traces.into_iter().any(is_unaware)
+}
+
+/// The project files that the step may have written, but of which the trace has no final state.
+fn unsettled_files(trace: &Trace) -> Vec<&TracedPath> {
+    let mut files = Vec::new();
+    for doubt in &trace.doubts {
+        let (Doubt::ChangedWhileRunning(path) | Doubt::ModifiedInput(path)) = doubt else {
+            continue;
+        };
+        let is_directory =
+            observations(trace, path).any(|observed| matches!(observed, Observation::Listing(_)));
+        if path.is_in_project() && !is_directory && trace.written_state(path).is_none() {
+            files.push(path);
+        }
+    }
+    files
+}
+
+/// The file or link that a step left at a path. If the step did not write the path, the state that
+/// it read counts, because it may have found its output up to date.
+fn final_file<'t>(trace: &'t Trace, path: &'t TracedPath) -> Option<&'t FileState> {
+    let read = observations(trace, path).find_map(|observed| match observed {
+        Observation::State(state) => Some(state),
+        _ => None,
+    });
+    match trace.written_state(path).or(read)? {
+        // Directories do not count, because a step does not create one that exists.
+        FileState::Absent | FileState::Directory => None,
+        // An empty file outside the project, such as a lock, holds no result.
+        FileState::File { size: 0, .. } if !path.is_in_project() => None,
+        state => Some(state),
+    }
+}
+
+fn observations<'t>(
+    trace: &'t Trace,
+    path: &'t TracedPath,
+) -> impl Iterator<Item = &'t Observation> {
+    // The inputs of a trace are sorted by path.
+    let start = trace.inputs.partition_point(|input| input.path < *path);
+    trace.inputs[start..]
+        .iter()
+        .take_while(move |input| input.path == *path)
+        .map(|input| &input.observed)
+}
