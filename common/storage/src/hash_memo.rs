@@ -86,6 +86,11 @@ impl FileStamp {
         self.inode == other.inode
     }
 
+    /// Unlike the modification time, this also reveals `cp -p` and `mv`.
+    pub fn is_changed_since(self, time: WallTime) -> bool {
+        self.changed >= time.0.saturating_mul(1_000)
+    }
+
     pub fn is_modified_since(self, time: WallTime) -> bool {
         self.modified >= time.0.saturating_mul(1_000)
     }

@@ -70,6 +70,20 @@ fn an_append_is_up_to_date_but_never_replayed() {
     }
 }
 
+/// coverage.py does this with its database.
+#[test]
+fn a_file_that_is_removed_and_started_anew_is_an_output_of_the_step() {
+    check(
+        "rm -f out/db; ls out; cat in >> out/db; cat out/db",
+        &[
+            ("mkdir out; echo old > out/db; echo a > in", "s", "a"),
+            ("", "", "a"),
+            ("echo b > in", "s", "b"),
+            ("", "", "b"),
+        ],
+    );
+}
+
 #[test]
 fn the_summary_names_the_file_and_how_to_force_a_run() {
     let project = check(APPEND, &[("echo a > in", "s", "a")]);
@@ -264,4 +278,94 @@ fn a_miss_after_an_undone_edit_names_the_file_in_the_way() {
     let why = project.dagmar(&["why", "--cache", "r3/s"]).out;
     assert!(why.contains("r1/s had the same inputs, but out/a"), "{why}");
     project.check(&[("echo 2 > in", "", ""), ("echo 1 > in", "", "")]);
+}
+
+#[test]
+fn a_hit_keeps_a_link_that_has_replaced_an_output() {
+    let edits = [
+        ("mkdir out", "s", ""),
+        ("mv out $OUT/disk; ln -s $OUT/disk out", "s", ""),
+    ];
+    check("mkdir -p out; echo 1 > out/a", &edits).edit("test -L out");
+}
+
+#[test]
+fn a_file_that_is_measured_and_then_removed_is_not_rolled_back() {
+    let project = EditedProject::new(&cached_script("python3 longest.py; cat table"));
+    let program = "
+import os
+rows = open('in').read()
+if os.path.getsize('table') < len(rows):
+    os.remove('table')
+    open('table', 'w').write(rows)";
+    project.project.write("longest.py", program);
+    project.check(&[
+        ("touch table; echo a > in", "s", "a"),
+        ("", "", "a"),
+        ("echo abc > in", "s", "abc"),
+        ("echo a > in", "s", "abc"),
+    ]);
+}
+
+const COUNT: &str = "n=$(cat count 2> /dev/null || echo 0); echo $((n + 1)) | tee count";
+
+#[test]
+fn equal_items_in_copies_build_on_a_file_outside() {
+    let project = EditedProject::new(&map_over("[a, a, a]", &format!("cd $OUT; {COUNT}")));
+    project.edit("echo --isolated > $OUT/flags");
+    project.run();
+    project.edit("grep 3 $OUT/count");
+}
+
+#[test]
+fn a_step_builds_on_an_equal_one_that_a_retry_keeps() {
+    let project = EditedProject::new(&format!(
+        "steps:
+  first: {{cache: true, command: '{COUNT}'}}
+  gate: {{needs: [first], command: test -e open}}
+  second: {{needs: [gate], cache: true, command: '{COUNT}'}}"
+    ));
+    project.dagmar(&["run"]);
+    project.dagmar(&["run", "--run-id", "failed"]);
+    project.edit("touch open");
+    project.dagmar(&["retry", "failed"]);
+    assert_eq!(project.project.read("count"), "2\n");
+}
+
+#[test]
+fn a_file_that_an_earlier_step_has_just_written_is_not_up_to_date() {
+    let project = EditedProject::new(&format!(
+        "steps:
+  reset: {{command: sleep 0.02; cp -p seed count}} # File times lag behind the clock.
+  s: {{needs: [reset], cache: true, command: '{COUNT}'}}"
+    ));
+    project.check(&[
+        ("echo 1 > seed", "reset s", "2"),
+        ("echo 2 > seed", "reset s", "3"),
+    ]);
+}
+
+#[test]
+fn a_file_that_a_resident_process_keeps_open_loses_no_item() {
+    let pipeline = map_over("[a, b]", "work.add")
+        .replace("cache:", "reuse: true, command_type: python, cache:");
+    for flush in ["True", "False"] {
+        let project = EditedProject::new(&pipeline);
+        let module =
+            format!("out = open('out', 'w')\ndef add(x): print(x, file=out, flush={flush})");
+        project.project.write("work.py", &module);
+        project.run();
+        assert_eq!(project.run().executed(), ["each[0].s", "each[1].s"]);
+    }
+}
+
+#[test]
+fn a_file_that_a_marker_guards_is_not_rolled_back() {
+    let script = "test -e done || { echo initial > model; touch done; }";
+    let project = check(script, &[("", "s", "")]);
+    let tune = cached_script("echo tuned > model");
+    project.project.write("tune.yaml", &tune);
+    project.dagmar(&["run", "tune.yaml"]);
+    assert_eq!(project.dagmar(&["run", "--use-cached", "r1"]).code, Some(0));
+    assert_eq!(project.project.read("model"), "tuned\n");
 }

@@ -262,6 +262,10 @@ impl<'a> Observer<'a> {
         match &access.after {
             None => self.add_unmodified(path, access, current),
             Some(Found::SharedFile) => self.add_modified(path, access, current),
+            Some(Found::UnfinishedFile) => {
+                self.add_doubt(Doubt::ModifiedInput, path);
+                self.add_write(path, current);
+            }
             Some(after) if !current.matches(after) => {
                 self.add_doubt(Doubt::ChangedWhileRunning, path)
             }

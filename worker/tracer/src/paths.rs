@@ -39,6 +39,10 @@ pub struct Paths {
     /// By absolute path without links.
     assumed_reads: HashMap<OsString, AssumedRead>,
     probes: HashMap<Tracee, Probe>,
+    /// The paths whose lookup [`Paths::remove`] has taken back.
+    probed_removals: HashSet<OsString>,
+    /// See [`Paths::note_unfinished_files`].
+    unfinished_files: HashSet<OsString>,
     other_writers: OtherWriters,
 }
 
@@ -297,6 +301,8 @@ impl Paths {
                 self.replace(thread, path);
             }
             Found::Absent if has(libc::O_TRUNC) => self.replace(thread, path),
+            // The step has removed the file itself, so it starts empty whatever was there before.
+            Found::Absent if self.access(path).is_removed => self.replace(thread, path),
             Found::Absent => self.update(path),
             _ if has(libc::O_CREAT) && has(libc::O_EXCL) => self.see(path, Seen::Metadata),
             Found::File { .. } if has(libc::O_TRUNC) => {
@@ -416,7 +422,10 @@ impl Paths {
         let was_only_probed = probe.is_some_and(|probe| probe.is_first_sight && probe.path == path);
         let access = self.access(path);
         if was_only_probed && access.seen == Seen::Metadata && !access.is_owned() {
+            // The lookup counts after all if the step writes the file anew.
+            record_hash_before(path, access);
             access.seen = Seen::Nothing;
+            self.probed_removals.insert(path.into());
         }
         self.discard(thread, path).is_removed = true;
     }
@@ -493,7 +502,15 @@ impl Paths {
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
             let mut after = access.is_mutated().then(|| Found::at(path.as_ref()));
-            if let Some(left) = &after
+            let mut seen = access.seen;
+            // A step may replace a file only if it is missing or too short, and keep any other.
+            if matches!(after, Some(Found::File { .. })) && self.probed_removals.contains(path) {
+                seen = seen.max(Seen::Metadata);
+            }
+
+            if self.unfinished_files.contains(path) {
+                after = Some(Found::UnfinishedFile);
+            } else if let Some(left) = &after
                 && may_have_other_writer(access, left, unshared.contains(Path::new(path)))
             {
                 after = Some(Found::SharedFile);
@@ -501,6 +518,7 @@ impl Paths {
             (
                 TracedPath::new(path),
                 Access {
+                    seen,
                     after,
                     ..access.clone()
                 },
@@ -509,12 +527,31 @@ impl Paths {
         used.map(complete).collect()
     }
 
+    /// At the end of an item, finds the files that its process has created and still has open. The
+    /// item's data may be in a buffer, and another process would start the file anew, so a cache hit
+    /// for any of the items would lose a part of it.
+    pub fn note_unfinished_files(&mut self, thread: Tracee) {
+        let open_files = LazyCell::new(|| thread.files_open_for_writing());
+        let earlier = std::mem::take(&mut self.unfinished_files);
+        for (path, access) in &self.accesses {
+            if !access.is_mutated() {
+                continue;
+            }
+            let is_created =
+                access.is_replaced || access.before == Found::Absent || earlier.contains(path);
+            if is_created && open_files.contains(Path::new(path)) {
+                self.unfinished_files.insert(path.clone());
+            }
+        }
+    }
+
     /// Keeps what can affect the later items of a resident process, and forgets the rest, so that
     /// reports do not grow with the number of items. `item_paths` are the files and directories
     /// that belonged only to the item that has ended.
     pub fn end_item(&mut self, thread: Tracee, item_paths: &[PathBuf]) {
         self.assumed_reads.clear();
         self.probes.clear();
+        self.probed_removals.clear();
         self.forget_trees(thread, item_paths);
 
         let open_files = LazyCell::new(|| thread.files_open_for_writing());

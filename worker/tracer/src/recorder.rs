@@ -302,6 +302,7 @@ impl<'a> Recorder<'a> {
             b"begin" => self.report_path = Some(absolute_path()),
             b"own" => self.item_paths.push(absolute_path()),
             b"end" => {
+                self.paths.note_unfinished_files(thread);
                 self.write_report();
                 self.paths
                     .end_item(thread, &std::mem::take(&mut self.item_paths));

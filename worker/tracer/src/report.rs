@@ -82,6 +82,9 @@ pub enum Found {
     Unreadable,
     /// Only in [`Access::after`]: a file that the step has updated, and perhaps another process too.
     SharedFile,
+    /// Only in [`Access::after`]: a file that a resident process has created, and still has open for
+    /// writing at the end of an item.
+    UnfinishedFile,
 }
 
 impl MeteredRecord for Report {

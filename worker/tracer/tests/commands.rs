@@ -443,7 +443,7 @@ const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
             "log.write(b'1')",
             "log.write(b'2')",
         ],
-        &["wrote a", "wrote a, modified a"],
+        &["wrote a, modified a", "wrote a, modified a"],
     ),
     (
         "items_inherit_no_own_files",

@@ -36,7 +36,7 @@ pub enum Conflict {
     Updated(TracedPath),
     #[error("the step updates {0}, and this result is not from its latest execution")]
     NotLatest(TracedPath),
-    #[error("another step or item of this run has left {0}")]
+    #[error("another step or item has left {0}")]
     AlreadyUsed(TracedPath),
 }
 

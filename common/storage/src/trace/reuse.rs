@@ -43,8 +43,8 @@ pub struct ReuseSite<'a> {
     pub is_in_place: bool,
     /// The result is from the latest execution of this step and item, in an earlier run.
     pub is_latest_execution: bool,
-    /// Another step, item or iteration of this run has produced or reused the result.
-    pub is_used_in_run: bool,
+    /// Another step, item or iteration may have left the files of the result for this one.
+    pub is_left_by_other: bool,
 }
 
 /// The paths that are as a result left them, and no longer as its step found them.
@@ -127,7 +127,7 @@ impl<'a> OwnFiles<'a> {
             }
 
             // The second iteration of a loop must build on the files of the first one.
-            if site.is_used_in_run {
+            if site.is_left_by_other {
                 return Err(Conflict::AlreadyUsed(path.clone()));
             }
         }
@@ -143,6 +143,10 @@ impl<'a> OwnFiles<'a> {
         trace: &Trace,
         view: &dyn FileView,
     ) -> Result<(), Conflict> {
+        for path in restored {
+            check_replaces_no_link(path, trace, view)?;
+        }
+
         let has_own_file = !self.updated.is_empty() || self.has_tested_file;
         if !has_own_file && self.directories.is_empty() {
             return Ok(());
@@ -169,6 +173,22 @@ impl<'a> OwnFiles<'a> {
 fn state_at(path: &TracedPath, view: &dyn FileView) -> Result<FileState, Conflict> {
     view.state(path)
         .ok_or_else(|| Conflict::Unknown(path.clone()))
+}
+
+/// Users replace an output by a link, for example to a larger disk. The step would write through
+/// the link, whereas a hit would remove it.
+fn check_replaces_no_link(
+    path: &TracedPath,
+    trace: &Trace,
+    view: &dyn FileView,
+) -> Result<(), Conflict> {
+    let is_link = matches!(state_at(path, view)?, FileState::Link(_));
+    match trace.written_state(path) {
+        Some(FileState::File { .. } | FileState::Directory) if is_link => {
+            Err(Conflict::NotAsLeft(path.clone()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn check_has_only_own_entries(
@@ -198,7 +218,7 @@ mod tests {
 
     const ABSENT: Prior = Prior::State(FileState::Absent);
 
-    /// Paths with their contents: `/` for a directory, `-` for nothing, and `?` if unknown.
+    /// Paths with their contents: `/` is a directory, `@` a link, `-` nothing, and `?` unknown.
     struct Files<'a>(&'a [(&'a str, &'a str)]);
 
     impl FileView for Files<'_> {
@@ -225,6 +245,7 @@ mod tests {
         match text {
             "-" => FileState::Absent,
             "/" => FileState::Directory,
+            "@" => FileState::Link(Vec::new()),
             _ => FileState::File {
                 hash: Digest::of(text.as_bytes()),
                 size: 1,
@@ -256,7 +277,7 @@ mod tests {
             salt: None,
             is_in_place: true,
             is_latest_execution: true,
-            is_used_in_run: false,
+            is_left_by_other: false,
         }
     }
 
@@ -320,7 +341,7 @@ mod tests {
         assert_eq!(verdict(&created, copy), Ok("as left"));
 
         let mut used = site(&files);
-        used.is_used_in_run = true;
+        used.is_left_by_other = true;
         for trace in [&updated, &created] {
             assert_eq!(verdict(trace, used), Err(Conflict::AlreadyUsed(path("a"))));
         }
@@ -347,6 +368,14 @@ mod tests {
 
         let updated = trace(Prior::Content, &writes);
         assert_eq!(restore(&updated, "b", &[("a", "done")]), refused);
+    }
+
+    #[test]
+    fn a_link_is_not_replaced_by_a_file_or_a_directory() {
+        for (left, is_restored) in [("made", false), ("/", false), ("@", true), ("-", true)] {
+            let restored = restore(&trace(ABSENT, &[("b", left)]), "b", &[("b", "@")]);
+            assert_eq!(restored.is_ok(), is_restored, "{left}");
+        }
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub struct FileWrite {
     pub has_succeeded: bool,
     pub state: FileState,
     pub origin: WriteOrigin,
-    /// The step found the path absent, or updated some file, as in "save the model if its score is
+    /// The step found an output absent, or updated a file, as in "save the model if its score is
     /// better". What another run has written there since may be newer data instead of a variant.
     pub depends_on_earlier_files: bool,
     /// When the last attempt of the step ran.
@@ -133,14 +133,19 @@ impl WriteIndex {
 
     /// Call it after the writes and the artifacts of a step were added.
     fn mark_dependent_writes(&mut self, step: &NodeRecord, trace: &Trace) {
+        let was_found_absent =
+            |path: &TracedPath| trace.prior(path) == Some(&Prior::State(FileState::Absent));
+        // One file can guard the others, as in "initialise everything unless `done` exists".
+        let may_have_marker = trace.writes.iter().any(|write| {
+            let is_file = matches!(write.state, FileState::File { .. });
+            is_file && write.path.is_in_project() && was_found_absent(&write.path)
+        });
         // An outdated trace has no preconditions, so any of its writes may have had one.
-        let applies_to_all = trace.has_updates() || trace.is_outdated;
+        let applies_to_all = may_have_marker || trace.has_updates() || trace.is_outdated;
         for traced in &trace.writes {
-            let was_found_absent =
-                trace.prior(&traced.path) == Some(&Prior::State(FileState::Absent));
             let writes = self.by_path.get_mut(&traced.path).into_iter().flatten();
             for write in writes.rev().take_while(|write| write.step == step.path) {
-                write.depends_on_earlier_files = applies_to_all || was_found_absent;
+                write.depends_on_earlier_files = applies_to_all || was_found_absent(&traced.path);
             }
         }
     }

@@ -218,7 +218,7 @@ impl Trial<'_> {
             is_in_place: self.is_in_place(),
             // A retry continues its own run, whatever other runs have executed since.
             is_latest_execution: true,
-            is_used_in_run: false,
+            is_left_by_other: false,
         };
         let plan = self.plan_hit(&trace, site, view, &catalog).ok();
         Ok(plan.map(|plan| Hit {
@@ -447,7 +447,7 @@ impl Trial<'_> {
                 && self
                     .workspaces
                     .is_latest_execution(self.start, result.trace),
-            is_used_in_run: self.is_used_in_run(result, trace),
+            is_left_by_other: self.is_left_by_other(result, trace, view),
         };
         self.plan_hit(trace, site, view, catalog)
     }
@@ -470,28 +470,16 @@ impl Trial<'_> {
         )
         .map_err(conflict_reasons)?;
 
+        // The step would change such a file under all its names, whereas a hit replaces only one.
+        if let Some(path) = restoration.paths().find(|path| view.has_hard_links(path)) {
+            return Err(vec![MissReason::HardLinked(path.clone())]);
+        }
+
         let named = own.updated.iter().take(UPDATED_FILES_MAX);
         Ok(HitPlan {
             restoration,
             up_to_date: named.map(ToString::to_string).collect(),
         })
-    }
-
-    /// Claims a result for this step, and returns whether another step of the run came first.
-    fn is_used_in_run(&self, result: &CachedResult, trace: &Trace) -> bool {
-        // Otherwise, one use of the result cannot affect the next.
-        if !self.is_in_place() || trace.preconditions.is_empty() {
-            return false;
-        }
-        let name = &self.start.name;
-        if result.run == name.run_id {
-            return result.step != *name.path;
-        }
-        let mut claimed = lock(&self.run.claimed);
-        let first = claimed
-            .entry(result.trace)
-            .or_insert_with(|| name.path.clone());
-        *first != name.path
     }
 
     /// Fails if a write cannot be repeated.

@@ -15,6 +15,7 @@ mod log;
 mod lookup;
 mod memo;
 mod miss_reason;
+mod other_steps;
 mod put_inputs;
 mod record;
 mod session_variables;

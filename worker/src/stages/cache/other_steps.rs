@@ -1,0 +1,75 @@
+//! Tells a step's own files from equal ones that another step has left for it (decision 0135).
+//!
+//! A step need not run again on its own result. But the second iteration of "train five more
+//! epochs" has the same key as the first, finds the checkpoint of the first, and must continue.
+
+use dagmar_common::lease::TrialName;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_storage::CachedResult;
+use dagmar_storage::hash_memo::FileStamp;
+use dagmar_storage::trace::{Trace, TracedPath};
+use dagmar_supervisor::sync::lock;
+
+use super::key::Trial;
+use super::view::StepView;
+use crate::run_as;
+
+impl Trial<'_> {
+    /// Whether the files of a result, if they exist, may be the work of another step, item or
+    /// iteration.
+    pub(super) fn is_left_by_other(
+        &self,
+        result: &CachedResult,
+        trace: &Trace,
+        view: &StepView<'_>,
+    ) -> bool {
+        // A step that looks at none of its files does not care who has left them.
+        if trace.preconditions.is_empty() {
+            return false;
+        }
+        if result.step != *self.start.name.path && !self.may_be_moved_item(result) {
+            return true;
+        }
+        // All files of a copy are new, so their times say nothing.
+        if !self.is_in_place() {
+            return false;
+        }
+
+        let is_dry_run = view.predicted.is_some();
+        let mut tested = trace.preconditions.iter();
+        let is_rewritten = !is_dry_run && tested.any(|one| self.is_written_in_run(&one.path));
+        is_rewritten || !self.claim(result)
+    }
+
+    /// Whether a result may be from this same item of a map, which had another index in an earlier
+    /// run. Only in place can [`Self::claim`] tell equal items apart, since one worker sees them all.
+    fn may_be_moved_item(&self, result: &CachedResult) -> bool {
+        let name = &self.start.name;
+        self.is_in_place()
+            && result.run != name.run_id
+            && wildcard_path(&result.step) == wildcard_path(&name.path)
+            && !is_known_to_be_in_loop(name)
+    }
+
+    /// The time of a file reveals even a writer that has no trace, or that ran before a retry.
+    fn is_written_in_run(&self, path: &TracedPath) -> bool {
+        let location = self.project.join(path.as_path());
+        run_as::impersonate(|| location.symlink_metadata()).is_ok_and(|found| {
+            found.is_file() && FileStamp::of(&found).is_changed_since(self.start.name.origin)
+        })
+    }
+
+    /// Reserves a result for this step. Returns false if another step of the run came first.
+    fn claim(&self, result: &CachedResult) -> bool {
+        let path = &self.start.name.path;
+        let mut claimed = lock(&self.run.claimed);
+        let first = claimed.entry(result.trace).or_insert_with(|| path.clone());
+        first == path
+    }
+}
+
+/// A loop has an index, but no item. A step that has `with` is not told what encloses it.
+fn is_known_to_be_in_loop(name: &TrialName) -> bool {
+    let maps = name.maps.iter().filter(|map| !map.items.is_empty());
+    !name.maps.is_empty() && maps.count() < name.indices.len()
+}
