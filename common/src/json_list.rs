@@ -1,8 +1,11 @@
-//! Splitting a JSON list into the texts of its items, by brackets and strings, without parsing.
+//! Splits a JSON list into the texts of its items, without parsing the items.
 //!
-//! A map takes its items one at a time from a list that may be very large. It needs to keep only a
-//! *cursor*, the byte offset after the opening bracket or a comma: in `[1, [2, 3]]` the cursors are
-//! 1 and 3. The text must be valid JSON, with no whitespace other than spaces after separators.
+//! A map step of a pipeline takes its items one at a time from a list that may be very large. To
+//! remember its place, it keeps only a *cursor*: the byte offset just after the opening bracket or
+//! a comma. For example, the two items of `[1, [2, 3]]` have the cursors 1 and 3.
+//!
+//! We only track brackets and strings, and validate nothing. The text must be valid JSON, with no
+//! whitespace other than spaces after separators.
 
 use std::ops::Range;
 
@@ -27,7 +30,8 @@ pub struct ItemSpan {
     pub start: u32,
     /// The offset of the comma or the closing bracket that follows the item.
     pub end: u32,
-    /// After the last item this is the offset of the closing bracket, where no item is found.
+    /// The cursor of the following item. After the last item, it points at the closing bracket, for
+    /// which [`next`] returns None.
     pub next_cursor: u32,
 }
 
@@ -51,7 +55,8 @@ fn cursors_and_spans(list: &str) -> impl Iterator<Item = (u32, ItemSpan)> {
 pub fn field_values(object: &str) -> impl Iterator<Item = &str> {
     let mut cursor = "{".len();
     std::iter::from_fn(move || {
-        let key_start = cursor + object.get(cursor..)?.find('"')?;
+        let rest = object.get(cursor..)?;
+        let key_start = cursor + rest.find('"')?;
         let colon = string_end(object.as_bytes(), key_start) + 1;
         let value = next(object, colon as u32 + 1)?;
         cursor = value.next_cursor as usize;
@@ -78,10 +83,13 @@ pub fn next(list: &str, cursor: u32) -> Option<ItemSpan> {
     let mut depth = 0_u32;
     while let Some(&byte) = bytes.get(position) {
         match byte {
+            // Skip strings, because they may contain brackets and commas.
             b'"' => position = string_end(bytes, position),
             b'[' | b'{' => depth += 1,
             b']' | b'}' if depth > 0 => depth -= 1,
+            // The list is empty, or the cursor was already past its last item.
             b']' | b'}' if position == start => return None,
+            // We are outside any nested list or object, so this ends the item.
             b']' | b'}' | b',' if depth == 0 => {
                 let end = position as u32;
                 return Some(ItemSpan {
@@ -102,6 +110,7 @@ pub(crate) fn string_end(bytes: &[u8], mut position: usize) -> usize {
     position += 1;
     while let Some(&byte) = bytes.get(position) {
         match byte {
+            // Skip the escaped character, which may be a quote.
             b'\\' => position += 1,
             b'"' => return position,
             _ => {}

@@ -33,12 +33,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::signals;
 
-const MANIFEST: &str = "cluster.json";
+const MANIFEST_FILE: &str = "cluster.json";
 /// The files to which a coordinator writes its address and its token.
-const ADDRESS: &str = "address";
-const TOKEN: &str = "token";
+const ADDRESS_FILE: &str = "address";
+const TOKEN_FILE: &str = "token";
 /// The directory that several coordinators share.
-const STORE: &str = "store";
+const STORE_DIR: &str = "store";
 /// The address with which the system chooses a free port.
 const ANY_PORT: &str = "127.0.0.1:0";
 /// Timeout for a process to start or stop.
@@ -87,6 +87,7 @@ pub struct DevCluster {
 impl DevCluster {
     pub fn open(directory: &Path) -> Result<DevCluster, Error> {
         fs::create_dir_all(directory).map_err(|e| Error::storage("create", directory, &e))?;
+        // Give a new directory a `.gitignore`, so that the cluster's data is not committed.
         ignore_if_empty(directory).map_err(|e| Error::storage("write to", directory, &e))?;
         let directory = directory
             .canonicalize()
@@ -130,11 +131,7 @@ impl DevCluster {
             children: Vec::new(),
             interrupts: signals::listen(),
         };
-        let ready = allocate_addresses(previous, coordinators)
-            .and_then(|addresses| started.spawn_all(&addresses, workers))
-            .and_then(|()| run_readiness_probe(&started.manifest))
-            .and_then(|()| self.record_leader(&mut started.manifest));
-        if let Err(error) = ready {
+        if let Err(error) = started.bring_up(previous, coordinators, workers) {
             self.stop_all(&started.manifest)?;
             return Err(error);
         }
@@ -208,7 +205,7 @@ impl DevCluster {
 
     /// Reads `cluster.json`; None if no cluster was started here.
     fn read_manifest(&self) -> Result<Option<DevManifest>, Error> {
-        let path = self.directory.join(MANIFEST);
+        let path = self.directory.join(MANIFEST_FILE);
         let Some(bytes) = files::read_if_exists(&path)? else {
             return Ok(None);
         };
@@ -221,27 +218,27 @@ impl DevCluster {
 
     fn write_manifest(&self, manifest: &DevManifest) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(manifest).unwrap_or_default() + "\n";
-        files::replace(&self.directory.join(MANIFEST), text.as_bytes())
+        files::replace(&self.directory.join(MANIFEST_FILE), text.as_bytes())
     }
 
+    /// All coordinators have the same token, so we use the first one's file.
     fn token_file(&self) -> PathBuf {
-        self.directory.join("coordinator-1").join(TOKEN)
+        self.directory.join("coordinator-1").join(TOKEN_FILE)
     }
 
     /// Sets up what all coordinators share: the certificate authority, the token and a store.
     fn create_shared_state(&self, coordinators: &[String]) -> Result<(), Error> {
-        files::create_private_dir(&self.directory.join(STORE))?;
+        files::create_private_dir(&self.directory.join(STORE_DIR))?;
         let Some((first, others)) = coordinators.split_first() else {
             return Ok(());
         };
         let first = self.directory.join(first);
         files::create_private_dir(&first)?;
-        CertificateAuthority::open(&first)?;
-        local_token::token(&first)?;
+        create_missing_credentials(&first)?;
         for other in others {
             let other = self.directory.join(other);
             files::create_private_dir(&other)?;
-            for name in authority::FILES.into_iter().chain([TOKEN]) {
+            for name in authority::FILES.into_iter().chain([TOKEN_FILE]) {
                 let from = first.join(name);
                 let to = other.join(name);
                 let copied = fs::copy(&from, &to);
@@ -259,11 +256,11 @@ impl DevCluster {
         listen: &str,
         members: &str,
     ) -> Result<(DevProcess, Child), Error> {
-        let address_file = self.directory.join(name).join(ADDRESS);
+        let address_file = self.directory.join(name).join(ADDRESS_FILE);
         // Remove the stale address of an earlier process.
         let _ = fs::remove_file(&address_file);
 
-        let store = format!("file://{}", self.directory.join(STORE).display());
+        let store = format!("file://{}", self.directory.join(STORE_DIR).display());
         let mut arguments = vec![
             "coordinator",
             "--listen",
@@ -282,7 +279,8 @@ impl DevCluster {
             name: name.to_owned(),
             pid: child.id(),
             address,
-            // A coordinator with peers starts as a follower. Only `record_leader` knows better.
+            // A coordinator with peers starts as a follower. `record_leader` updates this field
+            // after the election.
             leads: !has_peers,
         };
         Ok((process, child))
@@ -395,10 +393,12 @@ impl DevCluster {
 
     /// Stops all processes, including the tasks of killed workers.
     fn stop_all(&self, manifest: &DevManifest) -> Result<(), Error> {
-        // Workers get SIGINT, because their tasks would keep running after SIGTERM.
+        // On SIGTERM, a worker leaves its tasks running for a successor to adopt. We send SIGINT,
+        // which stops them too.
         self.stop_processes(&manifest.workers, Signal::INT)?;
         self.stop_processes(&manifest.coordinators, Signal::TERM)?;
 
+        // A worker that was killed earlier had no chance to stop its tasks.
         for worker in &manifest.workers {
             let data = self.directory.join(&worker.name);
             if data.exists() {
@@ -425,23 +425,7 @@ impl DevCluster {
             return Ok(());
         }
         let client = manifest.connect()?;
-        let start = Instant::now();
-        let leader = loop {
-            if let Some(leader) = client
-                .members()?
-                .into_iter()
-                .find(|member| member.is_leader)
-            {
-                break leader.address;
-            }
-            if start.elapsed() > READY_TIMEOUT {
-                return Err(
-                    Error::new(Code::Unreachable, "the coordinators have no leader")
-                        .with_help("dagmar cluster status"),
-                );
-            }
-            std::thread::sleep(LEADER_POLL_INTERVAL);
-        };
+        let leader = wait_for_leader(&client)?;
         for coordinator in &mut manifest.coordinators {
             coordinator.leads = coordinator.address == leader;
         }
@@ -467,8 +451,22 @@ impl StartedCluster {
                 .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         }
         // Read the manifest again: processes that were restarted since have new pids.
-        self.cluster
-            .stop_all(&self.cluster.read_manifest()?.unwrap_or(self.manifest))
+        let manifest = self.cluster.read_manifest()?.unwrap_or(self.manifest);
+        self.cluster.stop_all(&manifest)
+    }
+
+    /// Starts the processes, and waits until they can run a task. After an error, the caller has to
+    /// stop those that are in `self.manifest` by then.
+    fn bring_up(
+        &mut self,
+        previous: DevManifest,
+        coordinators: usize,
+        workers: usize,
+    ) -> Result<(), Error> {
+        let addresses = allocate_addresses(previous, coordinators)?;
+        self.spawn_all(&addresses, workers)?;
+        run_readiness_probe(&self.manifest)?;
+        self.cluster.record_leader(&mut self.manifest)
     }
 
     /// Starts a coordinator for each address, and the workers.
@@ -542,8 +540,16 @@ impl DevManifest {
     }
 }
 
-/// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
-/// ones for additional coordinators.
+/// Makes sure that a coordinator's data directory has a certificate authority and a token. Both are
+/// created when they are first opened.
+fn create_missing_credentials(data_dir: &Path) -> Result<(), Error> {
+    CertificateAuthority::open(data_dir)?;
+    local_token::token(data_dir)?;
+    Ok(())
+}
+
+/// Chooses an address for each of `count` coordinators. We reuse those of the last start, because
+/// the user may still have them set in a shell, and find free ports for the rest.
 fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>, Error> {
     let mut all: Vec<_> = previous
         .coordinators
@@ -552,12 +558,12 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
         .take(count)
         .collect();
     let mut listeners = Vec::new();
+    let to_error = |error: std::io::Error| {
+        Error::new(Code::Unreachable, "cannot find a free port").with_detail(error.to_string())
+    };
     while all.len() < count {
-        let free =
-            TcpListener::bind(ANY_PORT).and_then(|listener| Ok((listener.local_addr()?, listener)));
-        let (address, listener) = free.map_err(|error| {
-            Error::new(Code::Unreachable, "cannot find a free port").with_detail(error.to_string())
-        })?;
+        let listener = TcpListener::bind(ANY_PORT).map_err(to_error)?;
+        let address = listener.local_addr().map_err(to_error)?;
         // Keep each port bound until all are allocated, or one could be returned twice.
         listeners.push(listener);
         all.push(address.to_string());
@@ -565,7 +571,25 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
     Ok(all)
 }
 
-/// A cluster is ready only once a worker has completed a task.
+/// Polls until the coordinators have elected a leader, and returns its address.
+fn wait_for_leader(client: &Client) -> Result<String, Error> {
+    let start = Instant::now();
+    loop {
+        let members = client.members()?;
+        if let Some(leader) = members.into_iter().find(|member| member.is_leader) {
+            return Ok(leader.address);
+        }
+        if start.elapsed() > READY_TIMEOUT {
+            return Err(
+                Error::new(Code::Unreachable, "the coordinators have no leader")
+                    .with_help("dagmar cluster status"),
+            );
+        }
+        std::thread::sleep(LEADER_POLL_INTERVAL);
+    }
+}
+
+/// Submits a trivial run and waits for it to succeed, which shows that a worker has joined.
 fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
     let client = manifest.connect()?;
     let run = client.submit(probe_submission()?.into())?.run;
@@ -578,13 +602,7 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
                 ..
             }) => {
                 // Remove the probe, or it would be listed among the user's pipelines.
-                let run_ids = vec![run.to_string()];
-                return client
-                    .remove(v1::RemoveRunsRequest {
-                        run_ids,
-                        ..<_>::default()
-                    })
-                    .map(drop);
+                return remove_run(&client, &run);
             }
             Ok(RunChange::Ended { .. }) | Err(_) => break,
             Ok(_) => {}
@@ -598,11 +616,19 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
     .with_detail("see the process logs next to cluster.json"))
 }
 
+fn remove_run(client: &Client, run: &RunId) -> Result<(), Error> {
+    client.remove(v1::RemoveRunsRequest {
+        run_ids: vec![run.to_string()],
+        ..Default::default()
+    })?;
+    Ok(())
+}
+
 /// A run with one no-op task, which a worker completes without starting a process.
 fn probe_submission() -> Result<Submission, Error> {
     let mut section = SectionBuilder::default();
-    let is_head = true;
-    section.node("probe", NodeKind::Task(TaskNo(0)), is_head);
+    let is_entry_node = true;
+    section.node("probe", NodeKind::Task(TaskNo(0)), is_entry_node);
     let graph = Graph {
         name: "readiness".to_owned(),
         tasks: vec![Task {
@@ -654,7 +680,7 @@ mod tests {
         cluster.write_manifest(&manifest).unwrap();
         assert_eq!(cluster.read_manifest(), Ok(Some(manifest.clone())));
 
-        let text = fs::read_to_string(cluster.path().join(MANIFEST)).unwrap();
+        let text = fs::read_to_string(cluster.path().join(MANIFEST_FILE)).unwrap();
         assert!(
             text.contains("\"leads\": true") && !text.contains("\"leads\": false"),
             "{text}"
@@ -672,7 +698,7 @@ mod tests {
     fn a_coordinator_that_does_not_listen_is_killed() {
         let directory = TempDir::new().unwrap();
         let cluster = DevCluster::open(directory.path()).unwrap();
-        let address_file = cluster.path().join(ADDRESS);
+        let address_file = cluster.path().join(ADDRESS_FILE);
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
 
         let listening =

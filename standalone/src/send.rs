@@ -1,15 +1,17 @@
-//! Moves a stopped run of a directory to a cluster, where it continues as its next generation.
+//! Moves an ended or paused local run to a cluster, where it continues as its next generation.
 //!
-//! The transfer is planned like a retry. The current code, the kept results and the checkpoints are
-//! uploaded, and the kept steps go with the submission. A `sent_marker` then keeps the run from
-//! continuing here as well.
+//! This works like a retry: a *plan* says which steps keep their results and which run again. We
+//! upload the project's current code, the results that are kept, and the *checkpoints*, the
+//! directories in which steps have saved their progress. Then we submit the run together with the
+//! records of the kept steps. A marker file (`sent_marker`) prevents the run from also continuing
+//! on this machine.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
-use dagmar_common::context::{Checkpoint, RunTransfer};
+use dagmar_common::context::{Checkpoint, RunContext, RunTransfer};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::retry::RetrySelection;
@@ -30,6 +32,7 @@ use crate::{Project, StandaloneBackend, checkpoints, sent_marker};
 
 /// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
+    /// The project directory that holds the local runs.
     pub directory: &'a StandaloneBackend,
     pub cluster: &'a Client,
     /// The context or the address by which the user knows the cluster.
@@ -37,6 +40,7 @@ pub struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
+    /// Continues `run` on the cluster. If it is paused, it is ended here first.
     pub fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
         let StandaloneBackend {
             project, notices, ..
@@ -50,14 +54,7 @@ impl Transfer<'_> {
 
         let archive = match self.directory.archive_if_ended(run)? {
             Some(archive) => archive,
-            // Upload before the paused run is ended, so that it stays paused if the upload fails.
-            // The second upload below skips the files that the cluster has by then.
-            None => {
-                let purpose = format!("to continue on {}", self.cluster_name);
-                end_paused(self.directory, run, &purpose, |draft| {
-                    self.plan_and_upload(draft).map(drop)
-                })?
-            }
+            None => self.upload_and_end_paused(run)?,
         };
 
         let (submission, plan) = self.plan_and_upload(&archive)?;
@@ -69,12 +66,36 @@ impl Transfer<'_> {
 
         self.warn_about_unused_packages(&submission)?;
 
-        let generation = archive.manifest.record.generation + 1;
-        let reuse = Some(ResultReuse::Transferred(plan::transferred(
-            &plan, generation,
-        )?));
+        self.submit(run, &archive, submission, &plan)
+    }
 
-        // Record this first, because the run may start on the cluster even if no response arrives.
+    /// Ends a paused run, and returns its archive.
+    ///
+    /// Ending cannot be undone, so we first try the planning and the upload with a draft of the
+    /// archive. If that fails, the run stays paused. The caller repeats both with the real archive,
+    /// which skips the files that the cluster has by then.
+    fn upload_and_end_paused(&self, run: &RunId) -> Result<Archive, Error> {
+        let purpose = format!("to continue on {}", self.cluster_name);
+        end_paused(self.directory, run, &purpose, |draft| {
+            self.plan_and_upload(draft).map(drop)
+        })
+    }
+
+    /// Marks the run as sent, and starts its next generation on the cluster.
+    fn submit(
+        &self,
+        run: &RunId,
+        archive: &Archive,
+        submission: Submission,
+        plan: &RetryPlan,
+    ) -> Result<StartedRun, Error> {
+        let project = &self.directory.project;
+        let generation = archive.manifest.record.generation + 1;
+        let kept_steps = plan::transferred(plan, generation)?;
+        let reuse = Some(ResultReuse::Transferred(kept_steps));
+
+        // We write the marker before submitting, because the run may start on the cluster even if
+        // we never get a response.
         sent_marker::record(project, run, generation, self.cluster_name)?;
         let started = self.cluster.submit(SubmitRequest {
             reuse,
@@ -82,21 +103,29 @@ impl Transfer<'_> {
         });
         // An error may be just a lost response. Clear the marker only if the cluster confirms that
         // it does not have the new generation.
-        if started.is_err() && self.check_no_conflict_on_cluster(&archive).is_ok() {
+        if started.is_err() && self.cluster_confirms_not_started(archive) {
             sent_marker::clear(project, run)?;
         }
 
-        let plan = v1::RunPlan {
+        let started = started?;
+
+        let summary = v1::RunPlan {
             generation,
             reused_count: plan.reused_count(),
             ..Default::default()
         };
         Ok(StartedRun {
-            plan: Some(plan),
-            ..started?
+            plan: Some(summary),
+            ..started
         })
     }
 
+    /// Whether the cluster can be reached, and has nothing newer of this run than `archive`.
+    fn cluster_confirms_not_started(&self, archive: &Archive) -> bool {
+        self.check_no_conflict_on_cluster(archive).is_ok()
+    }
+
+    /// The error for a run that somebody else may have written, such as an imported one.
     fn foreign_run_error(&self, run: &RunId, reason: impl Display) -> Error {
         let cluster = self.cluster_name;
         Error::new(Code::Usage, format!("{run} {reason}, so it cannot be sent"))
@@ -135,6 +164,8 @@ impl Transfer<'_> {
         let record = &archive.manifest.record;
         self.check_no_conflict_on_cluster(archive)?;
         sent_marker::check_not_sent(project, &record.run_id)?;
+        // A run made by `dagmar reproduce` has results that its own steps did not produce, so we
+        // must not build on it.
         dagmar_runs::check_not_reproduction(record)?;
         let graph = archive.run_log()?.decode_graph()?;
         let plan = plan::build(archive, RetryPlanner::new(&graph, RetrySelection::Failed))?;
@@ -143,45 +174,47 @@ impl Transfer<'_> {
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let Submission { graph, context, .. } = &mut submission;
+        // Upload the project's files as they are now, to be the code of the new generation.
         code_snapshot::record(self.cluster, project.dir(), graph, context, notices)?;
 
-        // The attempts so far keep their snapshots and commits.
+        // The earlier attempts may have run other code. We carry over the record of which code and
+        // which commit they used.
         code_snapshots::inherit(context, record);
 
+        context.transfer = Some(self.upload_run_data(archive, &plan, context)?);
+        Ok((submission, plan))
+    }
+
+    /// Uploads the data that the next generation takes over from the earlier ones. The result tells
+    /// the cluster which checkpoint belongs to which step.
+    fn upload_run_data(
+        &self,
+        archive: &Archive,
+        plan: &RetryPlan,
+        context: &RunContext,
+    ) -> Result<RunTransfer, Error> {
+        let project = &self.directory.project;
+        let record = &archive.manifest.record;
         let store = BlobStore::open(&project.catalog())?;
         let mut checkpoints = current_checkpoints(project, &store, &record.run_id)?;
-        for slot in OutdatedCheckpoints::of_plan(self.directory, archive, &plan)?.slots() {
+        // A step that the plan starts from scratch must not resume from its checkpoint.
+        for slot in OutdatedCheckpoints::of_plan(self.directory, archive, plan)?.slots() {
             checkpoints.remove(&slot.step);
         }
 
-        let uses = BlobUses::collect(&store, |references| {
-            references.values(&record.initial_parameters)?;
-            for replaced in &context.replaced_snapshots {
-                if let Some(root) = replaced.snapshot {
-                    references.tree(root)?;
-                }
-            }
-            plan::follow_results(references, plan.stored_results())?;
-            plan::follow_results(references, plan.traces())?;
-            for listing in checkpoints.values() {
-                references.tree(*listing)?;
-            }
-            Ok(())
-        })?;
-        let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
+        let blobs = needed_blobs(&store, record, context, plan, &checkpoints)?;
         self.cluster.upload(&|_progress| {}, &mut |sink| {
             upload::copy_blobs(&store, &blobs, sink)
         })?;
 
         let mut transfer = RunTransfer::default();
-        for (key, listing) in checkpoints {
+        for (step, root) in checkpoints {
             transfer.checkpoints.push(Checkpoint {
-                key: Some(key),
-                tree: Some(listing),
+                key: Some(step),
+                tree: Some(root),
             });
         }
-        context.transfer = Some(transfer);
-        Ok((submission, plan))
+        Ok(transfer)
     }
 
     /// Fails if the cluster has another run of this name, or a later generation of this one.
@@ -199,6 +232,8 @@ impl Transfer<'_> {
                 .with_help(format!("dagmar logs -f {run} --on {cluster}")));
         }
 
+        // The cluster has an ended run of this name. That is fine if it is one of the generations
+        // that we have too, for example because the run was downloaded from there.
         let identity = |other: &RunRecord| (other.generation, other.submitted_at, other.graph);
         let earlier = archive.earlier_generations()?;
         let mut generations = earlier
@@ -221,7 +256,37 @@ impl Transfer<'_> {
     }
 }
 
-/// The root of the current checkpoint of each step of a run, by the hash of the step.
+/// The blobs that the cluster needs: those of the run's parameters, of the code of its earlier
+/// generations, of the results and traces that `plan` keeps, and of the checkpoints.
+fn needed_blobs(
+    store: &BlobStore,
+    record: &RunRecord,
+    context: &RunContext,
+    plan: &RetryPlan,
+    checkpoints: &BTreeMap<Digest, Digest>,
+) -> Result<Vec<Digest>, Error> {
+    // Each call on `references` adds all blobs that are reachable from its argument.
+    let uses = BlobUses::collect(store, |references| {
+        references.values(&record.initial_parameters)?;
+        for replaced in &context.replaced_snapshots {
+            if let Some(root) = replaced.snapshot {
+                references.tree(root)?;
+            }
+        }
+        plan::follow_results(references, plan.stored_results())?;
+        plan::follow_results(references, plan.traces())?;
+        for root in checkpoints.values() {
+            references.tree(*root)?;
+        }
+        Ok(())
+    })?;
+    // Small files are stored together in packs. We send the whole pack if we have it, and otherwise
+    // the individual files.
+    Ok(Vec::from_iter(uses.resolve(|pack| store.contains(pack))))
+}
+
+/// Finds the current checkpoint of each step of a run. The keys are the hashes that identify the
+/// steps, and each value is the root blob of the stored checkpoint directory.
 fn current_checkpoints(
     project: &Project,
     store: &BlobStore,
@@ -229,9 +294,9 @@ fn current_checkpoints(
 ) -> Result<BTreeMap<Digest, Digest>, Error> {
     let run = run_hash(run);
     let mut roots = BTreeMap::new();
-    for marker in checkpoints::list(project)? {
-        if marker.slot.run == run && store.contains(marker.root) {
-            roots.insert(marker.slot.step, marker.root);
+    for checkpoint in checkpoints::list(project)? {
+        if checkpoint.slot.run == run && store.contains(checkpoint.root) {
+            roots.insert(checkpoint.slot.step, checkpoint.root);
         }
     }
     Ok(roots)

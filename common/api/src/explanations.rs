@@ -13,6 +13,8 @@ use dagmar_proto::v1::{self, ArtifactKind};
 
 use crate::artifacts;
 
+/// Leaves out `operator_details`, because they may concern other namespaces. If the caller is
+/// allowed to see them, the server has already moved them into `details`.
 pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
     let Explanation {
         path,
@@ -22,22 +24,7 @@ pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
         awaiting_approval,
         approval,
     } = explanation;
-    let shown = |file: &ShownFile| v1::ShownArtifact {
-        selector: Some(artifacts::selector(run, Some(&*path), &file.path)),
-        artifact: Some(describe_shown_file(file)),
-    };
-    let approval = approval.map(|prompt| v1::ApprovalPrompt {
-        artifacts: prompt.files.iter().map(shown).collect(),
-        truncated: prompt.is_truncated,
-        message: prompt.message,
-        missing: prompt.missing,
-        role: prompt
-            .approvers
-            .role
-            .map(|role| role.to_string())
-            .unwrap_or_default(),
-        second_person: prompt.approvers.second_person,
-    });
+    let approval = approval.map(|prompt| prompt_to_wire(run, &path, *prompt));
     v1::Explanation {
         path: format_step_path(&path),
         message,
@@ -67,12 +54,32 @@ pub fn from_wire(explanation: v1::Explanation) -> Result<Explanation, Error> {
     })
 }
 
+/// Describes a file that an approval step lists under `show`, for the approver to look at. A file
+/// that holds a serialized Python object gets the kind `Object`.
 pub fn describe_shown_file(file: &ShownFile) -> v1::Artifact {
     let mut artifact = artifacts::describe_file(&file.path, &file.content);
     if file.is_object {
         artifact.set_kind(ArtifactKind::Object);
     }
     artifact
+}
+
+/// Converts the prompt of the step at `dot_path`. Each file for the approver comes with a selector,
+/// which the client can send back to download that file.
+fn prompt_to_wire(run: &RunId, dot_path: &str, prompt: ApprovalPrompt) -> v1::ApprovalPrompt {
+    let file_to_wire = |file: &ShownFile| v1::ShownArtifact {
+        selector: Some(artifacts::selector(run, Some(dot_path), &file.path)),
+        artifact: Some(describe_shown_file(file)),
+    };
+    let role = prompt.approvers.role.map(|role| role.to_string());
+    v1::ApprovalPrompt {
+        artifacts: prompt.files.iter().map(file_to_wire).collect(),
+        truncated: prompt.is_truncated,
+        message: prompt.message,
+        missing: prompt.missing,
+        role: role.unwrap_or_default(),
+        second_person: prompt.approvers.second_person,
+    }
 }
 
 fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error> {
@@ -100,6 +107,8 @@ fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error>
     Ok(ApprovalPrompt {
         message,
         approvers,
+        // This would be the step's unresolved `show`, but the server has already resolved it into
+        // the three fields below.
         request: None,
         files,
         missing,

@@ -1,4 +1,6 @@
-//! The memory that the current call may take (decision 0097).
+//! Limits the memory that API calls take, so that large requests cannot exhaust the coordinator's
+//! (decision 0097). This is only bookkeeping: a call reserves its *footprint*, an estimate of the
+//! memory that it needs, from budgets that all calls share.
 //!
 //! Each call has an [`Allowance`] with a reservation in each of two budgets:
 //!
@@ -76,10 +78,11 @@ impl Allowance {
         CURRENT.scope(allowance, handler)
     }
 
-    /// Keeps the current allowance for work that moves to another thread.
-    pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    /// Wraps a job that will run on another thread, so that its memory still counts against the
+    /// current call. The task-local allowance would not be visible there otherwise.
+    pub fn inherit<T>(job: impl FnOnce() -> T) -> impl FnOnce() -> T {
         let allowance = Allowance::current();
-        move || CURRENT.sync_scope(allowance, work)
+        move || CURRENT.sync_scope(allowance, job)
     }
 
     /// Refuses a request that could not be served even on an idle coordinator.
@@ -93,14 +96,15 @@ impl Allowance {
             format_bytes(bytes as u64),
             format_bytes(limit as u64)
         );
-        // The limit is 3/8 of the work budget, which is 2/3 of `--request-memory`.
+        // The "quarter" in the message comes from two ratios: the work budget is 2/3 of
+        // `--request-memory`, and one call may take 3/8 of a budget.
         Err(Error::new(Code::Usage, message)
             .with_detail("one request can take a quarter of the coordinator's `--request-memory`")
             .with_help("pass large data as a `file` parameter, and use a map for similar steps")
             .with_help("raise `--request-memory` on every coordinator"))
     }
 
-    /// Like [`Self::try_grow_to`], but fails if there is no room.
+    /// Grows the work reservation to `bytes` in total. Fails at once if the budget has no room.
     pub fn try_hold(&self, bytes: usize) -> Result<(), Error> {
         if self.try_grow_to(bytes) {
             Ok(())
@@ -109,7 +113,8 @@ impl Allowance {
         }
     }
 
-    /// Like [`Self::try_hold`], but waits if the call holds nothing yet.
+    /// Grows the work reservation to `bytes` in total. If the budget has no room, we wait up to
+    /// [`WAIT_TIMEOUT`], but only if the call has not reserved any of it yet.
     pub async fn hold(&self, bytes: usize) -> Result<(), Error> {
         let started_at = Instant::now();
         while !self.try_grow_to(bytes) {
@@ -134,13 +139,17 @@ impl Allowance {
         self.0.work.shrink_to(0);
     }
 
-    /// The memory of a stream's last message, for a handler that queues the message.
+    /// Moves the work reservation out of this allowance. A stream handler that queues a message
+    /// keeps the result with it, so that the message stays counted while the next one is read.
     pub fn take_message(&self) -> Reservation {
         self.0.work.take()
     }
 
-    /// Grows the work reservation to at least `bytes`. False if there is no room now. An amount
-    /// above the limit counts as the limit, because data that is already stored must stay readable.
+    /// Grows the work reservation to at least `bytes`. Returns false if there is no room now.
+    ///
+    /// We cap `bytes` at the limit for one call. Otherwise, stored data that exceeds the limit
+    /// could never be read again. Oversized requests are refused by [`Self::check_footprint`]
+    /// instead.
     pub fn try_grow_to(&self, bytes: usize) -> bool {
         self.0.work.try_grow_to(bytes.min(self.0.work.bytes_max()))
     }
@@ -170,8 +179,11 @@ pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
     allowance.try_hold(stored_footprint(bytes))
 }
 
-/// Counts a trace that has grown to `bytes` in memory. A worker never records a trace above its own
-/// limit, so that limit applies here too, even outside a call.
+/// Counts the trace of an attempt against the current call while it is being decoded. `bytes` is
+/// the memory that it takes so far.
+///
+/// A worker never records a trace above [`LOADED_BYTES_MAX`], so we refuse a larger one even if
+/// there is no current call.
 pub(crate) fn while_decoding(bytes: usize) -> Result<(), Error> {
     if bytes > LOADED_BYTES_MAX {
         let limit = format_bytes(LOADED_BYTES_MAX as u64);
@@ -184,7 +196,8 @@ pub(crate) fn while_decoding(bytes: usize) -> Result<(), Error> {
     }
 }
 
-/// Measures a submission that the current call has compiled, as if its client had sent it that way.
+/// Counts a submission whose pipeline the coordinator has compiled for the client. A small source
+/// can yield a large graph, so we apply the same limits as if the client had sent that graph.
 pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), Error> {
     let Some(allowance) = Allowance::current() else {
         return Ok(());

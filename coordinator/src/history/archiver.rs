@@ -1,15 +1,22 @@
-//! The archiver: writes batches of ended runs to the history, then removes them from the state.
+//! Moves ended runs from the replicated state to the *history*, the store of archived runs.
 //!
-//! In this order, a run can always be found in one of the two. If the leader dies in between, the
-//! next one archives the run again.
+//! Ended runs wait in a queue, the *backlog*, from which threads take them in batches. A thread
+//! writes its batch to *segments*, files that each hold the archives of many runs. Only then does
+//! it remove the runs from the state, so that a run can always be found in one of the two places.
+//! If the leader dies in between, the next one archives the run again.
+//!
+//! We reach the state through the *driver*, the thread that owns it. Work is wrapped in `isolated`,
+//! which turns a panic into an error, so that one bad run cannot stop all archiving.
 
+use std::collections::VecDeque;
 use std::io;
 use std::time::Instant;
 
 use dagmar_common::error::Error;
-use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
 use dagmar_common::record::RunRecord;
-use dagmar_coordinator_core::query::{NamespaceView, RunView};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::query::{NamespaceView, RunView, RunningTrials};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive;
 use dagmar_runs::history::segment::HistorySegmentWriter;
@@ -63,6 +70,7 @@ fn serve(history: &ClusterHistory, on_archived: &dyn Fn(&RunRecord)) {
                 "cannot archive runs, will retry: {error}"
             );
         }
+        // This queues the runs that are not `Done` for another attempt.
         history.backlog().finish(batch);
     }
 }
@@ -72,7 +80,7 @@ fn archive_batch(
     on_archived: &dyn Fn(&RunRecord),
     batch: &mut Batch,
 ) -> Result<(), Error> {
-    // Return a write error only at the end, so that the runs that were written can still leave.
+    // If writing fails halfway, we still remove the runs that were written before reporting it.
     let write_result = write_batch(history, on_archived, batch);
     remove_written_from_state(history, batch)?;
     write_result
@@ -96,6 +104,7 @@ fn remove_written_from_state(history: &ClusterHistory, batch: &mut Batch) -> Res
         return Ok(());
     }
 
+    // `commit` proposes the Raft command that removes the runs, and waits until it is applied.
     let removed: Vec<RunNo> = if history.commit(leaving.clone()).is_ok() {
         leaving
     } else {
@@ -112,7 +121,7 @@ fn remove_written_from_state(history: &ClusterHistory, batch: &mut Batch) -> Res
     Ok(())
 }
 
-/// Writes the unwritten runs of a batch to as many segments as they need, and marks them as written.
+/// Writes the unwritten runs of a batch to as many segments as they need, and marks them `Written`.
 fn write_batch(
     history: &ClusterHistory,
     on_archived: &dyn Fn(&RunRecord),
@@ -127,38 +136,20 @@ fn write_batch(
         return Ok(());
     }
 
-    let numbers = unwritten.clone();
-    let (ids, position) = history.driver().read(move |state| {
-        let runs = numbers.into_iter().filter_map(|run| state.run(run));
-        (
-            runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(),
-            state.history_position(),
-        )
-    })?;
-    // Work on a copy, so that encoding large runs does not block the driver.
+    let (ids, position) = read_ids_and_position(history, unwritten.clone())?;
+    // We work on a copy, so that encoding large runs does not block the driver. The read above has
+    // just caught up with the cluster, so this one can skip that round trip (`monotonic`).
     let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
-    let output_deadline = Instant::now() + output::ARRIVAL_WAIT;
-    let mut runs = unwritten.into_iter().peekable();
-    while runs.peek().is_some() {
-        let mut writer = history.writer()?;
-        let mut added = Vec::new();
-        while writer.bytes() < SEGMENT_BYTES
-            && let Some(run) = runs.next()
-        {
-            // After an election, the driver may report runs that have already left the state.
-            let Some(view) = state.run(run) else {
-                batch.insert(run, Progress::Done);
-                continue;
-            };
-            let view = view.with_running(&running_trials);
-            match isolated(|| add_run(history, &mut writer, &view, output_deadline)) {
-                Ok(record) => added.push((run, record)),
-                Err(error) => {
-                    tracing::error!(run = %view.run_id(), %error, "cannot archive the run, will retry");
-                }
-            }
-        }
+    let source = BatchSource {
+        state,
+        running_trials,
+        output_deadline: Instant::now() + output::ARRIVAL_WAIT,
+    };
 
+    let mut remaining = VecDeque::from(unwritten);
+    while !remaining.is_empty() {
+        let mut writer = history.writer()?;
+        let added = fill_segment(history, &mut writer, &source, &mut remaining, batch);
         if added.is_empty() {
             continue;
         }
@@ -171,6 +162,61 @@ fn write_batch(
     Ok(())
 }
 
+/// Returns the IDs of the `runs` that are still in the state, and how far the history has advanced
+/// according to that state. A new segment is stored with the position at which its runs were read.
+fn read_ids_and_position(
+    history: &ClusterHistory,
+    runs: Vec<RunNo>,
+) -> Result<(Vec<RunId>, HistoryPosition), Error> {
+    let found = history.driver().read(move |state| {
+        let views = runs.into_iter().filter_map(|run| state.run(run));
+        let ids: Vec<RunId> = views.map(|view| view.run_id().clone()).collect();
+        (ids, state.history_position())
+    })?;
+    Ok(found)
+}
+
+/// What the archives of one batch are made from.
+struct BatchSource {
+    /// A copy of the state with the runs of the batch.
+    state: State,
+    running_trials: RunningTrials,
+    /// The last lines that a step printed can arrive after its outcome. We wait for them until this
+    /// time, which the whole batch shares so that the waits do not add up.
+    output_deadline: Instant,
+}
+
+/// Takes runs from `remaining` until the segment is full, and returns those that were added to it.
+/// A run that cannot be added stays `Unwritten` in `batch`, and so is retried later.
+fn fill_segment(
+    history: &ClusterHistory,
+    writer: &mut HistorySegmentWriter,
+    source: &BatchSource,
+    remaining: &mut VecDeque<RunNo>,
+    batch: &mut Batch,
+) -> Vec<(RunNo, RunRecord)> {
+    let mut added = Vec::new();
+    while writer.bytes() < SEGMENT_BYTES
+        && let Some(run) = remaining.pop_front()
+    {
+        // After an election, we may be asked to archive a run that has already left the state.
+        let Some(view) = source.state.run(run) else {
+            batch.insert(run, Progress::Done);
+            continue;
+        };
+        let view = view.with_running(&source.running_trials);
+        match isolated(|| add_run(history, writer, &view, source.output_deadline)) {
+            Ok(record) => added.push((run, record)),
+            Err(error) => {
+                tracing::error!(run = %view.run_id(), %error, "cannot archive the run, will retry");
+            }
+        }
+    }
+    added
+}
+
+/// Adds the archive of one run to a segment, along with what its steps have printed. If that output
+/// is too large or arrives too late, the archive is marked as lacking output.
 fn add_run(
     history: &ClusterHistory,
     writer: &mut HistorySegmentWriter,

@@ -3,6 +3,9 @@
 //! The driver's thread owns the replicated state, so nobody else can lock or borrow it. A change is
 //! a command that is sent to that thread, and a read is a closure that runs on it. Most methods
 //! block until the answer arrives.
+//!
+//! Results come back over channels. We ignore a failure to send one, because it only means that the
+//! caller has stopped waiting.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -30,8 +33,8 @@ use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
 use crate::refusals::check_reply;
 
-/// The attempt limit for a command that a change of leader dropped, and for a submission whose
-/// staged parts another client consumed.
+/// How often we propose a command that keeps being dropped by changes of leader. The same limit
+/// applies to a submission that must start over because another client used up its uploaded chunks.
 pub(crate) const PROPOSAL_ATTEMPTS_MAX: u32 = 10;
 
 /// How long a call waits for a leader. An election takes one or two seconds.
@@ -52,8 +55,11 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(StateRead, Consistency),
     Inspect(Inspection),
+    /// Asks whether this coordinator leads, and since when.
     Tenure(Box<dyn FnOnce(Option<Tenure>) + Send>),
+    /// Asks for an immutable copy of the whole state.
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
+    /// Asks for a copy of the state with only these runs.
     CopyRuns(Namespace, Vec<RunId>, Box<dyn FnOnce(State) + Send>),
     /// Adds a watcher. The `Weak` tells the driver whether its [`Subscription`] still exists.
     Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
@@ -94,7 +100,8 @@ pub enum Consistency {
     Monotonic,
 }
 
-/// A look at this member's state for metrics. Unlike a read, it does not ask the leader.
+/// A closure that collects metrics from this coordinator's state. It runs at once, without
+/// consulting the leader.
 pub type Inspection = Box<dyn FnOnce(&State, &QueueClock) + Send>;
 
 /// The events that a watcher subscribes to.
@@ -133,7 +140,8 @@ impl Deref for Subscription {
     }
 }
 
-/// Events that wait for one watcher; beyond that they are dropped, and the watcher is reset.
+/// The most events that may be queued for one watcher. The driver drops any further ones, and later
+/// sends a [`WatchItem::Reset`].
 pub const WATCHER_BACKLOG_MAX: usize = 16 << 10;
 
 /// The driver has stopped; the request may or may not have taken effect.
@@ -162,7 +170,7 @@ pub struct DriverHandle {
     consistency: Consistency,
 }
 
-/// The number of holds on each run.
+/// The number of live [`HoldGuard`]s for each run.
 type Holds = Arc<Mutex<BTreeMap<RunNo, usize>>>;
 
 /// A client's hold on a run, which keeps the run in the state after its end.
@@ -189,8 +197,8 @@ impl DriverHandle {
     }
 
     pub fn with_quarantine(quarantine: Quarantine) -> (DriverHandle, Receiver<DriverInput>) {
-        // Unbounded, yet small: each client waits for its reply, and the disk and the worker
-        // transport have at most one message each in flight.
+        // The channel needs no bound, because it cannot grow far. Each client waits for its reply,
+        // and the disk and the worker transport have at most one message each in flight.
         let (inputs, receiver) = unbounded();
         let handle = DriverHandle {
             inputs,
@@ -211,6 +219,7 @@ impl DriverHandle {
         }
     }
 
+    /// Who may access the cluster, as of the last applied entry. This does not wait for the driver.
     pub fn access(&self) -> &PublishedAccess {
         &self.access
     }
@@ -239,7 +248,8 @@ impl DriverHandle {
         while attempts < PROPOSAL_ATTEMPTS_MAX {
             match self.propose(command.clone())? {
                 Reply::Dropped => attempts += 1,
-                // The graph is still being verified; verification finishes by itself, so poll.
+                // The command submits a graph that is still being verified. That will finish
+                // without our help, so we poll, and do not count this as an attempt.
                 Reply::RetryLater => std::thread::sleep(VERIFICATION_POLL_INTERVAL),
                 reply => return Ok(reply),
             }
@@ -255,21 +265,23 @@ impl DriverHandle {
 
     /// Proposes many commands at once, in order, so that they share entries of the log.
     ///
-    /// Within an [`AuditScope`], the call's audit record is committed along with its first change.
+    /// If this thread serves an audited API call, it has an [`AuditScope`]. We then add the call's
+    /// audit record to its first change, so that the two are committed together.
     pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let Some(scope) = AuditScope::current() else {
             return self.commit(commands);
         };
+        // The caller may lose its access before the commands are applied. This wraps them so that
+        // the state machine checks again.
         let mut commands = scope.authorize(commands);
 
-        // Staging only uploads chunks for a later command, which is the one to audit.
-        let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
-        let record = if is_change {
-            scope.record_command()
-        } else {
-            None
-        };
-        let Some(record) = record else {
+        // A large command is uploaded in chunks first, with `Stage` commands. We audit the command
+        // that uses the chunks, rather than the upload.
+        if matches!(commands.first(), None | Some(Command::Stage { .. })) {
+            return self.commit(commands);
+        }
+        let Some(record) = scope.record_command() else {
+            // An earlier change of the same call has committed the record.
             return self.commit(commands);
         };
 
@@ -283,6 +295,7 @@ impl DriverHandle {
         Ok(replies)
     }
 
+    /// Sends the commands to the driver as they are, and waits for the reply to each.
     fn commit(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let mut replies = Vec::with_capacity(commands.len());
         let mut proposals = Vec::with_capacity(commands.len());
@@ -322,11 +335,11 @@ impl DriverHandle {
         reply.await.map_err(|_| DriverStopped)
     }
 
-    /// None unless this coordinator believes that it leads.
+    /// This coordinator's current period as the leader, or None if it does not lead. This is only
+    /// its own belief: the others may already have elected a successor.
     pub(crate) async fn tenure(&self) -> Result<Option<Tenure>, DriverStopped> {
         let (sender, reply) = tokio::sync::oneshot::channel();
         self.send(DriverInput::Tenure(Box::new(move |tenure| {
-            // The client may have gone away meanwhile.
             let _ = sender.send(tenure);
         })))?;
         reply.await.map_err(|_| DriverStopped)
@@ -342,24 +355,42 @@ impl DriverHandle {
             consistency: Consistency::Linearizable,
             ..self.clone()
         };
-        let confirm = async {
-            // A coordinator that has just started may be about to win its election.
-            if driver.tenure().await?.is_none() {
-                driver.read_async(|_| ()).await?;
-            }
-            let tenure = driver.tenure().await?.ok_or_else(leader_changed_error)?;
-            let value = driver.read_async(move |state| read(state, tenure)).await?;
-            // A follower can read too, by asking its leader.
-            if driver.tenure().await? != Some(tenure) {
-                return Err(leader_changed_error());
-            }
-            Ok((tenure, value))
-        };
-        let confirmed = tokio::time::timeout(LEADER_TIMEOUT, confirm).await;
-        confirmed.map_err(|_| leader_changed_error())?
+        match tokio::time::timeout(LEADER_TIMEOUT, driver.read_within_one_tenure(read)).await {
+            Ok(result) => result,
+            Err(_elapsed) => Err(leader_changed_error()),
+        }
     }
 
-    /// Like [`read`](Self::read), with the leased attempts that have started.
+    /// Reads, and checks that this coordinator led throughout. The handle must be linearizable.
+    async fn read_within_one_tenure<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State, Tenure) -> T + Send + 'static,
+    ) -> Result<(Tenure, T), Error> {
+        // A coordinator that has just started may be about to win its election.
+        if self.tenure().await?.is_none() {
+            self.wait_for_leader().await?;
+        }
+        let tenure = self.tenure().await?.ok_or_else(leader_changed_error)?;
+        let value = self.read_async(move |state| read(state, tenure)).await?;
+        // A successful read does not prove that we still lead. If we became a follower meanwhile,
+        // the new leader has confirmed the read for us.
+        if self.tenure().await? != Some(tenure) {
+            return Err(leader_changed_error());
+        }
+        Ok((tenure, value))
+    }
+
+    /// Waits until the cluster has a leader, without which a linearizable read cannot complete.
+    async fn wait_for_leader(&self) -> Result<(), DriverStopped> {
+        self.read_async(|_| ()).await
+    }
+
+    /// Waits until the local state is as recent as this handle's [`Consistency`] demands.
+    fn catch_up(&self) -> Result<(), DriverStopped> {
+        self.read(|_| ())
+    }
+
+    /// Like [`read`](Self::read), but also passes the trials that workers have reported as started.
     pub fn read_with_running_trials<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
@@ -373,7 +404,8 @@ impl DriverHandle {
         T: Send + 'static,
         F: FnOnce(&State, &dyn Fn() -> RunningTrials) -> T + Send + 'static,
     {
-        // One channel type for all reads: fifty instantiations would add 0.7 MB to the binary.
+        // We send the result as `dyn Any`, so that all reads share one channel type. Compiling the
+        // channel for each of some fifty result types would add 0.7 MB to the binary.
         let (sender, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
         let read_and_reply = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
@@ -384,7 +416,6 @@ impl DriverHandle {
             } else {
                 Ok(read_boxed())
             };
-            // The client may have gone away meanwhile.
             let _ = sender.send(result);
         };
 
@@ -392,28 +423,27 @@ impl DriverHandle {
             Box::new(read_and_reply),
             self.consistency,
         ))?;
-        let result = reply
-            .recv()
-            .map_err(|_| DriverStopped)?
-            .unwrap_or_else(|panicked| panicked.resume());
+        let boxed = match reply.recv().map_err(|_| DriverStopped)? {
+            Ok(boxed) => boxed,
+            Err(panicked) => panicked.resume(),
+        };
         // The downcast cannot fail, since `read_boxed` has boxed a `T`.
-        result
-            .downcast()
-            .map(|result| *result)
-            .map_err(|_| DriverStopped)
+        let value = boxed.downcast::<T>().map_err(|_| DriverStopped)?;
+        Ok(*value)
     }
 
-    /// Copies runs (copy-on-write) for slow reads, along with the attempts that have started.
+    /// Copies runs, so that a slow read can use them without blocking the driver. This is cheap, as
+    /// the state is copy-on-write. Also returns the running trials.
     pub fn copy_of_runs(
         &self,
         namespace: &Namespace,
         runs: Vec<RunId>,
     ) -> Result<(State, RunningTrials), DriverStopped> {
-        // A read goes first, so that the copy holds everything acknowledged before.
+        // The order matters. `CopyRuns` copies whatever state the driver has, so we rely on this
+        // read to wait until that state is as recent as the handle's consistency demands.
         let running_trials =
             self.read_with_running_trials(|_, running_trials| running_trials.clone())?;
         let (sender, copy) = bounded(1);
-        // The client may have gone away meanwhile.
         let callback = move |copy: State| drop(sender.send(Box::new(copy)));
         self.send(DriverInput::CopyRuns(
             namespace.clone(),
@@ -423,12 +453,11 @@ impl DriverHandle {
         Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
     }
 
-    /// Freezes the whole state, with everything acknowledged before, to be written elsewhere.
+    /// Returns an immutable copy of the whole state, which another thread can then serialize.
     pub fn freeze(&self) -> Result<FrozenState, DriverStopped> {
-        // Freezing does not consult the leader, so catch up with an empty read first.
-        self.read(|_| ())?;
+        // The driver freezes whatever state it has, which may lag behind that of the leader.
+        self.catch_up()?;
         let (sender, frozen) = bounded(1);
-        // The client may have gone away meanwhile.
         let callback = move |frozen: FrozenState| drop(sender.send(frozen));
         self.send(DriverInput::Freeze(Box::new(callback)))?;
         frozen.recv().map_err(|_| DriverStopped)
@@ -436,7 +465,8 @@ impl DriverHandle {
 
     /// Subscribes to events from now on.
     pub fn watch(&self, filter: WatchFilter) -> Result<Subscription, DriverStopped> {
-        // The driver enforces the bound: a bounded channel would allocate all of it at once.
+        // A bounded channel would allocate its whole capacity up front, so we let the driver
+        // enforce `WATCHER_BACKLOG_MAX` instead.
         let (events, receiver) = unbounded();
         let alive = Arc::new(());
         self.send(DriverInput::Watch(filter, events, Arc::downgrade(&alive)))?;

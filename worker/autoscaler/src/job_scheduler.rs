@@ -1,4 +1,9 @@
-//! External job schedulers. `arguments` are always the user's arguments for the scheduler's tool.
+//! The external job schedulers through which the autoscaler starts workers.
+//!
+//! A *job* is one worker, submitted to a scheduler such as Slurm. `Job` has its name and size, and
+//! `WorkerTemplate` the settings that all workers of this autoscaler share. Throughout this module,
+//! `arguments` are extra arguments that the user wants passed to the scheduler's command-line tool,
+//! such as `--partition=gpu`.
 
 mod command;
 mod kubernetes;
@@ -21,6 +26,8 @@ pub enum JobScheduler {
     Slurm,
     Nomad,
     Kubernetes,
+    /// Any other scheduler. For `exec:NAME`, we run the program `dagmar-NAME` with a JSON request
+    /// on its standard input.
     Plugin(Plugin),
 }
 
@@ -50,8 +57,8 @@ impl FromStr for JobScheduler {
 }
 
 impl JobScheduler {
-    /// The command that submits a job. It contains no secret: the worker reads its token from a
-    /// file.
+    /// Builds the command that submits a job, without running it. A dry run can safely show it to
+    /// the user: it contains no secret, because the worker reads its token from a file.
     pub(crate) fn submit_command(
         &self,
         job: &Job,
@@ -62,8 +69,10 @@ impl JobScheduler {
             JobScheduler::Slurm => slurm::submit_command(job, worker, arguments),
             JobScheduler::Nomad => nomad::submit_command(job, worker, arguments),
             JobScheduler::Kubernetes => kubernetes::submit_command(job, worker, arguments),
-            JobScheduler::Plugin(plugin) => SchedulerCommand::new(&plugin.binary_name())
-                .stdin(plugin::submit_call(plugin, job, worker, arguments).request()),
+            JobScheduler::Plugin(plugin) => {
+                let call = plugin::submit_call(plugin, job, worker, arguments);
+                SchedulerCommand::new(&plugin.binary_name()).stdin(call.request())
+            }
         }
     }
 
@@ -73,6 +82,8 @@ impl JobScheduler {
         worker: &WorkerTemplate,
         arguments: &[String],
     ) -> Result<(), Error> {
+        // A plugin answers in the plugin protocol, which `send` interprets. Its `submit_command` is
+        // only used for dry runs.
         if let JobScheduler::Plugin(plugin) = self {
             plugin::submit_call(plugin, job, worker, arguments).send(subprocess::command)?;
         } else {
@@ -91,7 +102,8 @@ impl JobScheduler {
         }
     }
 
-    /// Lists the active jobs of a scaling group, and possibly others.
+    /// Lists the active jobs of `group`, the set of workers that this autoscaler manages. For Slurm
+    /// and Kubernetes we do not filter by group, so the caller has to ignore unrelated jobs.
     pub(crate) fn list(&self, group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
         match self {
             JobScheduler::Slurm => slurm::list(),

@@ -1,11 +1,15 @@
-//! Downloads blobs and artifacts: into a local store, into unnamed files, or as a stream.
+//! Downloads blobs and artifacts: into a local store, into temporary files, or as a stream.
 //!
-//! These are blocking wrappers around [`RemoteBlobs`], which chooses the way that the bytes take.
+//! These are blocking wrappers around [`RemoteBlobs`], which decides whether to download through a
+//! coordinator or directly from the *shared store*, the bucket or directory in which a cluster may
+//! keep its blobs.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use dagmar_api::RunService as _;
 use dagmar_api::artifacts::{ArtifactChunks, stored_content};
 use dagmar_common::data::FileLocation;
@@ -16,11 +20,13 @@ use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_storage::{BlobStore, files, hash, transfer};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
-use super::{RETRIES_MAX, Server};
+use super::{OwnedRuntime, RETRIES_MAX, Server};
 use crate::{Client, RemoteBlobs};
 
-/// Each download may take one of the streams that a coordinator allows a member.
+/// How many files we download at once. Each download may need a gRPC stream, and a coordinator
+/// limits the number of streams that one user has open.
 const CONCURRENT_FILES: usize = 16;
 
 impl Client {
@@ -38,20 +44,26 @@ impl Client {
         })
     }
 
+    /// Connects with retries, for a download that cannot be repeated once it has begun.
+    fn open_remote_blobs(&self) -> Result<RemoteBlobs<'static>, Error> {
+        self.transfer(async |remote| Ok(remote))
+    }
+
     /// Downloads the blobs that `store` does not have yet, and makes them durable.
     pub(super) fn fetch_missing(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
-        let missing =
-            || Vec::from_iter(blobs.iter().copied().filter(|blob| !store.contains(*blob)));
-        let new_files = Vec::from_iter(missing().into_iter().map(|blob| store.path(blob)));
+        let missing = missing_blobs(blobs, store);
+        let new_files = Vec::from_iter(missing.into_iter().map(|blob| store.path(blob)));
         if new_files.is_empty() {
             return Ok(());
         }
-        self.transfer(async |remote| remote.fetch(store, &missing()).await)?;
+        // A failed attempt may have stored some blobs, so each attempt checks what is still
+        // missing.
+        self.transfer(async |remote| remote.fetch(store, &missing_blobs(blobs, store)).await)?;
         files::sync_all(&new_files)?;
         files::sync(store.root())
     }
 
-    /// Downloads blobs to unnamed files in `dir`, for readers that keep no copy.
+    /// Downloads blobs to temporary files in `dir`, for readers that keep no copy.
     pub(super) fn spool(&self, blobs: &[Digest], dir: &Path) -> Result<Vec<File>, Error> {
         self.transfer(async |remote| {
             let downloads = stream::iter(blobs).map(|blob| spool_one(&remote, *blob, dir));
@@ -59,52 +71,83 @@ impl Client {
         })
     }
 
-    /// Streams a complete artifact from the shared store. Returns None if the request is for
-    /// something that the server has to send.
+    /// Streams a whole artifact from the shared store. Returns None if the request cannot be served
+    /// that way, in which case the caller has to ask the server for the artifact.
     pub(super) fn read_from_store(
         &self,
         request: &v1::ReadArtifactRequest,
     ) -> Result<Option<ArtifactChunks>, Error> {
-        let is_complete = request.offset == 0 && request.length.is_none();
-        if !is_complete || matches!(self.target.server, Server::Owner { .. }) {
+        let is_whole_file = request.offset == 0 && request.length.is_none();
+        // An `Owner` is the process that executes a local run, as opposed to a cluster.
+        if !is_whole_file || matches!(self.target.server, Server::Owner { .. }) {
             return Ok(None);
         }
-        let remote = self.transfer(async |remote| Ok(remote))?;
+        let remote = self.open_remote_blobs()?;
         if !remote.has_shared_store() {
             return Ok(None);
         }
         let artifact = self.artifact(request.selector.clone().unwrap_or_default())?;
         let content = stored_content(&artifact)?;
+        // We only handle a file that is a blob of its own. A small file, for example, may be packed
+        // into one blob with others.
         if content.location != FileLocation::Blob {
             return Ok(None);
         }
 
-        let (sender, mut receiver) = mpsc::channel(1);
-        let mut reading = Some(self.runtime.spawn(async move {
+        let (sender, receiver) = mpsc::channel(1);
+        let download = self.runtime.spawn(async move {
             let mut pieces = transfer::read(&remote, content.hash);
             while let Some(piece) = pieces.next().await {
                 if sender.send(piece).await.is_err() {
                     break;
                 }
             }
-        }));
-
-        let runtime = self.runtime.clone();
-        let mut artifact = Some(artifact);
-        Ok(Some(Box::new(std::iter::from_fn(move || {
-            let Some(piece) = runtime.block_on(receiver.recv()) else {
-                // A panic closes the channel too, and must not look like the end of the file.
-                let panic = runtime.block_on(reading.take()?).err()?;
-                return Some(Err(Error::new(Code::Internal, panic.to_string())));
-            };
-            Some(piece.map(|data| v1::ReadArtifactResponse {
-                artifact: artifact.take(),
-                data: data.into(),
-            }))
-        }))))
+        });
+        Ok(Some(Box::new(BlockingDownload {
+            runtime: self.runtime.clone(),
+            pieces: receiver,
+            task: Some(download),
+            artifact: Some(artifact),
+        })))
     }
 }
 
+/// Yields the pieces that an async task downloads, as if they were responses of the server.
+struct BlockingDownload {
+    runtime: Arc<OwnedRuntime>,
+    pieces: mpsc::Receiver<Result<Bytes, Error>>,
+    /// The task that sends the pieces. None once we have seen it end.
+    task: Option<JoinHandle<()>>,
+    /// The description of the artifact, which only the first response carries.
+    artifact: Option<v1::Artifact>,
+}
+
+impl Iterator for BlockingDownload {
+    type Item = Result<v1::ReadArtifactResponse, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(piece) = self.runtime.block_on(self.pieces.recv()) {
+            return Some(piece.map(|data| v1::ReadArtifactResponse {
+                artifact: self.artifact.take(),
+                data: data.into(),
+            }));
+        }
+
+        // The channel also closes if the task panics. We check how the task ended, because the
+        // caller would otherwise take a truncated file for a complete one.
+        let task = self.task.take()?;
+        match self.runtime.block_on(task) {
+            Ok(()) => None,
+            Err(panic) => Some(Err(Error::new(Code::Internal, panic.to_string()))),
+        }
+    }
+}
+
+fn missing_blobs(blobs: &[Digest], store: &BlobStore) -> Vec<Digest> {
+    Vec::from_iter(blobs.iter().copied().filter(|blob| !store.contains(*blob)))
+}
+
+/// Downloads a blob to a temporary file in `dir`, and returns the file positioned at its start.
 async fn spool_one(remote: &RemoteBlobs<'_>, blob: Digest, dir: &Path) -> Result<File, Error> {
     let to_error = |error| Error::storage("write to", dir, &error);
     let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;
@@ -112,8 +155,11 @@ async fn spool_one(remote: &RemoteBlobs<'_>, blob: Digest, dir: &Path) -> Result
         transfer::fetch_file(remote, blob, file.try_clone().map_err(to_error)?, dir).await?;
     } else {
         remote
-            .get_whole(&[blob], |_, data, _| file.write_all(data).map_err(to_error))
+            .get_whole(&[blob], |_blob, data, _is_last| {
+                file.write_all(data).map_err(to_error)
+            })
             .await?;
+        // Unlike `fetch_file`, `get_whole` does not verify what it receives.
         file.rewind().map_err(to_error)?;
         if hash(&file).map_err(to_error)? != blob {
             let message = format!("blob {blob} was damaged in transit");

@@ -1,4 +1,9 @@
-//! The executor `local-container` of Magnus and runnable: each task runs in a container.
+//! Reads and applies the configuration of the `local-container` executor, which runs each task in a
+//! container. Its keys follow those of two other workflow engines, Magnus and runnable.
+//!
+//! The configuration has default settings, and can define named alternatives called *overrides*. A
+//! step selects one with, for example, `overrides: {local-container: gpu}`. Whatever the override
+//! leaves unset comes from the defaults.
 
 use std::collections::BTreeMap;
 
@@ -19,21 +24,21 @@ pub(super) const NAME: &str = "local-container";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ContainerSettings {
     pub image: Option<String>,
-    /// Runs outside containers.
+    /// If true, this executor does not put the task in a container.
     pub run_in_local: Option<bool>,
+    /// The environment variables to set in the container.
     environment: BTreeMap<String, String>,
     overrides: BTreeMap<String, ContainerSettings>,
 }
 
+/// Reads the executor's entry in a configuration file. Returns None if it lacks a required image.
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<LocalSettings> {
-    let options = service.options(key_tables::LOCAL_CONTAINER, report);
-    let enable_parallel = options
-        .as_ref()
-        .and_then(|options| options.boolean("enable_parallel", report));
-    let settings = options
-        .as_ref()
-        .map(|options| ContainerSettings::read(options, report))
-        .unwrap_or_default();
+    let mut enable_parallel = None;
+    let mut settings = ContainerSettings::default();
+    if let Some(options) = service.options(key_tables::LOCAL_CONTAINER, report) {
+        enable_parallel = options.boolean("enable_parallel", report);
+        settings = ContainerSettings::read(&options, report);
+    }
     if settings.image.is_none() && settings.run_in_local != Some(true) {
         let message = format!("`type: {NAME}` requires `docker_image`");
         let help = "for example, `docker_image: python:3.12-slim`";
@@ -92,48 +97,50 @@ impl ContainerSettings {
         }
     }
 
-    /// Sets the container of a task. An image in the pipeline takes precedence.
+    /// Gives a task its image and environment variables. `step_overrides` is the step's `overrides`
+    /// key. What the pipeline sets takes precedence over the override, and that over the defaults.
     pub fn apply(
         &self,
-        environment: &mut TaskEnvironment,
-        overrides: Option<Field<'_>>,
+        task: &mut TaskEnvironment,
+        step_overrides: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {
-        let selected = selected_override(overrides, NAME, &self.overrides, report)
-            .map(|(_, selected)| selected);
-        let run_in_local = selected
-            .and_then(|selected| selected.run_in_local)
-            .or(self.run_in_local);
-        if run_in_local == Some(true) {
+        let no_override = ContainerSettings::default();
+        let selected = match selected_override(step_overrides, NAME, &self.overrides, report) {
+            Some((_name, settings)) => settings,
+            None => &no_override,
+        };
+        if selected.run_in_local.or(self.run_in_local) == Some(true) {
             return;
         }
 
-        let image = selected
-            .and_then(|selected| selected.image.clone())
-            .or(self.image.clone());
-        environment.container = environment.container.take().or(image);
-
-        // The image replaces the packages that a cluster takes from the project. An environment
-        // that the pipeline asks for stays, so that `places` refuses it.
-        let of_project = report.packages_file.clone();
-        if environment.python == of_project.map(PythonEnvironment::from_packages_file) {
-            environment.python = None;
+        if task.container.is_none() {
+            task.container = selected.image.as_ref().or(self.image.as_ref()).cloned();
         }
-        // The first definition wins: the step's `env`, then the override, then the defaults.
-        let variables = selected
-            .iter()
-            .flat_map(|selected| &selected.environment)
-            .chain(&self.environment);
-        for (name, value) in variables {
-            if !environment.env.iter().any(|(existing, _)| existing == name) {
-                // The configuration's variables are already substituted. Escape the result, so that
-                // a remaining `${x}` is not taken for a parameter.
-                environment
-                    .env
-                    .push((name.clone(), Template::escape(value)));
+
+        // On a cluster, a task gets the project's Python packages by default. We drop that default,
+        // because the image supplies the packages. If the pipeline asks for another Python
+        // environment, we keep it, so that the later check in `crate::places` reports the conflict.
+        let packages_file = report.packages_file.clone();
+        let default_python = packages_file.map(PythonEnvironment::from_packages_file);
+        if task.python == default_python {
+            task.python = None;
+        }
+
+        selected.add_missing_variables(task);
+        self.add_missing_variables(task);
+        task.env.sort();
+    }
+
+    /// Adds the environment variables of these settings, except those that the task already has.
+    fn add_missing_variables(&self, task: &mut TaskEnvironment) {
+        for (name, value) in &self.environment {
+            if !task.env.iter().any(|(existing, _)| existing == name) {
+                // The values in `task.env` are templates, in which `${x}` refers to a parameter.
+                // Ours were substituted when the configuration was read, and must stay as they are.
+                task.env.push((name.clone(), Template::escape(value)));
             }
         }
-        environment.env.sort();
     }
 }
 

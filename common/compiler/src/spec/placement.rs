@@ -1,7 +1,12 @@
-//! The placement of a task: `resources` besides CPUs, `requires`, `priority`.
+//! Reads the keys of a step that decide which worker may run it, and how soon.
 //!
-//! Placement decides which worker may run a task, and how soon. Besides `memory` and `gpus`, a
-//! resource can have any name that workers offer. CPUs are read in `retry_and_limits`.
+//! `resources` has the amounts that the step needs: of `memory`, of `gpus`, or of any custom
+//! resource that workers offer. (`cpus` is read by the `retry_and_limits` module.) `requires` has
+//! the *labels* that the worker must have, such as `zone: a`. `priority` orders the steps that
+//! wait.
+//!
+//! Errors go to the `Report`, and reading continues. A value that is `View::Invalid` has had its
+//! error reported already, so we skip it silently.
 
 use dagmar_common::graph::{
     self, GPU_SHARE, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, WHOLE_GPU, amount_of,
@@ -61,14 +66,20 @@ pub(crate) fn read_amounts(
         let amount = match name {
             "cpus" => continue,
             MEMORY => read_memory(field, report),
-            // `places` compares GPUs with those of this machine.
+            // GPUs skip the capacity warning below, because `crate::places` later checks whether
+            // this machine has enough of them.
             GPUS => {
                 read_gpus(field, placement, report);
                 continue;
             }
+            // As elsewhere in a pipeline, `x-` keys are the user's own, and we ignore them.
             _ if name.starts_with("x-") => continue,
-            _ if !check_resource_name(field, report) => continue,
-            _ => field.unsigned(0, u64::from(u32::MAX), report),
+            _ => {
+                if !check_resource_name(field, report) {
+                    continue;
+                }
+                field.unsigned(0, u64::from(u32::MAX), report)
+            }
         };
 
         // An amount of zero is not a requirement.
@@ -108,14 +119,11 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
 /// Warns if the pipeline runs locally and this machine has less than `amount`.
 fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
     let name = field.key.value;
-    let Some(available) = report
-        .capacity
-        .as_ref()
-        .map(|capacity| amount_of(&capacity.amounts, name))
-    else {
+    let Some(capacity) = &report.capacity else {
         return;
     };
 
+    let available = amount_of(&capacity.amounts, name);
     if available < amount {
         let requested = format_amount(name, amount);
         let available = format_amount(name, available);
@@ -127,20 +135,23 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
     }
 }
 
+/// Reads `gpus`, which is either a number of whole GPUs or a share of one. The two are recorded as
+/// different resources: `2` becomes 2 of [`GPUS`], and `0.25` becomes 250 of [`GPU_SHARE`], which
+/// counts thousandths of a GPU.
 fn read_gpus(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_>) {
-    let millis = match field.value.view() {
+    let thousandths = match field.value.view() {
         View::Invalid => return,
         View::Scalar(scalar) => parse_thousandths(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
 
-    match millis {
+    match thousandths {
         Some(0) => {}
         Some(share @ 1..WHOLE_GPU) => placement.amounts.push((GPU_SHARE.to_owned(), share)),
-        Some(millis) if millis % WHOLE_GPU == 0 && millis / WHOLE_GPU <= u64::from(u32::MAX) => {
+        Some(thousandths) if is_whole_gpu_count(thousandths) => {
             placement
                 .amounts
-                .push((GPUS.to_owned(), millis / WHOLE_GPU));
+                .push((GPUS.to_owned(), thousandths / WHOLE_GPU));
         }
         _ => {
             let found = describe_value(field.value);
@@ -152,6 +163,10 @@ fn read_gpus(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_
                 .help("for example, `2`, or `0.333` for a third of one GPU");
         }
     }
+}
+
+fn is_whole_gpu_count(thousandths: u64) -> bool {
+    thousandths.is_multiple_of(WHOLE_GPU) && thousandths / WHOLE_GPU <= u64::from(u32::MAX)
 }
 
 fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {

@@ -3,9 +3,11 @@
 //!
 //! Whoever has such a URL can use it, so it must never appear in a log or in an error.
 //!
-//! A reader verifies what it downloads, so every provider can sign downloads. An upload passes no
-//! coordinator, so the store itself must refuse bytes that do not match the blob's name. Only the
-//! S3 API can do that, and not every server that offers it does. The `probe` module finds out.
+//! A blob is named by its hash, and readers check that hash, so downloads are safe with any cloud
+//! provider. A presigned upload, however, bypasses the coordinator that would verify it. We sign
+//! one only if the storage server itself refuses bytes that do not match the hash. Only the S3 API
+//! can do that, and not every server that offers it does. So we first *probe* the server: we
+//! attempt some dishonest uploads, and check that it refuses them.
 
 mod probe;
 mod s3_upload;
@@ -82,7 +84,9 @@ pub struct Presigner {
 #[derive(Clone, Copy, Debug)]
 struct ProbeResult {
     at: Instant,
-    /// None if uploads cannot be signed safely.
+    /// How the server treats headers that an uploader adds to a signed request. If it obeys them,
+    /// our signature has to rule out the dangerous ones. None if the server failed the probe, so
+    /// that uploads cannot be signed safely at all.
     unsigned_headers: Option<UnsignedHeaders>,
 }
 
@@ -107,17 +111,19 @@ impl Presigner {
         self.sign_get(&store.key(blob)).await
     }
 
-    /// Signs a download of the store's ID, with which a host tests that it reaches this very store.
+    /// Signs a download of the file that identifies the store. A host fetches it to check that
+    /// presigned URLs lead it to the right store.
     pub async fn store_id(&self, store: &SharedStore) -> Option<SignedRequest> {
         self.sign_get(&store.root.clone().join(NAME_KEY)).await
     }
 
     async fn sign_get(&self, key: &Key) -> Option<SignedRequest> {
-        let signing = self
-            .downloads
-            .as_ref()?
-            .signed_url(Method::GET, key, URL_LIFETIME);
-        match tokio::time::timeout(SIGNING_TIMEOUT, signing).await.ok()? {
+        let signer = self.downloads.as_ref()?;
+        let signing = signer.signed_url(Method::GET, key, URL_LIFETIME);
+        let Ok(signed) = tokio::time::timeout(SIGNING_TIMEOUT, signing).await else {
+            return None;
+        };
+        match signed {
             Ok(url) => Some(SignedRequest {
                 url: url.into(),
                 headers: BTreeMap::new(),
@@ -140,10 +146,11 @@ impl Presigner {
         let Some(signer) = &self.uploads else {
             return Ok(None);
         };
+        // A blob above `WHOLE_BYTES_MAX` is stored in chunks, so one URL cannot upload it.
         if !(SIGNED_UPLOAD_BYTES_MIN..=WHOLE_BYTES_MAX).contains(&content.size) {
             return Ok(None);
         }
-        let Some(unsigned_headers) = self.probe_if_due(signer, store).await? else {
+        let Some(unsigned_headers) = self.cached_probe(signer, store).await? else {
             return Ok(None);
         };
         let signed = signer
@@ -159,12 +166,15 @@ impl Presigner {
             .map_err(|error| store.error("writing", &error))
     }
 
-    async fn probe_if_due(
+    /// Returns [`ProbeResult::unsigned_headers`], probing the server unless we have a recent
+    /// result.
+    async fn cached_probe(
         &self,
         signer: &UploadSigner,
         store: &SharedStore,
     ) -> Result<Option<UnsignedHeaders>, Error> {
-        // Callers wait for the lock, so that one probe serves all of them.
+        // We hold the lock during the probe, so that concurrent callers wait for its result instead
+        // of starting probes of their own.
         let mut last_probe = self.last_probe.lock().await;
         if let Some(result) = *last_probe
             && result.at.elapsed() < PROBE_LIFETIME

@@ -3,6 +3,13 @@
 //! A large file is a blob of its own. A small one is a byte range in a *pack*, a blob of
 //! concatenated files. The store verifies only whole blobs, so a packed file is checked against its
 //! hash here.
+//!
+//! A pack can be missing although its files are available. When a run is exported and needs only
+//! part of a pack, those files are extracted into blobs of their own, but their `FileLocation`
+//! still names the pack. So whenever a pack is not found, we look for the file under its own hash.
+//!
+//! Hashes and locations come from the *listing* of a stored directory. A listing is a tree whose
+//! nodes are blobs too, and whose leaves describe the files.
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
@@ -26,6 +33,7 @@ pub struct ContentReader<'a> {
     packs: HashMap<Digest, Result<File, Error>>,
 }
 
+/// The content of one file: its own open blob, or the bytes of a packed or empty file.
 enum Opened {
     Blob(File),
     Bytes(Vec<u8>),
@@ -44,7 +52,8 @@ impl<'a> ContentReader<'a> {
         let mut blobs = HashSet::new();
         blobs.extend(files.filter_map(FileContent::blob));
         match self.source.prefetch(&Vec::from_iter(blobs)) {
-            // The files of a missing pack may exist on their own.
+            // A missing pack is not an error yet, because `fetch` may find its files as blobs of
+            // their own.
             Err(error) if error.code == Code::NotFound => Ok(()),
             fetched => fetched,
         }
@@ -94,9 +103,9 @@ impl<'a> ContentReader<'a> {
         match &content.location {
             FileLocation::Packed { pack, offset } => match self.open_pack(pack.blob) {
                 Ok(file) => read_from_pack(file, pack.blob, *offset, content).map(Opened::Bytes),
-                // The files of a missing pack may exist as blobs of their own.
-                Err(error) if error.code == Code::NotFound => {
-                    self.open_blob(content).map_err(|_| error)
+                // The file may have been extracted. If not, we report the missing pack.
+                Err(pack_error) if pack_error.code == Code::NotFound => {
+                    self.open_blob(content).map_err(|_| pack_error)
                 }
                 Err(error) => Err(error),
             },
@@ -135,6 +144,7 @@ impl<'a> ContentReader<'a> {
     }
 }
 
+/// Explains to the user why a file that is `FileLocation::Unstored` cannot be read.
 pub(super) const HASH_ONLY: &str =
     "the step that produced it has `store_copy: false`, so only its hash was recorded";
 
@@ -151,6 +161,7 @@ fn read_from_pack(
     match pack_file.read_exact_at(&mut bytes, offset.into()) {
         Ok(()) if bytes.len() as u64 == size && Digest::of(&bytes) == hash => Ok(bytes),
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(read_error(pack)(error)),
+        // The pack ends too early, or the bytes there have another size or hash.
         _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),
     }
 }
@@ -166,8 +177,10 @@ fn read_error(blob: Digest) -> impl Fn(io::Error) -> Error {
     move |error| Error::storage("read", Path::new(&blob.to_string()), &error)
 }
 
-/// Finds files in a local store by their hash alone, to decide whether a file with this content may
-/// be overwritten. The first search for a packed file reads all listings of the store.
+/// Finds files in a local store by their hash alone. Before overwriting a user's file, callers use
+/// this to check that its content could be restored.
+///
+/// Only listings say what is in a pack, so the first search for a packed file reads all of them.
 pub struct StoredContents<'a> {
     store: &'a BlobStore,
     packed: OnceCell<HashMap<Digest, FileContent>>,
@@ -183,21 +196,25 @@ impl<'a> StoredContents<'a> {
 
     /// Whether the store has an intact copy of this content.
     pub fn holds(&self, hash: Digest) -> bool {
-        hash == Digest::of(b"")
-            || self.store.read(hash).is_ok()
-            || self
-                .packed(hash)
-                .is_some_and(|content| ContentReader::new(self.store).read(content).is_ok())
+        let is_empty_file = hash == Digest::of(b"");
+        if is_empty_file || self.store.read(hash).is_ok() {
+            return true;
+        }
+        let Some(content) = self.packed(hash) else {
+            return false;
+        };
+        // Reading verifies the hash, so it fails if the pack is damaged.
+        ContentReader::new(self.store).read(content).is_ok()
     }
 
-    /// The place of this content in a pack.
+    /// The location of this content in a pack.
     pub fn packed(&self, hash: Digest) -> Option<&FileContent> {
         self.packed
             .get_or_init(|| self.find_packed_files())
             .get(&hash)
     }
 
-    /// The places of all packed files, by hash.
+    /// The locations of all packed files, by hash.
     pub fn into_packed(mut self) -> HashMap<Digest, FileContent> {
         self.packed
             .take()
@@ -205,7 +222,8 @@ impl<'a> StoredContents<'a> {
     }
 
     fn is_listing_node(&self, blob: Digest) -> bool {
-        // The magic number and the kind at the start of an envelope.
+        // A node starts with a magic number and a type tag. We read only these, because most other
+        // blobs are file contents, which can be huge.
         let mut start = [0; 6];
         let read =
             File::open(self.store.path(blob)).and_then(|mut file| file.read_exact(&mut start));
@@ -213,14 +231,17 @@ impl<'a> StoredContents<'a> {
     }
 
     fn find_packed_files(&self) -> HashMap<Digest, FileContent> {
-        let nodes = self
-            .store
-            .list()
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|blob| self.is_listing_node(*blob));
-        let files = nodes.flat_map(|blob| format::files_in_leaf(self.store, blob));
-        let packed = files.filter(|file| matches!(file.location, FileLocation::Packed { .. }));
-        packed.map(|file| (file.hash, file)).collect()
+        let mut packed = HashMap::new();
+        for blob in self.store.list().unwrap_or_default() {
+            if !self.is_listing_node(blob) {
+                continue;
+            }
+            for file in format::files_in_leaf(self.store, blob) {
+                if matches!(file.location, FileLocation::Packed { .. }) {
+                    packed.insert(file.hash, file);
+                }
+            }
+        }
+        packed
     }
 }

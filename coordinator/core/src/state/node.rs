@@ -1,7 +1,14 @@
-//! The row of a node in an open frame: its status in 48 bytes, and the values it sees.
+//! The state of one node of a run: a [`NodeRow`] while its frame is open, and a smaller
+//! [`NodeSummary`] afterwards.
 //!
-//! A *frame* is one instance of a section, such as a map item. A *composite* is a node that runs
-//! frames, such as a map, and its *group* is the row that tracks them.
+//! A run keeps its nodes, frames and trials in tables, whose rows refer to each other by number. We
+//! call such a number a *link*. A *frame* is one instance of a section, such as a map item. A
+//! *composite* is a node that runs frames, such as a map, and its *group* is the row that tracks
+//! them. A *chain* is a sequence of steps that are connected by their `next` keys.
+//!
+//! The state machine cannot work out everything itself, for example the value of a step's `when`
+//! condition. The node then requests a *decision*, and waits until the answer arrives as a command
+//! in the Raft log.
 
 use dagmar_common::ids::{LogIndex, NodeNo};
 use dagmar_common::record::{NodeStatus, StepState};
@@ -13,7 +20,7 @@ use super::lease::NO_FENCE;
 /// The empty link: no row.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// The number in a stored link, which takes half the space of an `Option`.
+/// Decodes a link. We store [`NONE`] for an absent one, because `Option<u32>` is twice as large.
 pub(super) fn from_link(link: u32) -> Option<u32> {
     (link != NONE).then_some(link)
 }
@@ -30,13 +37,14 @@ pub(crate) struct NodeRow {
     /// A running composite is `Leased` too, although it has no lease.
     pub status: NodeStatus,
     pub failed_attempts: u8,
-    /// Losses that count towards the crash limit, since its last failed attempt.
+    /// How often a worker was lost while running this task, which suggests that the task crashes
+    /// its workers. An ordinary failed attempt resets the count, since the worker survived it.
     pub crashes: u8,
     /// Whether one of its attempts has saved a checkpoint.
     pub has_checkpoint: bool,
     pub flags: NodeFlags,
     pub end_reason: EndReason,
-    /// Incoming edges that have ended.
+    /// The number of incoming edges whose source node has ended.
     pub ended_edges: u32,
     pub frame: u32,
     /// Holds [`Self::next_in_queue`], [`Self::backoff_timer`] or [`Self::group`].
@@ -58,20 +66,24 @@ pub(crate) struct NodeRow {
 pub(crate) struct NodeFlags(pub u8);
 
 impl NodeFlags {
+    /// A predecessor has passed control to this node, for example through its `next`.
     pub const EDGE_TAKEN: NodeFlags = NodeFlags(1);
     /// A predecessor has failed or was skipped after a failure. The node may run nevertheless.
     pub const UPSTREAM_FAILED: NodeFlags = NodeFlags(2);
     /// A step in its `needs` has not succeeded.
     pub const NEEDS_UNMET: NodeFlags = NodeFlags(4);
-    /// Waits for a timer, not for edges.
+    /// The node is `Waiting` for the delay before its next trial, rather than for predecessors.
     pub const BACKOFF: NodeFlags = NodeFlags(8);
     /// The worker was asked to stop the trial.
     pub const CANCELLING: NodeFlags = NodeFlags(16);
-    /// Its workers were lost repeatedly, so its trial runs in isolation.
+    /// Workers were lost repeatedly while running this task. It now gets a whole worker to itself,
+    /// so that another crash does not take other trials with it.
     pub const ISOLATED: NodeFlags = NodeFlags(32);
-    /// Part of a failure handler's chain: once started, `fail_fast` does not stop it.
+    /// The node is in the chain of a failure handler. Once such a chain has started, `fail_fast`
+    /// does not stop it.
     pub const IN_HANDLER: NodeFlags = NodeFlags(64);
-    /// Waits for the value of its condition, for its section, or as a step without a process.
+    /// The node is `Waiting` for a decision, such as the value of its condition or the compiled
+    /// form of a generated section. Steps without a process, such as approvals, also wait this way.
     pub const DECIDING: NodeFlags = NodeFlags(128);
 
     pub fn has(self, flag: NodeFlags) -> bool {
@@ -90,38 +102,49 @@ impl NodeFlags {
 /// Why a node ended, if its trials do not show it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EndReason {
+    /// There is nothing to add to the status and the trials.
     #[default]
     Normal,
     UpstreamFailed,
+    /// A step in its `needs` was skipped or cancelled.
     UpstreamSkipped,
+    /// No predecessor passed control to the node.
     NotReached,
+    /// [`NodeRow::crashes`] has reached its limit.
     CrashLimit,
+    /// A composite lacks a parameter that it needs to start, such as the list of a map.
     NoParameter,
+    /// The value that a map should iterate over is not a list.
     NotAList,
     RunStopped,
+    /// The trial was being cancelled, but its worker was lost before confirming that it stopped.
     CancelUnconfirmed,
+    /// More frames of a composite have failed than it tolerates.
     ItemsFailed,
-    /// The task may have run, and must not run twice.
+    /// The lease of an `at_most_once` task expired. The task may have run, so we cannot repeat it.
     OutcomeUnknown,
-    /// The step reuses the result of an earlier generation; its imported record has the reason.
+    /// The run was retried, and this step keeps its earlier result. The original reason is in the
+    /// record that was imported from that generation.
     Reused,
     /// No branch of a conditional has the name that was looked for.
     NoBranch,
     /// Another step failed, and `fail_fast` stopped the rest.
     FailFast,
-    /// `enabled: false`; its `next` is taken.
+    /// The step has `enabled: false`. It is skipped, and its chain continues.
     Disabled,
-    /// The condition was false; `next` is taken.
+    /// The condition was false. The step is skipped, and its chain continues.
     Bypassed,
-    /// The condition was false, and nothing else led to the step.
+    /// The condition was false. Unlike with `Bypassed`, no chain had reached the step, so its
+    /// `next` is not followed.
     ConditionFalse,
     /// The condition could not be evaluated.
     ConditionError,
-    /// A finalizer of a stopped run found no worker in time, or ran too long.
+    /// The run was stopped, and this cleanup step found no worker in time or ran too long.
     FinalizerTimeout,
     /// The section that a step generated could not be compiled.
     SectionError,
-    /// A wait is over, has timed out or has failed; the run has the text.
+    /// A step that waits for something has finished, timed out or failed. A separately stored
+    /// message says which; see [`Self::has_text`].
     WaitEnded,
     /// A user approved or rejected the node.
     ApprovalDecided,
@@ -133,9 +156,11 @@ pub(crate) enum EndReason {
     FailuresAllowed,
     /// The values in the `with` of a section are too large together.
     ArgumentsTooLarge,
-    /// The condition reads a step in the state `upstream_failed`, and does not mention that state.
+    /// The condition refers to a step that was skipped because of a failure. We skip this step too,
+    /// since its condition does not handle that case by naming the state `upstream_failed`.
     Blocked,
-    /// Like `Blocked`, but `next` is taken, because the chain leads to `fail`.
+    /// Like `Blocked`, in a chain that leads to the terminal node `fail`. Such a chain has to
+    /// continue, or the run would succeed.
     BlockedBeforeFail,
 }
 
@@ -148,7 +173,8 @@ impl EndReason {
         )
     }
 
-    /// Whether the run keeps a text that explains this end, in its `decision_errors`.
+    /// Whether this reason comes with a message for the user. A row has no room for one, so it is
+    /// stored in the run's `decision_errors` map, under the path of the step.
     pub fn has_text(self) -> bool {
         matches!(
             self,
@@ -223,7 +249,9 @@ impl NodeRow {
 
     /// The node's group, if it is a composite that has started. It keeps the group when it ends.
     pub fn group(&self) -> Option<u32> {
-        // Only tasks are ever queued or in a backoff, and their link is empty at all other times.
+        // In these two states, `link` holds a neighbour in the queue or a timer. Only tasks get
+        // into them, and at all other times the link of a task is empty, so any other link is a
+        // group.
         if self.status == NodeStatus::Ready || self.flags.has(NodeFlags::BACKOFF) {
             return None;
         }
@@ -237,6 +265,7 @@ impl NodeRow {
     /// The node in the same section because of which this one was skipped. For a node that has not
     /// started, this is the cause that a skip would have, given the edges that have ended so far.
     pub fn skip_cause(&self) -> Option<NodeNo> {
+        // A ready node uses `back_link` for its queue.
         if self.status == NodeStatus::Ready {
             return None;
         }
@@ -256,7 +285,8 @@ impl NodeRow {
         self.at = sequence;
     }
 
-    /// For a node that waits for a decision: the number of its request, which the answer quotes.
+    /// For a node that waits for a decision: the number of its request. Rows are reused, so the
+    /// answer carries this number to show which request it belongs to.
     pub fn decision_ticket(&self) -> u64 {
         self.at
     }
@@ -306,6 +336,8 @@ impl NodeRow {
     }
 }
 
+// The copy-on-write tables require this of their rows. Only a row that contains further tables has
+// anything to do in it.
 impl Freeze for NodeRow {}
 
 /// A node of an ended frame whose rows were freed. Frames that ended identically and have no trials
@@ -352,7 +384,8 @@ impl NodeSummary {
         self.last_trial().is_none() && self.group().is_none()
     }
 
-    /// Whether both are trivial and equal, ignoring their end time.
+    /// Whether one summary can stand for both nodes, so that their frames can share it. We ignore
+    /// the end times.
     pub fn is_equivalent(&self, other: &NodeSummary) -> bool {
         self.is_trivial()
             && other.is_trivial()

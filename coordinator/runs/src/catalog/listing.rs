@@ -1,8 +1,12 @@
-//! Pages of a listing. All pages together read each tree once, and hold only a part of it in memory.
+//! Lists the artifacts of a run, one page at a time.
 //!
-//! Entries arrive sorted by path. Unless the listing is recursive, those below one subdirectory are
-//! summed up in one row: listing `out` turns `out/a/1` and `out/a/2` into the row `out/a` with two
-//! files.
+//! The input is a stream of *entries* (files, links and directories), sorted by path. The output is
+//! the *rows* that the client sees. Unless the listing is recursive, all entries below one
+//! subdirectory are summed up in one row: listing `out` turns `out/a/1` and `out/a/2` into the row
+//! `out/a` with two files.
+//!
+//! Each page continues the stream where the last one stopped, so we read a stored directory only
+//! once, and never need all of it in memory.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -17,7 +21,7 @@ use dagmar_storage::tree::{Entry, Overlay};
 
 use super::namespace::Namespace;
 
-const PAGE_ARTIFACTS_MAX: usize = 1_000;
+const PAGE_ROWS_MAX: usize = 1_000;
 /// A page ends after this many entries even if it is empty, so that the client sees progress.
 const PAGE_ENTRIES_MAX: usize = 50_000;
 
@@ -42,8 +46,10 @@ impl PathFilter {
         }
     }
 
-    /// The path of the row that counts an entry: the outermost path below the base that matches and
-    /// is, or contains, the entry. None if the filter excludes the entry.
+    /// The path of the row to which an entry belongs, or None if the filter excludes the entry.
+    ///
+    /// This is the outermost match below the base. For example, the entry `out/a/b/1` belongs to
+    /// `out/a` under the filter `out`, and to `out/a/b` under the filter `out/*/b`.
     fn row_of<'a>(&self, entry: &'a Path) -> Option<&'a Path> {
         if !entry.starts_with(self.base()) {
             return None;
@@ -52,6 +58,7 @@ impl PathFilter {
             .ancestors()
             .take_while(|ancestor| *ancestor != self.base());
         match self {
+            // If the filter names the entry itself, there is no path below the base.
             PathFilter::Literal(_) => Some(innermost_first.last().unwrap_or(entry)),
             PathFilter::Glob(pattern) => {
                 innermost_first.filter(|path| pattern.matches(path)).last()
@@ -61,18 +68,23 @@ impl PathFilter {
 }
 
 pub(super) struct Listing {
+    /// The stream of entries. It merges layers of files and directories, in which a later layer
+    /// hides what an earlier one has at the same path.
     overlay: Overlay,
     filter: PathFilter,
     is_recursive: bool,
     /// The hashes of the files that are Python objects.
     objects: HashSet<Digest>,
-    /// An entry that was read ahead.
+    /// The entry that `has_match` found, which still has to be listed.
     peeked: Option<Entry>,
-    /// The last row. If it is a directory, more of its entries may follow.
-    open_row: Option<v1::Artifact>,
+    /// The latest row. We hold it back until the next one begins, because further entries may add
+    /// to the totals of a directory.
+    pending_row: Option<v1::Artifact>,
 }
 
 impl Listing {
+    /// Starts a listing. Here, a `Namespace` is the set of artifact paths to list from, and has
+    /// nothing to do with the namespace of a team.
     pub fn new(
         source: &dyn BlobSource,
         namespace: &Namespace,
@@ -87,11 +99,11 @@ impl Listing {
             is_recursive,
             objects,
             peeked: None,
-            open_row: None,
+            pending_row: None,
         })
     }
 
-    /// Reads up to the first match.
+    /// Whether any remaining entry matches the filter. The next page still includes that entry.
     pub fn has_match(&mut self, source: &dyn BlobSource) -> Result<bool, Error> {
         while let Some(entry) = self.next_entry(source)? {
             if self.filter.row_of(&entry.path).is_some() {
@@ -102,6 +114,7 @@ impl Listing {
         Ok(false)
     }
 
+    /// Returns None once all rows have been returned.
     pub fn next_page(
         &mut self,
         source: &dyn BlobSource,
@@ -109,14 +122,16 @@ impl Listing {
         let mut artifacts = Vec::new();
         for _ in 0..PAGE_ENTRIES_MAX {
             let Some(entry) = self.next_entry(source)? else {
-                artifacts.extend(self.open_row.take());
+                artifacts.extend(self.pending_row.take());
                 if artifacts.is_empty() {
                     return Ok(None);
                 }
                 break;
             };
-            artifacts.extend(self.add(&entry));
-            if artifacts.len() == PAGE_ARTIFACTS_MAX {
+            if let Some(finished_row) = self.add(&entry) {
+                artifacts.push(finished_row);
+            }
+            if artifacts.len() == PAGE_ROWS_MAX {
                 break;
             }
         }
@@ -130,29 +145,38 @@ impl Listing {
         }
     }
 
-    /// Returns the previous row if the entry starts a new one.
+    /// Adds an entry to the listing, unless the filter excludes it. If the entry starts a new row,
+    /// the previous row is finished, and we return it.
     fn add(&mut self, entry: &Entry) -> Option<v1::Artifact> {
-        let row = self.filter.row_of(&entry.path)?;
-        if self.is_recursive || *row == *entry.path {
-            let mut artifact = describe_entry(entry);
-            if entry
-                .content()
-                .is_some_and(|content| self.objects.contains(&content.hash))
-            {
-                artifact.set_kind(v1::ArtifactKind::Object);
-            }
-            return self.open_row.replace(artifact);
+        let row_path = self.filter.row_of(&entry.path)?;
+        let has_own_row = self.is_recursive || *row_path == *entry.path;
+        if !has_own_row {
+            return self.add_to_directory(row_path, entry);
         }
 
-        let complete = self
-            .open_row
-            .take_if(|open| path_from_wire(&open.path, &open.raw_path) != row);
-        let directory = self.open_row.get_or_insert_with(|| describe_directory(row));
+        let mut row = describe_entry(entry);
+        if let Some(content) = entry.content()
+            && self.objects.contains(&content.hash)
+        {
+            row.set_kind(v1::ArtifactKind::Object);
+        }
+        self.pending_row.replace(row)
+    }
+
+    /// Counts an entry in the row of the directory at `path`. If another row was pending, that one
+    /// is finished, and we return it.
+    fn add_to_directory(&mut self, path: &Path, entry: &Entry) -> Option<v1::Artifact> {
+        let finished_row = self
+            .pending_row
+            .take_if(|row| path_from_wire(&row.path, &row.raw_path) != path);
+        let directory = self
+            .pending_row
+            .get_or_insert_with(|| describe_directory(path));
         if let Some(content) = entry.content() {
             directory.file_count += 1;
             directory.size = directory.size.saturating_add(content.size);
         }
-        complete
+        finished_row
     }
 }
 

@@ -4,12 +4,17 @@
 //! threads send it proposals, reads and peer messages through a `DriverHandle`. The driver passes
 //! its outputs on to the disk, peers, workers and waiting clients. Every request goes through this
 //! one thread, so slow work must be handed to another.
+//!
+//! A *watcher* is a subscriber to the events of runs. The driver never waits for a slow watcher. It
+//! drops the events instead, and later sends a *reset*, which tells the watcher to read the state
+//! again.
 
 mod counters;
 mod instruments;
 pub mod snapshot_writer;
 mod watchers;
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -38,7 +43,8 @@ use crate::raft::worker_transport::WorkerTransport;
 /// The retry interval for resetting a watcher that fell behind.
 const RESET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A member whose clients are channels, and whose reads are closures.
+/// The member keeps a value of ours with each pending request, and hands it back when the request
+/// can be answered. For a proposal that is the reply channel, and for a read the closure to run.
 pub type DriverMember = Member<Sender<Reply>, StateRead>;
 
 /// The reason why a driver ended without being asked to.
@@ -63,14 +69,19 @@ pub enum DriverError {
 /// The parts that a driver owns.
 pub struct DriverParts<T> {
     pub member: DriverMember,
+    /// A copy of who may access the cluster, which we keep up to date for other threads.
     pub access: PublishedAccess,
     pub disk: DiskThread,
     pub snapshots: SnapshotWriter,
+    /// Takes the leader's slow work off this thread, such as archiving a run or evaluating the
+    /// condition of a step.
     pub tasks: Box<dyn TaskQueue>,
     pub alerts: Box<dyn AlertQueue>,
+    /// The runs whose work an operator has suspended, for example because they crash the leader.
     pub quarantine: Quarantine,
-    /// Whether to write nothing until the first command, with which a new log then starts.
+    /// Set for a new local run, whose log must stay empty until the run is submitted.
     pub waits_for_first_command: bool,
+    /// The connections to the workers.
     pub transport: T,
     /// The other coordinators; None if this one is alone.
     pub peers: Option<Peers>,
@@ -79,9 +90,12 @@ pub struct DriverParts<T> {
 pub struct Driver<T> {
     parts: DriverParts<T>,
     watchers: Watchers,
+    /// Metrics that count what has succeeded, failed, or was skipped or cancelled.
     counters: EndCounters,
+    /// Metrics about Raft and about the time that steps spend queued.
     instruments: Instruments,
     inputs: Receiver<DriverInput>,
+    /// A buffer that `poll_workers` reuses.
     worker_events: Vec<(StreamNo, StreamEvent)>,
     is_stopping: bool,
 }
@@ -108,48 +122,66 @@ impl<T: WorkerTransport> Driver<T> {
             reply_to(&reply_sender, Reply::Dropped);
         }
 
-        let cause = result.as_ref().err().and_then(FailureCause::of_driver);
-        if let Some(cause) = cause
-            && let Some(Peers {
-                network, roster, ..
-            }) = &self.parts.peers
-        {
-            network.report_failure(roster.addresses().values(), roster.local_id(), cause);
+        if let Err(error) = &result {
+            self.report_failure_to_peers(error);
         }
         result
     }
 
-    fn serve(&mut self) -> Result<(), DriverError> {
-        // The election writes to the log. For a local run, delay it until the submission has
-        // arrived, so that one write holds both and a crash cannot leave a log without a run.
-        while self.parts.waits_for_first_command
-            && !self.parts.member.has_proposals()
-            && !self.is_stopping
+    /// Tells the other coordinators why this one exits. They would otherwise see only that it has
+    /// become unreachable.
+    fn report_failure_to_peers(&self, error: &DriverError) {
+        if let Some(cause) = FailureCause::of_driver(error)
+            && let Some(peers) = &self.parts.peers
         {
-            match self.inputs.recv() {
-                Ok(input) => self.handle_input(input)?,
-                Err(_) => return Ok(()),
-            }
+            let Peers {
+                network, roster, ..
+            } = peers;
+            network.report_failure(roster.addresses().values(), roster.local_id(), cause);
+        }
+    }
+
+    fn serve(&mut self) -> Result<(), DriverError> {
+        if self.parts.waits_for_first_command && self.wait_for_first_command()?.is_break() {
+            return Ok(());
         }
 
         self.drain_inputs()?;
         let member = &mut self.parts.member;
-        // Campaign at once: a single replica has nobody to wait for, and peers refuse while they
-        // have a leader. A new member that is not a voter yet must not, or it would elect itself.
+        // We start an election without waiting for a timeout. A single replica wins it at once, and
+        // in a cluster it does no harm, because peers refuse to vote while they have a leader. A
+        // new member that is not a voter yet must not do this, or it would elect itself.
         if member.membership().voters.contains(&member.id()) {
             member.campaign();
         }
 
         while !self.is_stopping {
             self.process_outputs()?;
-            self.wait()?;
+            self.wait_for_inputs()?;
         }
         Ok(())
     }
 
-    /// Performs everything that follows from the inputs and from the time.
+    /// Handles inputs until a command is proposed or we are told to stop. Returns `Break` if all
+    /// handles were dropped first.
+    ///
+    /// An election writes to the log, so a local run delays it until the submission has arrived.
+    /// One write then holds both, and a crash cannot leave behind a log without a run.
+    fn wait_for_first_command(&mut self) -> Result<ControlFlow<()>, DriverError> {
+        while !self.parts.member.has_proposals() && !self.is_stopping {
+            let Ok(input) = self.inputs.recv() else {
+                return Ok(ControlFlow::Break(()));
+            };
+            self.handle_input(input)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Performs all outputs that the member has for us after the latest inputs and expired timers.
     fn process_outputs(&mut self) -> Result<(), DriverError> {
         if let Some(peers) = &self.parts.peers {
+            // A level is a version of the state machine's rules. During an upgrade, the member
+            // needs to know the highest one that all coordinators support.
             self.parts.member.set_levels(peers.roster.levels());
         }
         while let Some(output) = self.parts.member.next_output(clock::now()) {
@@ -163,7 +195,8 @@ impl<T: WorkerTransport> Driver<T> {
         Ok(())
     }
 
-    /// Passes a task to its queue. A task of a quarantined run is skipped, and stays open.
+    /// Hands a task to the background threads, unless its run is gone or quarantined. A skipped
+    /// task is not lost: the state gives it to each new leader until its result is in the log.
     fn enqueue(&mut self, task: LeaderTask) -> Result<(), DriverError> {
         let DriverParts {
             member,
@@ -171,16 +204,20 @@ impl<T: WorkerTransport> Driver<T> {
             quarantine,
             ..
         } = &mut self.parts;
-        match member.state().run(task.run()) {
-            Some(run) if !quarantine.contains(run.namespace(), run.run_id()) => tasks
-                .enqueue(run.namespace(), task)
-                .map_err(DriverError::Thread),
-            _ => Ok(()),
+        let Some(run) = member.state().run(task.run()) else {
+            return Ok(());
+        };
+        if quarantine.contains(run.namespace(), run.run_id()) {
+            return Ok(());
         }
+        tasks
+            .enqueue(run.namespace(), task)
+            .map_err(DriverError::Thread)
     }
 
-    /// Blocks for one input, then takes all that have arrived, so that they share the next entry.
-    fn wait(&mut self) -> Result<(), DriverError> {
+    /// Blocks until an input arrives or a timer is due. We then handle all waiting inputs, so that
+    /// concurrent proposals are batched into one log entry.
+    fn wait_for_inputs(&mut self) -> Result<(), DriverError> {
         let mut timeout = self.time_until_wakeup();
         let is_a_watcher_behind = self.watchers.send_resets();
         if is_a_watcher_behind {
@@ -231,15 +268,9 @@ impl<T: WorkerTransport> Driver<T> {
                 callback(member.clone_runs(&namespace, &runs))
             }
             DriverInput::Watch(filter, events, alive) => {
-                // The stream of an ended run ends at once: no event would ever close it.
-                let expects_events = match filter {
-                    WatchFilter::Run(run) => member
-                        .state()
-                        .run(run)
-                        .is_some_and(|view| view.status() == RunStatus::Running),
-                    WatchFilter::Lifecycle | WatchFilter::All => true,
-                };
-                if expects_events {
+                // If the run has already ended, no event would ever close the watcher's stream. We
+                // then drop `events` here, which closes it at once.
+                if expects_events(member, filter) {
                     self.watchers.add(filter, events, alive);
                 }
             }
@@ -255,12 +286,14 @@ impl<T: WorkerTransport> Driver<T> {
             DriverInput::DiskFailed(reason) => return Err(self.disk_error(reason)),
             DriverInput::Peer(input) => handle_peer_input(member, input),
             DriverInput::CompactLog => member.purge_log(),
+            // This only interrupts our wait, so that the workers get polled.
             DriverInput::Wake => {}
         }
         Ok(())
     }
 
-    /// A deleted log explains a failure better than the operation that noticed it first.
+    /// The error for a failed disk operation. If somebody has deleted the log directory, we report
+    /// that, because it helps the operator more than the name of the operation that failed.
     fn disk_error(&self, reason: String) -> DriverError {
         match &self.parts.peers {
             Some(peers) if !peers.log_dir.exists() => {
@@ -289,7 +322,10 @@ impl<T: WorkerTransport> Driver<T> {
                 disk.persist(persist);
             }
             MemberOutput::Applied(entry) => self.on_applied(entry.position),
-            MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
+            MemberOutput::Reply {
+                ticket: client,
+                reply,
+            } => reply_to(&client, reply),
             MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
                 tracing::debug!(
@@ -319,7 +355,7 @@ impl<T: WorkerTransport> Driver<T> {
             MemberOutput::Archive { run } => self.enqueue(LeaderTask::Archive(run))?,
             MemberOutput::Decide(request) => self.enqueue(LeaderTask::Decide(request))?,
             MemberOutput::RoleChanged(role_state) => self.on_role_changed(role_state),
-            MemberOutput::ToPeer(message) => self.send(message),
+            MemberOutput::ToPeer(message) => self.send_to_peer(message),
             MemberOutput::Installed(meta) => {
                 access.update(member.state());
                 tracing::info!(index = %meta.index, "installed the leader's snapshot");
@@ -349,8 +385,9 @@ impl<T: WorkerTransport> Driver<T> {
 
         self.instruments.on_applied(member, position);
         let role_state = member.role_state();
-        // Alerts wait for an entry of the current term. While a new leader applies older
-        // entries, its outbox may still hold alerts that a later entry marks as delivered.
+        // The state lists the alerts that have yet to be delivered. While a new leader still
+        // applies entries of earlier terms, that list may include alerts that a later entry marks
+        // as delivered. To avoid sending them twice, we wait for an entry of our own term.
         if role_state.role == RaftRole::Leader && role_state.term == position.term {
             alerts.on_applied(role_state.term, member.state().alerts());
         }
@@ -384,10 +421,21 @@ impl<T: WorkerTransport> Driver<T> {
     }
 
     /// Sends a message to another member. A coordinator that is alone has nobody to send to.
-    fn send(&mut self, message: OutgoingMessage) {
+    fn send_to_peer(&mut self, message: OutgoingMessage) {
         if let Some(peers) = &mut self.parts.peers {
             peers.send(message);
         }
+    }
+}
+
+/// Whether events that match `filter` can still occur.
+fn expects_events(member: &DriverMember, filter: WatchFilter) -> bool {
+    match filter {
+        WatchFilter::Run(run) => member
+            .state()
+            .run(run)
+            .is_some_and(|view| view.status() == RunStatus::Running),
+        WatchFilter::Lifecycle | WatchFilter::All => true,
     }
 }
 

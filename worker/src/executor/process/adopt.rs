@@ -1,8 +1,14 @@
 //! Adoption: a new daemon takes over the running trials of its predecessor.
 //!
-//! The supervisor outlives a restart of the daemon. The state of each trial is rebuilt from three
-//! sources: the trial records (which leases are open), the journal (their start messages), and the
-//! supervisor's task list (which processes exist).
+//! The processes of trials are children of the *supervisor*, a separate process that outlives a
+//! restart of the worker daemon. The new daemon rebuilds each trial from three sources:
+//!
+//! - The *trial records*, a file that we read into [`Leftovers`], say which trials are *open*. A
+//!   trial is open until the leader has acknowledged it, so it may have an outcome already.
+//! - The *journal*, another file, has the [`StartTrial`] message with which each trial was leased.
+//! - The supervisor lists the trials that are running or waiting there.
+//!
+//! [`Stages`] manages the files of trials, such as their workspaces and checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -45,28 +51,27 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let records = config.root.join(trial_records::FILE);
         let leftovers = Leftovers::read(&records).map_err(trial_records::with_path(&records))?;
-        let mark = leftovers.mark().cloned();
-        let adoptable =
-            mark.map(|mark| SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect));
-        let runner = match adoptable {
-            Some(Ok(adoptable)) => adopt(config, logs, leftovers, adoptable, stages, report)?,
-            _ => {
-                // Read the journal before `with_logs` replaces it. An error can be ignored here,
-                // because `with_logs` reads the file too, and fails.
-                let starts = journal::read(&config.root.join(journal::FILE)).unwrap_or_default();
-                let runner = TrialRunner::with_logs(logs, config, cpu_millis, report)?;
-                runner.salvage_checkpoints(&starts, stages);
-                runner
-            }
+        let runner = if let Some(adoptable) = connect_to_supervisor(&leftovers, config, cpu_millis)
+        {
+            adopt(config, logs, leftovers, adoptable, stages, report)?
+        } else {
+            // `with_logs` starts a new supervisor with an empty journal, so we read the old journal
+            // first. We can ignore an error, because `with_logs` reads the file too and reports it.
+            let starts = journal::read(&config.root.join(journal::FILE)).unwrap_or_default();
+            let runner = TrialRunner::with_logs(logs, config, cpu_millis, report)?;
+            runner.salvage_checkpoints(&starts, stages);
+            runner
         };
-        stages.remove_stale(|fence| runner.adopted.contains_key(&fence));
+        let is_running = |fence: Fence| runner.adopted.contains_key(&fence);
+        stages.remove_stale(is_running);
         Ok(runner)
     }
 
     /// Saves the checkpoints of the trials that ended with an earlier daemon.
     fn salvage_checkpoints(&self, starts: &BTreeMap<Fence, JournalEntry>, stages: &Stages) {
-        // Salvage only if the host has stayed up. After a power failure, files can be incomplete
-        // although they were renamed.
+        // `follows_crash` means that the earlier daemon died while the host stayed up. Otherwise
+        // the power may have failed, and then even a checkpoint file that the step had renamed into
+        // place can be incomplete.
         if !self.follows_crash {
             return;
         }
@@ -90,6 +95,8 @@ impl TrialRunner {
         let TrialRunner {
             supervisor, shared, ..
         } = self;
+        // Dropping `supervisor` waits for the thread that listens to it. That thread may be blocked
+        // on a full backlog of outputs, so we close the backlog first to release it.
         shared.backlog.close();
         drop(supervisor);
         shared.trials().is_disconnected = true;
@@ -97,6 +104,18 @@ impl TrialRunner {
     }
 }
 
+/// Connects to the supervisor of the earlier daemon, if it is still there.
+fn connect_to_supervisor(
+    leftovers: &Leftovers,
+    config: &ExecutorConfig,
+    cpu_millis: u32,
+) -> Option<AdoptableSupervisor> {
+    // The mark is the random ID of that supervisor. There is none after a reboot.
+    let mark = leftovers.mark()?.clone();
+    SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect).ok()
+}
+
+/// Builds a runner around an existing supervisor, with all open trials that have no outcome yet.
 fn adopt(
     config: &ExecutorConfig,
     logs: Arc<LogStore>,
@@ -105,7 +124,7 @@ fn adopt(
     stages: &Stages,
     report: impl FnMut(Vec<TrialReport>) + Send + 'static,
 ) -> io::Result<TrialRunner> {
-    add_started(&mut leftovers.open, &adoptable.tasks);
+    add_unrecorded_processes(&mut leftovers.open, &adoptable.tasks);
     let journal_path = config.root.join(journal::FILE);
     let mut starts = journal::read(&journal_path)?;
     let listed = stop_causes(&adoptable.tasks);
@@ -116,9 +135,11 @@ fn adopt(
         "adopting running steps from the previous worker"
     );
 
-    let mut hello = RequestBatch::default();
+    // We collect requests for the supervisor here, and send them once we have adopted it.
+    // `environments` adds the one that sets the variables which all tasks share.
+    let mut first_requests = RequestBatch::default();
     let python = config.install_python()?;
-    let environments = config.environments(&python, &mut hello);
+    let environments = config.environments(&python, &mut first_requests);
     let gpus = restore_gpus(config, &starts);
     let mut running = HashMap::new();
     for &fence in adopted.keys() {
@@ -126,7 +147,7 @@ fn adopt(
         let entry = starts.get(&fence);
         if entry.is_none() {
             warn!("killing the step with lease {fence}: its start is not in the journal");
-            hello.push(&Request::Kill { fence: fence.0 });
+            first_requests.push(&Request::Kill { fence: fence.0 });
         }
         let restored = adopt_trial(config, stages, &environments, fence, trial, entry);
         running.insert(fence, restored);
@@ -134,16 +155,15 @@ fn adopt(
     if !running.is_empty()
         && let Some(attempts) = &config.attempts
     {
+        // All trials are known again, so we can answer the requests of their processes.
         attempts.resume_serving();
     }
 
-    let first_segment = starts.values().map(|entry| entry.segment).min();
     let fences: BTreeSet<Fence> = adopted.keys().copied().collect();
-    // Without journal entries there is no output to find, and `u32::MAX` skips every segment.
-    logs.resume(&fences, first_segment.unwrap_or(u32::MAX))?;
+    resume_logs(&logs, &fences, &starts)?;
 
-    // A trial that is not listed has either exited or never reached the supervisor. The second list
-    // below tells the two apart.
+    // A trial that the supervisor has not listed has either exited while no daemon was there, or
+    // never reached the supervisor. It is "unconfirmed" until `Request::List` below tells us which.
     let mut unconfirmed = fences;
     unconfirmed.retain(|fence| !listed.contains_key(fence));
     let records_path = config.root.join(trial_records::FILE);
@@ -164,10 +184,11 @@ fn adopt(
     let shared = Shared::new(trials, logs, config.limits.clone());
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
 
-    // The supervisor sends this second list after all unacknowledged exits. So an unconfirmed trial
-    // that has not exited by then, and is still not listed, never reached it.
-    hello.push(&Request::List);
-    supervisor.send_initial(&hello)?;
+    // We ask for the list again, because the supervisor answers only after it has sent all exits
+    // that we missed. If an unconfirmed trial has neither exited by then nor is listed, it never
+    // reached the supervisor, and the listener gives its lease back.
+    first_requests.push(&Request::List);
+    supervisor.send_initial(&first_requests)?;
     let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
     Ok(TrialRunner {
         is_adopted: true,
@@ -175,6 +196,19 @@ fn adopt(
     })
 }
 
+/// Finds what the adopted trials have printed so far, so that their logs continue from there.
+fn resume_logs(
+    logs: &LogStore,
+    fences: &BTreeSet<Fence>,
+    starts: &BTreeMap<Fence, JournalEntry>,
+) -> io::Result<()> {
+    // Logs are kept in numbered files, called segments, and a journal entry names the first one
+    // that its trial can have written to. If there are no entries, `u32::MAX` skips all segments.
+    let first_segment = starts.values().map(|entry| entry.segment).min();
+    logs.resume(fences, first_segment.unwrap_or(u32::MAX))
+}
+
+/// For each listed trial, why the supervisor is stopping it, or `Natural` if it is not.
 fn stop_causes(tasks: &[ListedTask]) -> BTreeMap<Fence, ExitCause> {
     tasks
         .iter()
@@ -196,11 +230,13 @@ fn unfinished_trials(
         .collect()
 }
 
+/// Returns an allocator in which the GPUs of the adopted trials are already taken.
 fn restore_gpus(config: &ExecutorConfig, starts: &BTreeMap<Fence, JournalEntry>) -> GpuAllocator {
     config.gpu_claims.restore(starts.values());
     GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone())
 }
 
+/// Rebuilds one trial, including its workspace and its start time.
 fn adopt_trial(
     config: &ExecutorConfig,
     stages: &Stages,
@@ -210,10 +246,14 @@ fn adopt_trial(
     entry: Option<&JournalEntry>,
 ) -> RunningTrial {
     let output = environments.output_path(trial.trial.run, fence);
-    let run = entry.map(|entry| entry.start.name.run_id.clone());
-    let workspace = match entry.and_then(|entry| Some((&entry.start, entry.process_set?))) {
-        Some((start, process_set)) => Some(stages.adopt_resident(start, process_set)),
-        None => stages.adopt_workspace(fence, run),
+    let workspace = if let Some(entry) = entry
+        && let Some(process_set) = entry.process_set
+    {
+        // The trial runs in a resident process, which serves many trials from one directory.
+        Some(stages.adopt_resident(&entry.start, process_set))
+    } else {
+        let run = entry.map(|entry| entry.start.name.run_id.clone());
+        stages.adopt_workspace(fence, run)
     };
 
     let started_at = trial.process.as_ref().map(wall_start_time);
@@ -221,13 +261,15 @@ fn adopt_trial(
     let mut restored = restore_running(config, fence, entry, pid, output, workspace);
     restored.continue_metrics();
     if let Some(at) = started_at {
-        restored.set_started(at, config.limits.is_some());
+        let watches_disk_use = config.limits.is_some();
+        restored.set_started(at, watches_disk_use);
     }
     restored
 }
 
-/// Adds the processes whose start the earlier daemon did not see.
-fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
+/// Completes the trial records from the list of the supervisor, which may have started a process
+/// after the earlier daemon was gone.
+fn add_unrecorded_processes(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     for started in tasks.iter().filter_map(|task| task.started) {
         let fence = Fence(started.fence);
         let process = RecordedProcess {
@@ -239,8 +281,8 @@ fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     }
 }
 
-/// Rebuilds a running trial from its journal entry and its files. Without an entry, the task and
-/// all that derives from it are empty. With a `pid`, the secrets of that process are masked too.
+/// Rebuilds a running trial from its journal entry and its files. `output` is the path of its
+/// `$DAGMAR_OUTPUT`, and `pid` is its process, if that may still be running.
 pub(in crate::executor) fn restore_running(
     config: &ExecutorConfig,
     fence: Fence,
@@ -249,58 +291,81 @@ pub(in crate::executor) fn restore_running(
     output: PathBuf,
     workspace: Option<Workspace>,
 ) -> RunningTrial {
-    let start = entry.map(|entry| &entry.start);
+    let Some(JournalEntry { start, .. }) = entry else {
+        return trial_without_task(fence, output, None, workspace);
+    };
+    let task = &start.task;
     let base = workspace
         .as_ref()
         .map_or(&*config.directory, Workspace::path);
-    let masks = start.and_then(|start| restore_masks(config, start, base, pid));
+    let masks = restore_masks(config, start, base, pid);
+
+    // A script can return values by exporting variables. To see which ones it has changed, we need
+    // the parameters that it was given.
     let collects_exports = exported_variables::exports_path(&output).exists();
     let attempt = config
         .attempts
         .as_ref()
-        .zip(start)
-        .map(|(attempts, start)| attempts.adopt(start));
+        .map(|attempts| attempts.adopt(start));
+    let parameters = collects_exports.then(|| given_parameters(start, attempt.as_deref()));
+
+    let directory = task_directory(task, base);
+    let may_store_files = !task.catalog.put.is_empty()
+        || task.is_traced()
+        || returns_data(task)
+        || workspace.is_some();
+    let common = trial_without_task(fence, output, masks, workspace);
+    let home = match &config.homes {
+        Some(homes) => homes.acquire(start.name.run).ok(),
+        None => None,
+    };
+    RunningTrial {
+        parameters,
+        returns: task.returns.clone(),
+        kinds: start.kinds.clone(),
+        program: program_of(task),
+        task: task.clone(),
+        directory,
+        may_store_files,
+        attempt,
+        home,
+        ..common
+    }
+}
+
+/// A trial in which the task, and everything else that comes from its journal entry, is empty.
+fn trial_without_task(
+    fence: Fence,
+    output: PathBuf,
+    masks: Option<Masks>,
+    workspace: Option<Workspace>,
+) -> RunningTrial {
     RunningTrial {
         metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
-        scope_key: ScopeKey::default(),
         output,
-        parameters: match start {
-            Some(start) if collects_exports => Some(given_parameters(start, attempt.as_deref())),
-            _ => None,
-        },
         masks,
-        returns: start
-            .map(|start| start.task.returns.clone())
-            .unwrap_or_default(),
-        kinds: start.map(|start| start.kinds.clone()).unwrap_or_default(),
-        program: start
-            .map(|start| program_of(&start.task))
-            .unwrap_or_default(),
+        workspace,
+        scope_key: ScopeKey::default(),
+        parameters: None,
+        returns: Vec::new(),
+        kinds: Arc::default(),
+        program: String::new(),
         fork_step: None,
         started_at: None,
         files: None,
         disk_fault: None,
-        task: start.map(|start| start.task.clone()).unwrap_or_default(),
-        directory: start
-            .map(|start| task_directory(&start.task, base))
-            .unwrap_or_default(),
-        may_store_files: start.is_some_and(|start| {
-            !start.task.catalog.put.is_empty()
-                || start.task.is_traced()
-                || returns_data(&start.task)
-                || workspace.is_some()
-        }),
-        workspace,
-        attempt,
-        home: config
-            .homes
-            .as_ref()
-            .zip(start)
-            .and_then(|(homes, start)| homes.acquire(start.name.run).ok()),
+        task: Arc::default(),
+        directory: PathBuf::new(),
+        may_store_files: false,
+        attempt: None,
+        home: None,
     }
 }
 
-/// The masks for the current secrets of a trial, and for the values with which its process started.
+/// Rebuilds the masks, which hide the values of a trial's secrets in what it publishes.
+///
+/// A secret may have been rotated since the process started. So besides the current values, we also
+/// mask those that we find in the environment of the process `pid`.
 fn restore_masks(
     config: &ExecutorConfig,
     start: &StartTrial,
@@ -316,6 +381,7 @@ fn restore_masks(
     let current = config.secret_caches.masks(&task_secrets).ok().flatten();
     let Some(pid) = pid else { return current };
     task_secrets.add_from_process(&start.task, pid);
+    // If the old and the current values together are too large to mask, we keep the current ones.
     config.secret_caches.masks(&task_secrets).unwrap_or(current)
 }
 
