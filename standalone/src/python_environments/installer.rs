@@ -81,6 +81,10 @@ impl<'a> Installer<'a> {
             failures.push(describe_failure("remove", &unwanted, &error));
         }
         self.install(&changes.install, &mut failures);
+        // uv refuses a repeated `--no-index`, so each of these gets its own command.
+        for package in changes.install_from_archives.chunks(1) {
+            self.install(package, &mut failures);
+        }
         failures
     }
 

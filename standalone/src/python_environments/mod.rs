@@ -8,6 +8,7 @@
 //! from an empty one. It then installs and removes packages until the environment is as recorded.
 //! A package that cannot be installed does not stop the run, which may not need it.
 
+mod archives;
 mod copy;
 mod installer;
 mod plan;
@@ -27,6 +28,7 @@ use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::host_environment::project_environments::describe;
 use dagmar_worker::virtual_environment::VIRTUAL_ENV;
 
+use self::archives::ProjectArchives;
 use self::installer::Installer;
 use self::plan::{PackageChanges, can_start_from};
 use crate::fresh_directory::{prepare_path, steps_directory};
@@ -218,7 +220,8 @@ impl Build<'_> {
     }
 
     fn change_packages(&self, wanted: &ProjectEnvironment) {
-        let changes = PackageChanges::between(&self.describe_target(), wanted);
+        let archives = ProjectArchives::find(self.project);
+        let changes = PackageChanges::between(&self.describe_target(), wanted, &archives);
         if changes == PackageChanges::default() {
             return;
         }

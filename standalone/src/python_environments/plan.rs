@@ -3,16 +3,24 @@
 use dagmar_common::graph::PythonPin;
 use dagmar_common::project_environment::{PackageOrigin, ProjectEnvironment};
 
+use super::archives::ProjectArchives;
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PackageChanges {
     /// The arguments of the installer for each package.
     pub install: Vec<Vec<String>>,
+    /// Like `install`, but with options that must not apply to the packages from an index.
+    pub install_from_archives: Vec<Vec<String>>,
     /// The names of the packages that the run did not have. An optional import could find them.
     pub remove: Vec<String>,
 }
 
 impl PackageChanges {
-    pub fn between(found: &ProjectEnvironment, wanted: &ProjectEnvironment) -> PackageChanges {
+    pub fn between(
+        found: &ProjectEnvironment,
+        wanted: &ProjectEnvironment,
+        archives: &ProjectArchives,
+    ) -> PackageChanges {
         let mut changes = PackageChanges::default();
         for (name, package) in &wanted.packages {
             // The project's code changes without a new version, so an installed copy of it may have
@@ -25,7 +33,10 @@ impl PackageChanges {
                 }
             );
             if is_copy_of_project || found.packages.get(name) != Some(package) {
-                changes.install.extend(package.requirement(name));
+                match archives.requirement(name, package) {
+                    Some(arguments) => changes.install_from_archives.push(arguments),
+                    None => changes.install.extend(package.requirement(name)),
+                }
             }
         }
         for (name, package) in &found.packages {
@@ -81,7 +92,7 @@ mod tests {
             "private": { "version": "1", "origin": "other" },
         }}));
 
-        let changes = PackageChanges::between(&found, &wanted);
+        let changes = PackageChanges::between(&found, &wanted, &ProjectArchives::default());
         assert_eq!(
             changes.install.concat(),
             ["./lib", "removed==1", "upgraded==1"]

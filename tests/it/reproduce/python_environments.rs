@@ -144,6 +144,31 @@ fn a_local_package_is_never_requested_by_its_name() {
 }
 
 #[test]
+fn a_package_that_uv_took_from_a_local_wheel_is_not_requested() {
+    let fixture = Fixture::new(PIPELINE);
+    fixture.shell(r#"cd .venv/lib/*/*/tiny-*; echo '{"timestamp": {}}' > uv_cache.json"#);
+    fixture.run(&[]);
+    let report = fixture.reproduce_in(&imported(&fixture.project, "r"));
+    assert_report(&report, NOT_VERIFIED, &["tiny 1 in .venv"]);
+    assert!(!fixture.tools.read("uv.log").contains("tiny"));
+}
+
+#[test]
+fn a_wheel_in_the_project_is_installed_without_an_index() {
+    let fixture = Fixture::new(PIPELINE);
+    fixture.shell("mkdir wheels; touch wheels/Tiny-1-py3-none-any.whl");
+    fixture.run(&[]);
+    let report = fixture.reproduce_in(&imported(&fixture.project, "r"));
+    assert_report(&report, SAME, &[]);
+    let calls = fixture.tools.read("uv.log");
+    assert!(
+        calls.contains("--no-index --find-links=./wheels tiny==1"),
+        "{calls}"
+    );
+    assert_eq!(calls.matches("tiny").count(), 1, "{calls}");
+}
+
+#[test]
 fn an_editable_package_is_imported_from_the_recorded_code() {
     let fixture = Fixture::new("steps: {a: {command: ls .venv >&2; .venv/bin/python -m own}}");
     fixture.shell("mkdir src; echo 'print(1)' > src/own.py");

@@ -214,9 +214,16 @@ fn origin_of(metadata: &Path, project: &Path) -> Option<PackageOrigin> {
     }
     let file = metadata.join("direct_url.json");
     if !file.try_exists().ok()? {
-        return Some(PackageOrigin::Index);
+        return (!is_from_local_archive(metadata)).then_some(PackageOrigin::Index);
     }
     direct_origin(&serde_json::from_str(&read_text(&file)?).ok()?, project)
+}
+
+/// A package from `--find-links DIR` has no direct URL. But uv notes the modification time of an
+/// archive that it has taken from this machine. pip leaves no such sign.
+fn is_from_local_archive(metadata: &Path) -> bool {
+    let text = read_text(&metadata.join("uv_cache.json")).unwrap_or_default();
+    serde_json::from_str::<Json>(&text).is_ok_and(|notes| !notes["timestamp"].is_null())
 }
 
 fn direct_origin(direct_url: &Json, project: &Path) -> Option<PackageOrigin> {
