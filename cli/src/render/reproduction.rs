@@ -17,6 +17,9 @@ use super::text::{escaped, truncate};
 /// How many rows of each kind a run gets in Markdown, since a comment has a size limit.
 const MARKDOWN_ROWS_MAX: usize = 20;
 
+/// How many of the identical outputs one line names.
+const NAMED_OUTPUTS_MAX: usize = 5;
+
 const VALUE_WIDTH_MAX: usize = 60;
 
 /// The report about a run that could not start again.
@@ -78,6 +81,12 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
         lines.push(line.trim_start().to_owned());
     }
 
+    // What was left out may be the only result that matters, so show what the verdict rests on.
+    let is_partial = report.verdict() == ReproductionVerdict::Same && report.varying_count > 0;
+    if is_partial && !is_verbose {
+        lines.push(format!("note: compared only {}", identical_outputs(report)));
+    }
+
     lines.push(conclusion(report, has_changes));
     lines
 }
@@ -88,7 +97,31 @@ pub fn advice(report: &Report) -> Option<String> {
     let flags: Vec<String> = patterns
         .map(|pattern| format!("--ignore {}", shell_quote(&escaped(pattern))))
         .collect();
-    (!flags.is_empty()).then(|| format!("  if these are not results, add: {}", flags.join(" ")))
+    if flags.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "  if these are not results, add: {}\n  that compares only {}",
+        flags.join(" "),
+        identical_outputs(report)
+    ))
+}
+
+/// `output accuracy of test, file model.pkl of fit and 3 more`
+fn identical_outputs(report: &Report) -> String {
+    let outputs = report.outputs.iter();
+    let names: Vec<String> = outputs
+        .filter(|output| output.result() == ReproducedOutputResult::Same)
+        .take(NAMED_OUTPUTS_MAX)
+        .map(|output| format!("{} of {}", escaped(&output.name), escaped(&output.step)))
+        .collect();
+    if names.is_empty() {
+        return "the states of the steps".to_owned();
+    }
+    match report.same_count.saturating_sub(names.len() as u64) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
 }
 
 /// `etl-1 and etl-2 first differ in fit; 3 outputs identical`

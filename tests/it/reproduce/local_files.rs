@@ -129,3 +129,67 @@ fn an_output_directory_is_recreated_and_an_ignored_log_is_not_missed() {
         DIFFERENT,
     );
 }
+
+#[test]
+fn a_retry_of_a_foreign_run_reads_no_secrets_from_the_users_files() {
+    let project = TestProject::with("steps: {a: {secrets: [KEY], command: 'exit 1'}}");
+    project.write("config.yaml", "secrets: {type: dotenv}");
+    project.write(".env", "KEY=theirs");
+    dagmar(
+        &project,
+        "run --config config.yaml --run-id r --isolated",
+        1,
+    );
+    let other = imported(&project, "r");
+    other.write(".env", "KEY=private");
+    let output = other.dagmar(&["retry", "r", "--original"]);
+    assert!(output.err.contains("secrets from your .env"), "{output:?}");
+}
+
+#[test]
+fn a_step_that_finds_the_checkout_among_its_parents_is_not_the_same() {
+    for (flag, verdict) in [("", NOT_VERIFIED), ("--trace", DIFFERENT)] {
+        let project = TestProject::with("steps: {a: {command: sh train.sh}}");
+        project.write(
+            "train.sh",
+            "until [ -d root ]; do cd ..; done
+             [ -d out ] || { mkdir out; echo $DAGMAR_RUN > out/model; }
+             echo done",
+        );
+        project.write(".gitignore", "root");
+        fs::create_dir(project.path("root")).unwrap();
+        dagmar(&project, &format!("run --run-id r {flag}"), 0);
+        dagmar(&project, "reproduce r", verdict);
+    }
+}
+
+#[test]
+fn writes_to_the_project_of_the_original_are_reported_even_if_ignored() {
+    let project = traced("sh log.sh; echo done");
+    let runs = project.path("runs");
+    fs::create_dir(&runs).unwrap();
+    project.write(
+        "log.sh",
+        &format!("echo 1 > {}/$DAGMAR_RUN", runs.display()),
+    );
+    dagmar(&project, "run --run-id r", 0);
+
+    let other = imported(&project, "r");
+    let advice = dagmar(&other, "reproduce r", DIFFERENT).err;
+    assert!(advice.contains("add: --ignore runs\n"), "{advice}");
+    assert_report(
+        &other.dagmar(&["reproduce", "r", "--ignore", "runs"]),
+        SAME,
+        &[
+            "changed the original's project",
+            "compared only stdout of a",
+        ],
+    );
+}
+
+#[test]
+fn ignoring_every_result_verifies_nothing() {
+    let project = traced("echo $DAGMAR_RUN > database");
+    dagmar(&project, "run --run-id r", 0);
+    dagmar(&project, "reproduce r --ignore database", NOT_VERIFIED);
+}

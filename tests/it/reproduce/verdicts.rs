@@ -182,7 +182,7 @@ fn a_reused_result_is_computed_again_from_the_files_before_it() {
 #[test]
 fn ignored_paths_are_listed_and_not_compared() {
     let project = TestProject::with(
-        "steps: {a: {cache: {ignore: [log]}, command: 'echo $DAGMAR_RUN | tee -a log > other'}}",
+        "steps: {a: {cache: {ignore: [log]}, command: 'echo $DAGMAR_RUN | tee -a log > other; echo 1'}}",
     );
     dagmar(&project, "run --run-id r", 0);
     dagmar(&project, "reproduce r", DIFFERENT);

@@ -146,19 +146,17 @@ impl LocalFiles {
     }
 
     /// Fails if somebody else's pipeline would get secrets from a file that the user has not
-    /// supplied. Only a path inside a fresh directory cannot lead to such a file.
+    /// supplied.
     pub fn check_secret_files(&self, graph: &Graph, context: &RunContext) -> Result<(), Error> {
         if self.is_own_run {
             return Ok(());
         }
-        for file in secret_files(graph) {
-            let is_confined = context.fresh_directory.is_some() && is_plain_path(&file);
+        for file in unconfined_secret_files(graph, context) {
             let location = without_dots(&self.working_tree.join(&file));
-            if !is_confined && !self.covers(&self.path_of(&location)) {
+            if !self.covers(&self.path_of(&location)) {
                 let name = display_path(&file);
-                let message = format!("somebody else's run would read secrets from your {name}");
-                return Err(Error::new(Code::FilesMissing, message)
-                    .with_help(format!("--input {}    allows that", shell_quote(&name))));
+                let help = format!("--input {}    allows that", shell_quote(&name));
+                return Err(foreign_secrets_error(&file).with_help(help));
             }
         }
         Ok(())
@@ -196,6 +194,20 @@ impl LocalFiles {
 /// The `.git` at or above a path.
 pub(super) fn repository_of(path: &Path) -> Option<&Path> {
     path.ancestors().find(|parent| parent.ends_with(GIT_DIR))
+}
+
+/// The files with secrets that may be the user's own: all except those inside a fresh directory.
+pub(super) fn unconfined_secret_files(graph: &Graph, context: &RunContext) -> Vec<PathBuf> {
+    let has_fresh_directory = context.fresh_directory.is_some() && context.code_snapshot.is_none();
+    secret_files(graph)
+        .filter(|file| !has_fresh_directory || !is_plain_path(file))
+        .collect()
+}
+
+pub(super) fn foreign_secrets_error(file: &Path) -> Error {
+    let name = display_path(file);
+    let message = format!("somebody else's run would read secrets from your {name}");
+    Error::new(Code::FilesMissing, message)
 }
 
 /// The files from which the secrets of steps are read.

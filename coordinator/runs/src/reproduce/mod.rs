@@ -36,7 +36,7 @@ use dagmar_storage::replay::RecordedResults;
 use dagmar_storage::trace::{BYTECODE_DIR, FileState, TracedPath};
 use dagmar_storage::tree::Tree;
 pub(crate) use earlier_writes::record_writes;
-use local_files::LocalFiles;
+use local_files::{LocalFiles, foreign_secrets_error, unconfined_secret_files};
 use outside_files::OutsideFiles;
 use project_files::ProjectFiles;
 pub(crate) use report::report;
@@ -366,6 +366,24 @@ pub(crate) fn use_recorded_code(
             });
         }
         _ => {}
+    }
+    Ok(())
+}
+
+/// Fails if a retry with somebody else's recorded pipeline would get secrets from the user's files.
+pub(crate) fn check_secret_files_of_retry(
+    backend: &impl RunBackend,
+    run: &RunId,
+    recorded: &Submission,
+) -> Result<(), Error> {
+    if backend.working_tree().is_none_or(|tree| tree.is_own(run)) {
+        return Ok(());
+    }
+    let graph = recorded.decode_graph()?;
+    if let Some(file) = unconfined_secret_files(&graph, &recorded.context).first() {
+        let help =
+            format!("dagmar retry {run} FILE --config CONFIG    retries with your own files");
+        return Err(foreign_secrets_error(file).with_help(help));
     }
     Ok(())
 }

@@ -30,13 +30,14 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::replay::ReplayStatus;
 use dagmar_storage::trace::KeyPart;
 use inputs::InputAudit;
-use writes::{StepWrites, written_files};
+use writes::{StepWrites, with_project_paths, written_files};
 
 use super::caveat::CaveatKind::{Excluded, MissingInput, NotCompared, NotRun, OtherInput};
 use super::caveat::{Caveat, CaveatKind, Differences, verdict};
 use super::local_files::LocalFiles;
+use super::outside_files::is_data;
 use super::project_files::is_same;
-use super::{check_ignored, list, list_up_to, load_snapshot};
+use super::{check_ignored, is_derived, list, list_up_to, load_snapshot};
 use crate::printed_output::{Printed, PrintedOutputs, STDOUT};
 use crate::project_environments::is_set_by_activation;
 use crate::recorded_inputs::if_available;
@@ -103,6 +104,7 @@ pub(crate) fn report(
     let are_declared_outputs_equal = comparison.changed_tasks().is_empty();
     comparison.add_caveats_of_run();
     comparison.compare_steps(&PrintedOutputs::read(runs, [&old, &new])?)?;
+    comparison.check_something_is_compared();
     let unequal = outermost_paths(&comparison.unequal);
 
     let mut report = comparison.finish()?;
@@ -226,6 +228,18 @@ impl<'a> Comparison<'a> {
             self.unequal.clear();
         }
         self.flag_replayed(replayed)
+    }
+
+    /// Any two runs are equal once all of their results are ignored.
+    fn check_something_is_compared(&mut self) {
+        let outputs = self.outputs.iter().flat_map(|(_, outputs)| outputs);
+        let mut results = outputs.filter(|(name, _)| name != STATE).peekable();
+        let are_all_left_out = results.peek().is_some()
+            && results.all(|(_, result)| *result == OutputComparison::Varies);
+        if are_all_left_out && !self.settings.ignored.is_empty() {
+            let message = "--ignore leaves no result to compare";
+            self.add(WHOLE_RUN, NotCompared.with(message));
+        }
     }
 
     /// Lists the step's `cache.ignore` in the report, and returns a matcher for it and `--ignore`.
@@ -382,17 +396,29 @@ impl<'a> Comparison<'a> {
             return Outputs::new();
         };
 
+        // The user must learn of these even if they are ignored.
+        let stray = written_files(trace)
+            .into_keys()
+            .filter(|file| audit.in_original_project(file.as_path()).is_some())
+            .filter(|file| !is_derived(file.as_path()));
+        self.add_list(path, stray, |files| {
+            OtherInput.with(format!("changed the original's project: {files}"))
+        });
+        let trace = with_project_paths(trace, |file| audit.in_original_project(file));
+
         let artifacts: HashSet<&Path> = step.artifacts.iter().map(|entry| &*entry.path).collect();
         let varies = step.matcher(&task.varies);
+        let old = self.old;
         let writes = StepWrites {
             old: original.complete_trace(),
-            new: trace,
+            new: &trace,
             is_skipped: &|file| {
                 artifacts.contains(file) || audit.is_side_file(file, &IgnoredPaths::default())
             },
             // So the verdict counts the ignored files among those that were not compared.
             varies: &|file| varies(file) || audit.is_side_file(file, ignored),
             existed: &|file| audit.existed(file),
+            is_data: &|file| is_data(&old.record.context, file),
         };
         let compared = writes.compare();
         self.unequal

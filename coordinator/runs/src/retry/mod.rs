@@ -243,6 +243,7 @@ fn next_submission(
         RetrySource::Recorded | RetrySource::Original => {
             let mut recorded = Submission::from_record(record.clone(), archive.graph()?, request);
             reproduce::use_recorded_code(backend, &run, &mut recorded.context, wants_original)?;
+            reproduce::check_secret_files_of_retry(backend, &run, &recorded)?;
             recorded
         }
     };

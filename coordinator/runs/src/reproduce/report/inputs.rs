@@ -198,11 +198,24 @@ impl<'a> InputAudit<'a> {
     pub fn is_side_file(&self, path: &Path, ignored: &IgnoredPaths) -> bool {
         let relative = self
             .working_tree
-            .and_then(|root| path.strip_prefix(root).ok());
+            .and_then(|root| path.strip_prefix(root).ok())
+            .or_else(|| self.in_original_project(path));
         is_derived(path)
             || is_rebuilt(self.new_context, path)
             || ignored.matches(path)
             || relative.is_some_and(|path| !is_private_state(path) && ignored.matches(path))
+    }
+
+    /// The rest of an absolute path that leads into the directory in which the original's steps ran.
+    pub fn in_original_project<'p>(&self, path: &'p Path) -> Option<&'p Path> {
+        let context = &self.old.record.context;
+        let project = Path::new(&context.project_directory);
+        if context.code_snapshot.is_some() || !project.is_absolute() {
+            return None;
+        }
+        // The fresh directory and its parents can be there too, in the state directory.
+        let relative = path.strip_prefix(project).ok()?;
+        (!is_private_state(relative)).then_some(relative)
     }
 
     pub fn check(
@@ -280,7 +293,9 @@ impl<'a> InputAudit<'a> {
             findings.push((Finding::Missing, path));
         }
         for write in &trace.writes {
-            if self.in_working_tree(&write.path).is_some() {
+            if self.in_working_tree(&write.path).is_some()
+                || self.in_original_project(write.path.as_path()).is_some()
+            {
                 findings.push((Finding::UsedWorkingTree, write.path.clone()));
             }
         }

@@ -25,6 +25,8 @@ pub(super) struct StepWrites<'a> {
     pub varies: &'a dyn Fn(&Path) -> bool,
     /// Whether the reproduction had a file at a path before the step.
     pub existed: &'a dyn Fn(&Path) -> bool,
+    /// Whether a file outside the project is the user's data, and does not belong to a tool.
+    pub is_data: &'a dyn Fn(&TracedPath) -> bool,
 }
 
 #[derive(Default)]
@@ -32,7 +34,7 @@ pub(super) struct ComparedWrites<'a> {
     pub outputs: Outputs,
     /// The files of which one run has no hash that could be compared.
     pub unknown: BTreeSet<&'a TracedPath>,
-    /// The files outside the project that only the reproduction wrote, such as the cache of a tool.
+    /// The files of tools outside the project that only the reproduction wrote, such as a cache.
     pub added: Vec<&'a TracedPath>,
     /// The files and directories that the user would have to ignore for the rest to be equal.
     pub unequal: BTreeSet<&'a Path>,
@@ -57,7 +59,7 @@ impl<'a> StepWrites<'a> {
             let result = self.compare_file(file, states);
             let is_unequal = match &result {
                 Some(result) => matches!(result, OutputComparison::Different(_)),
-                None => states[0].is_some(),
+                None => self.old.is_some() && (states[0].is_some() || (self.is_data)(file)),
             };
             if is_unequal {
                 compared
@@ -66,7 +68,7 @@ impl<'a> StepWrites<'a> {
             }
             match result {
                 Some(result) => compared.outputs.push((format!("file {file}"), result)),
-                None if self.old.is_some() && states[0].is_none() => compared.added.push(file),
+                None if self.old.is_some() && !is_unequal => compared.added.push(file),
                 None => {
                     compared.unknown.insert(file);
                 }
@@ -133,6 +135,28 @@ impl<'a> StepWrites<'a> {
         }
         files
     }
+}
+
+/// A step that names its project by an absolute path writes to the original's directory again. The
+/// original's trace has relative paths for those files, so this gives them the same paths.
+pub(super) fn with_project_paths(
+    trace: &Trace,
+    in_original_project: impl Fn(&Path) -> Option<&Path>,
+) -> Trace {
+    let taken: BTreeSet<&Path> = trace
+        .writes
+        .iter()
+        .map(|write| write.path.as_path())
+        .collect();
+    let mut changed = trace.clone();
+    for write in &mut changed.writes {
+        if let Some(relative) = in_original_project(write.path.as_path())
+            && !taken.contains(relative)
+        {
+            write.path = TracedPath::new(relative);
+        }
+    }
+    changed
 }
 
 /// The nearest path at or above a file at which both runs wrote, or else the file. For a name that
@@ -258,6 +282,7 @@ mod tests {
             (Some(""), "/a skipped varying", ""),
             (None, "a=1", "unknown"),
             (None, "varying=1 skipped=1", "varies"),
+            (Some(""), "/x/data=1", "unknown"),
             (Some("/x/a=1"), "/y/a=1", "same"),
             (Some("/x/a=1"), "/y/a=2", "different"),
             (Some("/x/a=1"), "/x/b=1", "unknown added"),
@@ -270,6 +295,7 @@ mod tests {
                 is_skipped: &|path| path.ends_with("skipped"),
                 varies: &|path| path.ends_with("varying"),
                 existed: &|path| path.ends_with("existing"),
+                is_data: &|path| path.as_path().ends_with("data"),
             };
             let compared = writes.compare();
             let mut found =
