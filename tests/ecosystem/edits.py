@@ -45,7 +45,7 @@ DATA_EDITS = {
 
 #: Where a tool loads or compiles code by its own means, the edit is in that code.
 _CODE_EDITS = {
-    "dbt_build": Edit("models/total.sql", "sum(", "count("),
+    "dbt_build": Edit("models/total.sql", "sum(", "2 * sum("),
     "git_commit": Edit("main.sh", "echo text", "echo other text"),
     "hydra_config": Edit("main.py", "resolve=True", "resolve=False"),
     "joblib_memory": Edit("main.py", "**3", "**30"),

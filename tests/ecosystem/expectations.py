@@ -1,7 +1,7 @@
 """The programs that are not simply cached and reproduced, each with its reason.
 
 Every other program must be a hit in its second run, and must reproduce as "same", with nothing but
-`cache: true`. No entry permits a program to print something else than it does by hand.
+`cache: true`.
 """
 
 from fnmatch import fnmatch
@@ -14,6 +14,22 @@ USES_NETWORK = {
 
 #: These also miss until they get the suggested line, but they lower the hit rate.
 EXPECTED_MISSES: dict[str, str] = {}
+
+#: By hand, these give a new result in each run. A hit repeats the random choices of the earlier
+#: run, as C23 states, so an unchanged run counts as if it were up to date.
+GROWS_BY_RANDOM_NAMES = {
+    "pyarrow_dataset": "each run adds its rows to the dataset, in files with random names",
+}
+
+#: `reproduce` refuses these without `--overwrite`.
+NEEDS_OVERWRITE = {
+    "npm_scripts": "it appends to logs in the home directory, which might be results",
+}
+
+#: Their reproductions add files to the original project, which the report must say.
+ADDS_TO_ORIGINAL = {
+    "mlflow_tracking": "the recorded mlflow.db has the absolute path of mlruns",
+}
 
 #: These log to files that all steps of a project share.
 SHARES_SIDE_FILES = ["logging_setup", "kedro_pipeline", "mlflow_tracking"]

@@ -9,6 +9,7 @@ from checkout import Checkout, Run
 from edits import Edit, edits_of
 from expectations import (
     EXPECTED_MISSES,
+    GROWS_BY_RANDOM_NAMES,
     SHARES_SIDE_FILES,
     USES_NETWORK,
     is_covered,
@@ -25,6 +26,7 @@ class Comparison:
         self.cached = Checkout(user, program, mode)
         self._oracle = Checkout(user, program, mode)
         self._varying = varying_patterns(program)
+        self._grows = program.stem in GROWS_BY_RANDOM_NAMES
         self._printed_by_hand = ""
         self._printed_for_files: dict[frozenset[tuple[str, str]], str] = {}
 
@@ -49,7 +51,7 @@ class Comparison:
         """
         change_times = self.cached.change_times()
         run = self.cached.run_cached()
-        if run.is_up_to_date:
+        if run.is_up_to_date or (run.is_hit and self._grows):
             assert self.cached.change_times() == change_times, str(run)
         else:
             self._run_by_hand()

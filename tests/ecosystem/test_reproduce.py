@@ -9,7 +9,7 @@ import pytest
 import rates
 from checkout import Checkout, Run
 from edits import DATA_EDITS
-from expectations import SUPPLIED_INPUTS, is_side_file
+from expectations import ADDS_TO_ORIGINAL, NEEDS_OVERWRITE, SUPPLIED_INPUTS, is_side_file
 from harness import PROBES, PROGRAMS
 
 _EXIT_CODES = {"same": 0, "different": 1, "not_verified": 8}
@@ -55,8 +55,12 @@ def test_export_reproduces(user, program, record_property):
 
     inputs = SUPPLIED_INPUTS.get(program.stem, [])
     flags = [f"--input={path}={checkout.root / path}" for path in inputs]
+    if program.stem in NEEDS_OVERWRITE:
+        flags.append("--overwrite")
     report = imported.reproduce(flags)
     record_property(rates.SAME, report["verdict"] == "same")
+    if program.stem in ADDS_TO_ORIGINAL:
+        assert any(str(checkout.root) in caveat["message"] for caveat in report["caveats"])
 
     if report["verdict"] != "same":
         for pattern in report["suggested_ignores"]:
@@ -69,7 +73,10 @@ def test_export_reproduces(user, program, record_property):
     assert report["verdict"] == "same"
     assert report["executed_count"] == 1
     assert imported.dagmar("logs", "--raw", f"{report['run_id']}/step0") == run.printed
-    assert checkout.files() == original_files
+    if program.stem in ADDS_TO_ORIGINAL:
+        assert checkout.files().items() >= original_files.items()
+    else:
+        assert checkout.files() == original_files
 
 
 @pytest.mark.parametrize("place", ["stdout", "file", "name", "log", "database", "home"])
