@@ -64,7 +64,7 @@ def test_export_reproduces(user, program, record_property):
 
     if report["verdict"] != "same":
         for pattern in report["suggested_ignores"]:
-            path = pattern.replace(str(checkout.user.home), "~")
+            path = pattern.removeprefix("names:").replace(str(checkout.user.home), "~")
             assert is_side_file(program, path), f"{path} is not expected to differ"
             flags.append(f"--ignore={pattern}")
         report = imported.reproduce(flags)

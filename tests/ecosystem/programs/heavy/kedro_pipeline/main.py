@@ -9,6 +9,8 @@ from kedro.runner import ThreadRunner
 
 
 def main():
+    # Kedro requires this directory. It has only credentials, which are not sent to a cluster.
+    Path("conf/local").mkdir(exist_ok=True)
     bootstrap_project(Path.cwd())
     with KedroSession.create() as session:
         session.run(runner=ThreadRunner())

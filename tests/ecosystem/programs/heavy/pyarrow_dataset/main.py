@@ -6,7 +6,8 @@ from pyarrow import csv
 def main():
     table = csv.read_csv("sales.csv")
     pq.write_to_dataset(table, "sales", partition_cols=["city"])
-    print(pq.read_table("sales", filters=[("city", "=", "Oslo")]).to_pydict(), pa.cpu_count())
+    oslo = pq.read_table("sales", filters=[("city", "=", "Oslo")])
+    print(oslo.sort_by("amount").to_pydict(), pa.cpu_count())
 
 
 if __name__ == "__main__":
