@@ -11,7 +11,7 @@ use crate::footprint;
 const SECTION_BYTES: u64 = 512;
 /// A coordinator holds each task twice, and it may need a scheduling class of its own.
 const TASK_BYTES: u64 = 2_560;
-const COMPOSITE_BYTES: u64 = 384;
+const COMPOSITE_BYTES: u64 = 448;
 /// A parameter, a condition, a wait or a description.
 const OTHER_ROW_BYTES: u64 = 128;
 
