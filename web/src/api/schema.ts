@@ -698,9 +698,9 @@ export interface components {
             omittedStepCount?: number;
             /** @description The number of causes omitted from `causes`. */
             omittedCauseCount?: number;
-            /** @description The steps whose causes are only candidates, because a run has no complete trace of them. */
+            /** @description The steps of which a run has no complete trace, so that their causes are only candidates, or their undeclared files were not compared. */
             untracedSteps?: string[];
-            /** @description The number of traced steps beyond the limit of 50,000, whose undeclared files were not compared. */
+            /** @description The number of steps that show no difference, but may have left files that were not compared, for example because they have no trace or are beyond the limit of 50,000 traced steps. */
             uncomparedStepCount?: number;
             /** @description The steps whose standard output may differ although their logs do not show it. At most 1,000. */
             uncomparedLogs?: components["schemas"]["UncomparedLog"][];
