@@ -192,6 +192,7 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         preceding_steps: None,
         project: context.project.as_str().into(),
         in_place_snapshot: context.in_place_snapshot,
+        surroundings: Default::default(),
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,

@@ -279,6 +279,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        surroundings: Default::default(),
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,

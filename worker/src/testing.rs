@@ -48,6 +48,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        surroundings: Default::default(),
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,

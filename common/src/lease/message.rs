@@ -301,6 +301,7 @@ pub struct StartTrial {
     /// For a run in place, the snapshot that recorded the working tree at submission.
     pub in_place_snapshot: Option<Digest>,
     pub reuse: Reuse,
+    pub surroundings: StepSurroundings,
     /// Whether the cluster has a namespace besides `default`.
     pub has_namespaces: bool,
     /// False if no earlier attempt has saved a checkpoint, so that the worker need not ask for one.
@@ -342,6 +343,19 @@ impl TenantId {
     pub fn is_confined(&self) -> bool {
         *self != TenantId::Unconfined
     }
+}
+
+/// What the cache needs to tell a step's own files in the working tree from those of an equal step.
+/// It is not sent to the workers of a cluster, which have no working tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StepSurroundings {
+    /// The path of the pipeline's file, from the root of the project.
+    pub pipeline_file: Arc<str>,
+    /// A Python file can define several pipelines.
+    pub pipeline_name: Arc<str>,
+    pub is_in_loop: bool,
+    /// Whether the run keeps earlier results, as after `retry` or with `--use-cached`.
+    pub has_kept_steps: bool,
 }
 
 /// Which earlier results a traced trial may return instead of running.

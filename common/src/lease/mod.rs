@@ -9,7 +9,7 @@ mod outcome;
 pub use message::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
     PROTOCOL_VERSION, PrecedingResults, ResidentFunction, ReturnedLease, Reuse, Sequenced,
-    StartTrial, StartedTrial, TenantId, ToWorker, TrialName, truncate_reason,
+    StartTrial, StartedTrial, StepSurroundings, TenantId, ToWorker, TrialName, truncate_reason,
 };
 pub use outcome::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
 

@@ -311,6 +311,7 @@ impl StartDecoder {
                 trial.project.into()
             },
             in_place_snapshot: optional_digest(&trial.in_place_snapshot)?,
+            surroundings: Default::default(),
             has_namespaces: trial.has_namespaces,
             may_have_checkpoint: trial.may_have_checkpoint,
             shared_gpu: trial.shared_gpu,

@@ -369,3 +369,129 @@ fn a_file_that_a_marker_guards_is_not_rolled_back() {
     assert_eq!(project.dagmar(&["run", "--use-cached", "r1"]).code, Some(0));
     assert_eq!(project.project.read("model"), "tuned\n");
 }
+
+#[test]
+fn the_entries_of_a_cleared_directory_count() {
+    check(
+        "echo $(ls in); rm -rf in; mkdir in",
+        &[
+            ("mkdir in; touch in/a in/b", "s", "a b"),
+            ("touch in/a", "s", "a"),
+            ("", "s", ""),
+            ("", "", ""),
+        ],
+    );
+    for setup in ["", "mkdir out", "mkdir out; touch out/a"] {
+        let script = "rm -rf out; mkdir out; echo 1 > out/a";
+        check(script, &[(setup, "s", ""), ("", "", "")]);
+    }
+}
+
+#[test]
+fn a_file_that_is_measured_and_then_deleted_is_an_input() {
+    check(
+        r#"python3 -c "import os; print(os.path.getsize('a')); os.remove('a')""#,
+        &[("echo 1 > a", "s", "2"), ("echo 123 > a", "s", "4")],
+    );
+}
+
+#[test]
+fn a_step_builds_on_an_equal_one_of_another_pipeline() {
+    let other = "cp pipeline.yaml other.yaml; echo other.yaml > $OUT/flags";
+    for script in [COUNT, "echo >> log; wc -l < log"] {
+        check(script, &[("", "s", "1"), (other, "s", "2"), ("", "", "2")]);
+    }
+}
+
+#[test]
+fn a_step_stays_up_to_date_after_its_namesake_in_another_pipeline() {
+    let other = "sed s/log/other/g pipeline.yaml > other.yaml; echo other.yaml > $OUT/flags";
+    check(
+        APPEND,
+        &[
+            ("echo a > in", "s", "a"),
+            (other, "s", "a"),
+            ("rm $OUT/flags", "", "a"),
+        ],
+    );
+}
+
+#[test]
+fn an_iteration_or_item_with_arguments_builds_on_a_kept_one() {
+    for composite in [
+        "type: loop, max_iterations: 2, break_on: stop",
+        "type: map, max_parallel: 1, iterate_on: items, iterate_as: x",
+    ] {
+        let project = EditedProject::new(&format!(
+            "
+parameters: {{stop: false, items: [a, b]}}
+steps:
+  each: {{{composite}, branch: {{steps: {{
+    gate: {{command: test ! -e v/0 || test -e open}},
+    s: {{needs: [gate], cache: true, with: {{k: 1}}, command: mkdir v/$(ls v | wc -l)}}}}}}}}"
+        ));
+        project.edit("mkdir v");
+        project.dagmar(&["run", "--run-id", "failed"]);
+        project.edit("touch open");
+        project.dagmar(&["run", "--use-cached", "failed"]);
+        project.edit("test -d v/1");
+    }
+}
+
+#[test]
+fn a_file_that_a_resident_process_resets_loses_no_item() {
+    let pipeline =
+        map_over("[a]", "work.add").replace("cache:", "reuse: true, command_type: python, cache:");
+    for reset in [
+        "open('out/all', 'w').close()",
+        "if os.path.exists('out/all'): os.remove('out/all')",
+        "shutil.rmtree('out'); os.mkdir('out')",
+    ] {
+        let project = EditedProject::new(&pipeline);
+        let module = format!(
+            "import os, shutil\n{reset}\ndef add(x):\n with open('out/all', 'a') as f: f.write(x)"
+        );
+        project.project.write("work.py", &module);
+        for edit in ["mkdir out", "sed -i 's/\\[a]/[a, b]/' pipeline.yaml"] {
+            project.edit(edit);
+            project.run();
+        }
+        assert_eq!(project.project.read("out/all"), "ab", "{reset}");
+    }
+}
+
+#[test]
+fn the_creator_of_a_shared_log_is_not_up_to_date() {
+    // The other writer either has no trace, or keeps the log open until the creator has ended.
+    for (cache, append) in [
+        ("false", "echo b >> log"),
+        ("{ignore: [sync]}", "exec 3>> log; echo b >&3"),
+    ] {
+        let project = EditedProject::new(&format!(
+            "
+steps:
+  s:
+    cache: {{ignore: [sync]}}
+    resources: {{cpus: 0.1}}
+    command: echo a >> log; echo > sync/created; cat sync/written
+  after: {{needs: [s], resources: {{cpus: 0.1}}, command: echo > sync/ended}}
+  other:
+    cache: {cache}
+    resources: {{cpus: 0.1}}
+    command: cat sync/created; {append}; echo > sync/written; cat sync/ended"
+        ));
+        project.edit("mkdir sync; cd sync; mkfifo created written ended");
+        project.run();
+        let forecast = project.dagmar(&["run", "--dry-run"]).out;
+        assert!(forecast.contains("runs: "), "{forecast}");
+        assert!(!forecast.contains("keeps its result"), "{forecast}");
+    }
+}
+
+#[test]
+fn truncating_a_path_tests_whether_it_exists() {
+    check(
+        r#"python3 -c "import os; os.truncate('a', 0)" 2> /dev/null || echo missing"#,
+        &[("echo 1 > a", "s", ""), ("rm a", "s", "missing")],
+    );
+}

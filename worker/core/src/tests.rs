@@ -251,6 +251,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        surroundings: Default::default(),
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,

@@ -283,6 +283,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         preceding_steps: None,
         project: Arc::default(),
         in_place_snapshot: None,
+        surroundings: Default::default(),
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,

@@ -20,6 +20,7 @@
 //! | `called/NAME` | the step has called the task or pipeline that was defined with this name |
 //! | `artifacts/PATTERN` | the step has asked its worker for these artifacts |
 //! | `begin/PATH` | an item begins, whose report goes to the absolute `PATH` instead of `REPORT` |
+//! | `loaded` | a resident process has imported and constructed its function |
 //! | `own/PATH` | nothing at or below the absolute `PATH` is an input of later items |
 //! | `end` | the item has ended; its report is written before the lookup returns |
 //!
@@ -46,6 +47,7 @@ mod runtime_files;
 mod seccomp_filter;
 mod side_files;
 mod sockets;
+mod startup_files;
 mod tracee;
 mod tracer;
 

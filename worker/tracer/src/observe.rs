@@ -372,12 +372,12 @@ impl<'a> Observer<'a> {
     }
 
     fn is_only_writer(&self, access: &Access) -> bool {
-        let Found::File { stamp, .. } = access.before else {
-            return true;
-        };
         if access.after == Some(Found::SharedFile) {
             return false;
         }
+        let Found::File { stamp, .. } = access.before else {
+            return true;
+        };
         // The hash is missing if the file is large, or if somebody changed it after the step read it.
         let is_hashed = access.hash_before.is_some();
         match self.layout.in_place_since {
@@ -390,13 +390,11 @@ impl<'a> Observer<'a> {
     }
 
     fn prior(&self, path: &TracedPath, access: &Access, current: &Current) -> Option<Prior> {
-        let parent = path.as_path().parent();
         let changed = ChangedPath {
             accesses: self.accesses,
             path,
             access,
             left: &current.state,
-            is_in_recreated_directory: parent.is_some_and(|parent| self.is_recreated(parent)),
         };
         changed.prior()
     }
@@ -475,10 +473,9 @@ impl<'a> Observer<'a> {
         listed: &[EntryName],
     ) -> ComparedListing {
         let present = list_directory(path.as_path()).unwrap_or_default();
-        let is_recreated = self.is_recreated(path.as_path());
         let mut listing = Listing {
             filter,
-            may_be_absent: access.is_replaced || is_recreated,
+            may_be_absent: access.is_replaced,
             ..Listing::default()
         };
         let mut is_changed_by_others = false;
@@ -503,8 +500,6 @@ impl<'a> Observer<'a> {
             match self.role_of(&path.join(name), exists) {
                 EntryRole::Own if exists => listing.ignored.push(name.clone()),
                 EntryRole::Own => {}
-                // The step has cleared the whole directory, whatever was in it.
-                EntryRole::Deleted if is_recreated => listing.ignored.push(name.clone()),
                 EntryRole::Deleted => listing.names.push(name.clone()),
                 EntryRole::Foreign => {
                     is_changed_by_others |= was_listed != exists;
@@ -535,17 +530,6 @@ impl<'a> Observer<'a> {
             Some(access) if access.is_owned() && !exists => EntryRole::Deleted,
             _ => EntryRole::Foreign,
         }
-    }
-
-    /// Whether the step has removed this directory or one above it, and made it again.
-    fn is_recreated(&self, directory: &Path) -> bool {
-        // Removing a tree removes every directory in it, so stop at the first one that was kept.
-        let upwards = directory
-            .ancestors()
-            .map_while(|ancestor| self.accesses.get(&TracedPath::new(ancestor)));
-        upwards
-            .take_while(|access| access.is_removed)
-            .any(|access| access.after == Some(Found::Directory))
     }
 
     fn add_input(&mut self, path: &TracedPath, observed: Observation) {

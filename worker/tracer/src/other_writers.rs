@@ -36,6 +36,15 @@ impl OtherWriters {
         }
     }
 
+    /// Like [`Self::watch`], for a file that the step has just created and not yet written to.
+    pub fn watch_created(&mut self, path: &Path) {
+        self.watch(path);
+        // Any content is from a writer that was faster than the watch.
+        if !path.metadata().is_ok_and(|file| file.len() == 0) {
+            self.watches.insert(path.to_owned(), None);
+        }
+    }
+
     /// Call it whenever the step opens any file for writing.
     pub fn note_own_open(&mut self, path: &Path) {
         // This keeps a step that writes many files from overflowing the kernel's queue.

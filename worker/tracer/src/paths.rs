@@ -23,6 +23,7 @@ use libc::c_int;
 
 use crate::other_writers::OtherWriters;
 use crate::report::{Access, Found, Seen};
+use crate::startup_files::StartupFiles;
 use crate::tracee::Tracee;
 
 /// A larger file is not hashed before the step may change it, since even a query opens its database
@@ -38,20 +39,17 @@ pub struct Paths {
     accesses: HashMap<OsString, Access>,
     /// By absolute path without links.
     assumed_reads: HashMap<OsString, AssumedRead>,
-    probes: HashMap<Tracee, Probe>,
-    /// The paths whose lookup [`Paths::remove`] has taken back.
-    probed_removals: HashSet<OsString>,
+    /// The missing file that a thread is opening without truncation, until the call returns.
+    creations: HashMap<Tracee, Creation>,
+    startup_files: StartupFiles,
     /// See [`Paths::note_unfinished_files`].
     unfinished_files: HashSet<OsString>,
     other_writers: OtherWriters,
 }
 
-/// The path that a thread has just looked up, once or several times in a row. See
-/// [`Paths::remove`].
-struct Probe {
+struct Creation {
     path: PathBuf,
-    /// Whether the step knew nothing about the path before these lookups.
-    is_first_sight: bool,
+    is_for_writing: bool,
 }
 
 /// A file that was opened for reading and writing. `read` is not traced, so the file counts as
@@ -260,28 +258,6 @@ impl Paths {
         }
     }
 
-    pub fn look_up(&mut self, thread: Tracee, path: PathBuf) {
-        let is_first_sight = self.access(&path).seen == Seen::Nothing;
-        self.see(&path, Seen::Metadata);
-        if self
-            .probes
-            .get(&thread)
-            .is_none_or(|probe| probe.path != path)
-        {
-            self.probes.insert(
-                thread,
-                Probe {
-                    path,
-                    is_first_sight,
-                },
-            );
-        }
-    }
-
-    pub fn end_probe(&mut self, thread: Tracee) {
-        self.probes.remove(&thread);
-    }
-
     pub fn open(&mut self, thread: Tracee, path: &Path, flags: c_int) {
         let has = |flag| flags & flag != 0;
         let mode = flags & libc::O_ACCMODE;
@@ -303,7 +279,16 @@ impl Paths {
             Found::Absent if has(libc::O_TRUNC) => self.replace(thread, path),
             // The step has removed the file itself, so it starts empty whatever was there before.
             Found::Absent if self.access(path).is_removed => self.replace(thread, path),
-            Found::Absent => self.update(path),
+            Found::Absent => {
+                self.update(path);
+                let creation = Creation {
+                    path: path.to_owned(),
+                    is_for_writing: mode != libc::O_RDONLY,
+                };
+                // The file can be watched for other writers only once it exists.
+                self.creations.insert(thread, creation);
+                return;
+            }
             _ if has(libc::O_CREAT) && has(libc::O_EXCL) => self.see(path, Seen::Metadata),
             Found::File { .. } if has(libc::O_TRUNC) => {
                 // Without O_CREAT, the call also tells the step that the file exists.
@@ -326,6 +311,27 @@ impl Paths {
         }
         if mode != libc::O_RDONLY {
             self.other_writers.note_own_open(path);
+        }
+    }
+
+    /// Whether [`Self::end_call`] needs the result of the thread's current call.
+    pub fn awaits_return(&self, thread: Tracee) -> bool {
+        self.creations.contains_key(&thread)
+    }
+
+    pub fn abandon_call(&mut self, thread: Tracee) {
+        self.creations.remove(&thread);
+    }
+
+    /// Starts to watch the file that a thread has just created, if any.
+    pub fn end_call(&mut self, thread: Tracee, result: i64) {
+        if let Some(creation) = self.creations.remove(&thread)
+            && result >= 0
+        {
+            self.other_writers.watch_created(&creation.path);
+            if creation.is_for_writing {
+                self.other_writers.note_own_open(&creation.path);
+            }
         }
     }
 
@@ -370,6 +376,7 @@ impl Paths {
 
     /// Records a change that keeps the content, or some of it.
     pub fn update(&mut self, path: &Path) {
+        self.startup_files.note_change(path);
         let access = self.access(path);
         if !access.is_owned() {
             record_hash_before(path, access);
@@ -415,18 +422,7 @@ impl Paths {
         }
     }
 
-    /// Records a removal. `rm -f` looks a path up directly before it removes it, and such a lookup
-    /// tells the step no more than the removal itself: whether the path existed.
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
-        let probe = self.probes.remove(&thread);
-        let was_only_probed = probe.is_some_and(|probe| probe.is_first_sight && probe.path == path);
-        let access = self.access(path);
-        if was_only_probed && access.seen == Seen::Metadata && !access.is_owned() {
-            // The lookup counts after all if the step writes the file anew.
-            record_hash_before(path, access);
-            access.seen = Seen::Nothing;
-            self.probed_removals.insert(path.into());
-        }
         self.discard(thread, path).is_removed = true;
     }
 
@@ -482,6 +478,7 @@ impl Paths {
     /// Called before the step replaces or removes a path. If it has looked at the file, this is
     /// the last chance to hash it.
     fn discard(&mut self, thread: Tracee, path: &Path) -> &mut Access {
+        self.startup_files.note_change(path);
         if let Some(assumed) = self.assumed_reads.remove(path.as_os_str())
             && assumed.thread == thread
             && thread.bytes_read() == Some(assumed.bytes_read)
@@ -502,12 +499,6 @@ impl Paths {
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
             let mut after = access.is_mutated().then(|| Found::at(path.as_ref()));
-            let mut seen = access.seen;
-            // A step may replace a file only if it is missing or too short, and keep any other.
-            if matches!(after, Some(Found::File { .. })) && self.probed_removals.contains(path) {
-                seen = seen.max(Seen::Metadata);
-            }
-
             if self.unfinished_files.contains(path) {
                 after = Some(Found::UnfinishedFile);
             } else if let Some(left) = &after
@@ -518,7 +509,6 @@ impl Paths {
             (
                 TracedPath::new(path),
                 Access {
-                    seen,
                     after,
                     ..access.clone()
                 },
@@ -527,9 +517,14 @@ impl Paths {
         used.map(complete).collect()
     }
 
+    /// Call it when a resident process has imported and constructed its function.
+    pub fn end_startup(&mut self) {
+        self.startup_files = StartupFiles::of(&self.accesses);
+    }
+
     /// At the end of an item, finds the files that its process has created and still has open. The
     /// item's data may be in a buffer, and another process would start the file anew, so a cache hit
-    /// for any of the items would lose a part of it.
+    /// for any of the items would lose a part of it. The same holds for its [`StartupFiles`].
     pub fn note_unfinished_files(&mut self, thread: Tracee) {
         let open_files = LazyCell::new(|| thread.files_open_for_writing());
         let earlier = std::mem::take(&mut self.unfinished_files);
@@ -543,6 +538,8 @@ impl Paths {
                 self.unfinished_files.insert(path.clone());
             }
         }
+        self.unfinished_files
+            .extend(self.startup_files.take_changed());
     }
 
     /// Keeps what can affect the later items of a resident process, and forgets the rest, so that
@@ -550,8 +547,6 @@ impl Paths {
     /// that belonged only to the item that has ended.
     pub fn end_item(&mut self, thread: Tracee, item_paths: &[PathBuf]) {
         self.assumed_reads.clear();
-        self.probes.clear();
-        self.probed_removals.clear();
         self.forget_trees(thread, item_paths);
 
         let open_files = LazyCell::new(|| thread.files_open_for_writing());
@@ -592,6 +587,10 @@ impl Paths {
 /// Whether another process may have changed a file whose earlier content the step has kept or used.
 /// `is_unshared` says that only the step has opened the file for writing.
 fn may_have_other_writer(access: &Access, after: &Found, is_unshared: bool) -> bool {
+    if access.before == Found::Absent {
+        let has_content = matches!(after, Found::File { stamp, .. } if stamp.size > 0);
+        return has_content && !access.is_owned() && !is_unshared;
+    }
     let Found::File { stamp: old, .. } = access.before else {
         return false;
     };

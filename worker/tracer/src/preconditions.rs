@@ -19,8 +19,6 @@ pub struct ChangedPath<'a> {
     pub access: &'a Access,
     /// What the step has left there.
     pub left: &'a FileState,
-    /// The step has removed the directory of the path with all its entries, and made it again.
-    pub is_in_recreated_directory: bool,
 }
 
 impl ChangedPath<'_> {
@@ -30,9 +28,6 @@ impl ChangedPath<'_> {
             return self
                 .has_found_absent()
                 .then_some(Prior::State(FileState::Absent));
-        }
-        if self.is_in_recreated_directory {
-            return None;
         }
         if self.access.seen > Seen::Nothing {
             return Some(self.state_before().map_or(Prior::Unknown, Prior::State));

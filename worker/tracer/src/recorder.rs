@@ -80,6 +80,7 @@ impl<'a> Recorder<'a> {
         self.has_seen_call = true;
         // An earlier thread with this id may have been killed in the middle of a call.
         self.network.abandon_call(thread);
+        self.paths.abandon_call(thread);
         if let Err(error) = self.record_current_call(thread) {
             self.note_error(&error);
         }
@@ -98,12 +99,15 @@ impl<'a> Recorder<'a> {
 
     /// Whether the effect of the thread's current call depends on its result.
     pub fn awaits_return(&self, thread: Tracee) -> bool {
-        self.network.awaits_return(thread)
+        self.network.awaits_return(thread) || self.paths.awaits_return(thread)
     }
 
     pub fn on_return(&mut self, thread: Tracee) {
         match thread.return_value() {
-            Ok(result) => self.network.on_return(thread, result),
+            Ok(result) => {
+                self.network.on_return(thread, result);
+                self.paths.end_call(thread, result);
+            }
             Err(error) => self.note_error(&error),
         }
     }
@@ -122,7 +126,6 @@ impl<'a> Recorder<'a> {
     }
 
     pub fn on_exit(&mut self, thread: Tracee) {
-        self.paths.end_probe(thread);
         self.hints.remove(&thread);
     }
 
@@ -175,10 +178,6 @@ impl<'a> Recorder<'a> {
         if self.take_hint(thread, Hint::IgnoreNextCall) {
             return Ok(());
         }
-        // `Paths::remove` needs to know whether a lookup came directly before the removal.
-        if !matches!(call, Call::LookUp(_) | Call::Remove(_)) {
-            self.paths.end_probe(thread);
-        }
 
         match call {
             Call::Open(path, flags) => self.open(stop, path, flags)?,
@@ -188,7 +187,11 @@ impl<'a> Recorder<'a> {
             }
             Call::List(path) => self.list(stop, path)?,
             Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
-            Call::Truncate(path) => self.on_path(stop, path, |paths, path| {
+            Call::Truncate(argument) => self.on_path(stop, argument, |paths, path| {
+                // Unlike `ftruncate`, `truncate` also tells the step whether the file exists.
+                if argument.path.is_some() {
+                    paths.see(path, Seen::Metadata);
+                }
                 let length = arguments[1];
                 if length == 0 && matches!(paths.found(path), Found::File { .. }) {
                     paths.replace(thread, path);
@@ -250,7 +253,7 @@ impl<'a> Recorder<'a> {
             return Ok(());
         }
         if let Some(path) = self.resolve(stop, argument, &path)? {
-            self.paths.look_up(stop.thread, path);
+            self.paths.see(&path, Seen::Metadata);
         }
         Ok(())
     }
@@ -300,6 +303,7 @@ impl<'a> Recorder<'a> {
             b"search" => self.search(thread, argument),
             b"module" => self.import(thread, argument),
             b"begin" => self.report_path = Some(absolute_path()),
+            b"loaded" => self.paths.end_startup(),
             b"own" => self.item_paths.push(absolute_path()),
             b"end" => {
                 self.paths.note_unfinished_files(thread);

@@ -83,7 +83,7 @@ pub enum Found {
     /// Only in [`Access::after`]: a file that the step has updated, and perhaps another process too.
     SharedFile,
     /// Only in [`Access::after`]: a file that a resident process has created, and still has open for
-    /// writing at the end of an item.
+    /// writing at the end of an item. Or one that the item has changed, and a new process may reset.
     UnfinishedFile,
 }
 

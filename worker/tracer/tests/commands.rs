@@ -66,7 +66,12 @@ const CASES: &[(&str, &str, &str, &str)] = &[
         "mv a b",
         "a: file, b: absent or own, deleted a, wrote b, updated a",
     ),
-    ("deleted", "echo 1 >a", "rm -f a b", "deleted a, deleted b"),
+    (
+        "deleted",
+        "echo 1 >a",
+        "rm -f a b",
+        "a: file, b: absent, deleted a, deleted b",
+    ),
     ("flag", "echo 1 >a", "test -f a; rm a", "a: file, deleted a"),
     (
         "absent_flag",
@@ -163,13 +168,13 @@ const CASES: &[(&str, &str, &str, &str)] = &[
         "emptied",
         "mkdir d; touch d/a",
         "echo d/*; rm d/a",
-        "d: [a], deleted d/a",
+        "d: [a], d/a: file, deleted d/a",
     ),
     (
         "recreated",
         "mkdir d; touch d/a",
         "rm -r d; mkdir d; : >d/b",
-        "d: [], wrote d, deleted d/a, wrote d/b",
+        "d: [a], wrote d, deleted d/a, wrote d/b",
     ),
     (
         "maybe_recreated",
@@ -220,13 +225,17 @@ const PRECONDITIONS: &[(&str, &str, &str)] = &[
     ("", "echo *; : >a", "a: absent"),
     ("", ": >a; echo *", ""),
     ("touch a", "echo *; echo 1 >a", "a: present"),
-    ("touch a", "rm -f a b", "a: present, b: absent"),
+    ("touch a", "rm -f a b", "a: file, b: absent"),
     ("", "mkdir d; : >d/a", "d: absent"),
     ("", "mkdir d; : >d/a; rm -r d", "d: absent"),
     ("mkdir d", "mkdir d || : >d/a", "d: present"),
     ("mkdir d", "mkdir -p d; : >e", "d: present"),
     ("mkdir d", "mkdir -p d; : >d/a", ""),
-    ("mkdir d; touch d/a", "rm -r d; mkdir d", "d: directory"),
+    (
+        "mkdir d; touch d/a",
+        "rm -r d; mkdir d",
+        "d: directory, d/a: present",
+    ),
 ];
 
 /// Python programs, and the connections that leave them.

@@ -170,6 +170,19 @@ pub(crate) fn map_names(run: &RunRow, frame: u32) -> Arc<[MapNames]> {
     names.into()
 }
 
+/// Whether any of the composites around a frame is a loop.
+pub(crate) fn is_in_loop(run: &RunRow, frame: u32) -> bool {
+    let mut frame = run.frames.get(frame);
+    while !frame.is_root() {
+        let group = run.groups.get(frame.group);
+        if matches!(run.mode(group), CompositeMode::Loop { .. }) {
+            return true;
+        }
+        frame = run.frames.get(run.nodes.get(group.node).frame);
+    }
+    false
+}
+
 /// The numbers of the items and iterations around a frame, outermost first.
 pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
     let frame = run.frames.get(frame);

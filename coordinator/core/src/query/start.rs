@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{BoundTask, Return, Task, is_inside};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
-use dagmar_common::lease::{MapNames, Reuse, StartTrial, TrialName};
+use dagmar_common::lease::{MapNames, Reuse, StartTrial, StepSurroundings, TrialName};
 
 use super::scope;
 use crate::rules::merge::list_names;
@@ -75,6 +75,7 @@ impl State {
             code_snapshot: code,
             preceding_steps,
             reuse,
+            surroundings: surroundings(run, node.frame),
             has_namespaces: !self.namespaces().has_only_default(),
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
@@ -83,6 +84,16 @@ impl State {
             project,
             in_place_snapshot: context.in_place_snapshot,
         })
+    }
+}
+
+fn surroundings(run: &RunRow, frame: u32) -> StepSurroundings {
+    let context = &run.context.fields;
+    StepSurroundings {
+        pipeline_file: context.pipeline_file.as_str().into(),
+        pipeline_name: context.pipeline_name.as_str().into(),
+        is_in_loop: scope::is_in_loop(run, frame),
+        has_kept_steps: run.imported.is_some(),
     }
 }
 

@@ -35,6 +35,7 @@ use serde_json::{Value as Json, json};
 use sha2::{Digest as _, Sha256};
 
 use super::canonical;
+use super::latest::pipeline_of;
 use super::memo::{Fresh, RunMemo, StepMemo};
 use super::session_variables::is_session_variable;
 use crate::attached;
@@ -111,12 +112,13 @@ impl<'a> Trial<'a> {
 
     /// The key of the entry with the latest results of the step at a path, whatever their keys.
     pub fn history_entry(&self, path: &str) -> Digest {
-        // Many projects share the cache of a cluster, and their steps can have the same names.
-        let project = match self.workspaces.remote {
-            Some(_) => &*self.start.project,
-            None => "",
+        // Steps can have the same name in the projects of a cluster, and in the pipelines of a
+        // local project.
+        let owner = match self.workspaces.remote {
+            Some(_) => json!(&*self.start.project),
+            None => json!(pipeline_of(self.start)),
         };
-        digest_of(&json!(["history", project, path]))
+        digest_of(&json!(["history", owner, path]))
     }
 
     pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {

@@ -9,10 +9,13 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::record::compare::wildcard_path;
+use dagmar_storage::trace::Trace;
 use dagmar_storage::{CachedResult, ResultCache};
+use dagmar_supervisor::sync::lock;
 use serde_json::json;
 use tracing::warn;
 
+use super::key::Trial;
 use crate::error_text::error_text;
 use crate::stages::workspaces::Workspaces;
 
@@ -37,12 +40,12 @@ impl Workspaces {
     }
 
     /// `result` is given if later runs may find the step up to date.
-    pub(super) fn end_execution(
+    fn replace_placeholder(
         &self,
         start: &StartTrial,
         result: Option<CachedResult>,
     ) -> Result<(), Error> {
-        if !self.is_in_place(start) || start.task.cache.is_none() {
+        if start.task.cache.is_none() {
             return Ok(());
         }
         let cache = ResultCache::next_to(&self.blobs);
@@ -58,6 +61,47 @@ impl Workspaces {
     }
 }
 
+impl Trial<'_> {
+    /// Notes what a traced step has written. `result` is given if it has updates and is cached.
+    ///
+    /// No step is up to date on a file that another step of the run has written too. The tracer
+    /// misses a writer that still has the file open, so the step that ends last withdraws the
+    /// result of the first.
+    pub(super) fn end_execution(
+        &self,
+        trace: &Trace,
+        result: Option<CachedResult>,
+    ) -> Result<(), Error> {
+        if !self.is_in_place() {
+            return Ok(());
+        }
+        // The lock is held to the end, so that no result is entered after it was withdrawn.
+        let mut updaters = lock(&self.run.updaters);
+        let mut written = lock(&self.run.written);
+        let is_shared = trace.updated_paths().any(|path| written.contains(path));
+        written.extend(trace.writes.iter().map(|write| write.path.clone()));
+        drop(written);
+
+        for write in &trace.writes {
+            if let Some(entry) = updaters.remove(&write.path) {
+                ResultCache::next_to(&self.workspaces.blobs).remove(entry)?;
+            }
+        }
+        let result = result.filter(|_| !is_shared);
+        if result.is_some() {
+            let entry = execution_entry(self.start);
+            updaters.extend(trace.updated_paths().map(|path| (path.clone(), entry)));
+        }
+        self.workspaces.replace_placeholder(self.start, result)
+    }
+}
+
+/// Identifies a pipeline within its project, whatever the git remote and the host are.
+pub(super) fn pipeline_of(start: &StartTrial) -> [&str; 2] {
+    let surroundings = &start.surroundings;
+    [&*surroundings.pipeline_file, &*surroundings.pipeline_name]
+}
+
 /// The key of the entry. An item of a map is identified by its value, since its index changes when
 /// other items are added.
 fn execution_entry(start: &StartTrial) -> Digest {
@@ -69,10 +113,15 @@ fn execution_entry(start: &StartTrial) -> Digest {
             .filter_map(|item| start.scope.get(item))
             .map(|value| data::identity(value).raw_json().to_string())
             .collect();
-        json!(["latest", wildcard_path(&name.path), values])
+        json!([
+            "latest",
+            pipeline_of(start),
+            wildcard_path(&name.path),
+            values
+        ])
     } else {
         // An iteration of a loop has only its index, and so has a step that cannot see its item.
-        json!(["latest", &*name.path])
+        json!(["latest", pipeline_of(start), &*name.path])
     };
     Digest::of(identity.to_string().as_bytes())
 }

@@ -3,7 +3,6 @@
 //! A step need not run again on its own result. But the second iteration of "train five more
 //! epochs" has the same key as the first, finds the checkpoint of the first, and must continue.
 
-use dagmar_common::lease::TrialName;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_storage::CachedResult;
 use dagmar_storage::hash_memo::FileStamp;
@@ -30,6 +29,14 @@ impl Trial<'_> {
         if result.step != *self.start.name.path && !self.may_be_moved_item(result) {
             return true;
         }
+        if self.workspaces.remote.is_none() && !self.is_from_this_pipeline(result) {
+            return true;
+        }
+        // A kept iteration may have written the same content as this one did in an earlier run.
+        let surroundings = &self.start.surroundings;
+        if surroundings.is_in_loop && surroundings.has_kept_steps {
+            return true;
+        }
         // All files of a copy are new, so their times say nothing.
         if !self.is_in_place() {
             return false;
@@ -43,12 +50,21 @@ impl Trial<'_> {
 
     /// Whether a result may be from this same item of a map, which had another index in an earlier
     /// run. Only in place can [`Self::claim`] tell equal items apart, since one worker sees them all.
+    /// It does not see the items that a retry keeps.
     fn may_be_moved_item(&self, result: &CachedResult) -> bool {
         let name = &self.start.name;
+        let surroundings = &self.start.surroundings;
         self.is_in_place()
             && result.run != name.run_id
             && wildcard_path(&result.step) == wildcard_path(&name.path)
-            && !is_known_to_be_in_loop(name)
+            && !surroundings.is_in_loop
+            && !surroundings.has_kept_steps
+    }
+
+    /// Each pipeline has its own history. A result that has dropped out of it only causes a miss.
+    fn is_from_this_pipeline(&self, result: &CachedResult) -> bool {
+        let history = self.workspaces.read_entry(self.history_entry(&result.step));
+        history.is_ok_and(|history| history.results.iter().any(|own| own.trace == result.trace))
     }
 
     /// The time of a file reveals even a writer that has no trace, or that ran before a retry.
@@ -66,10 +82,4 @@ impl Trial<'_> {
         let first = claimed.entry(result.trace).or_insert_with(|| path.clone());
         first == path
     }
-}
-
-/// A loop has an index, but no item. A step that has `with` is not told what encloses it.
-fn is_known_to_be_in_loop(name: &TrialName) -> bool {
-    let maps = name.maps.iter().filter(|map| !map.items.is_empty());
-    !name.maps.is_empty() && maps.count() < name.indices.len()
 }

@@ -337,10 +337,7 @@ impl Recorder<'_> {
 
         let not_added = self.publish(&self.unsent(&blobs, outcome), entries)?;
         insert_output(outcome, Trace::output(blob));
-        if trial.is_in_place() {
-            lock(&trial.run.written).extend(trace.writes.into_iter().map(|write| write.path));
-        }
-        workspaces.end_execution(trial.start, latest_update)?;
+        trial.end_execution(&trace, latest_update)?;
         if !has_succeeded {
             return Ok(None);
         }

@@ -125,6 +125,7 @@ class _Process:
 
     def _load(self, function: object) -> None:
         calls.load(function)
+        tracing.end_startup()
         self._is_loaded = True
         self._remember()
         os.write(self._socket, bytes([_LOADED, 0]) + usage.so_far())

@@ -93,6 +93,12 @@ def begin_item(report_path: str) -> None:
         _announce_own_files()
 
 
+def end_startup() -> None:
+    """Marks the end of what every resident process does before its first item."""
+    if IS_TRACED:
+        announce(b"loaded")
+
+
 def end_item() -> None:
     """Returns when the report of the attempt is written."""
     if IS_TRACED:
