@@ -24,7 +24,7 @@ use dagmar_common::limits::SNAPSHOT_HASHED_BYTES_MAX;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::step_path::format_step_path;
-use dagmar_runs::{RunLaunch, code_snapshots, images, remove_destinations};
+use dagmar_runs::{RunLaunch, check_no_secret_files, code_snapshots, images, remove_destinations};
 use dagmar_storage::code_snapshot;
 use dagmar_storage::tree::BlobSink as _;
 use dagmar_submission::run_names;
@@ -93,6 +93,21 @@ impl StepShell {
         Ok(StepShell { submission })
     }
 
+    /// Fails if somebody else's step would get secrets from the user's files.
+    pub fn check_secret_files(&self, source: &dyn RunService) -> Result<(), Error> {
+        if self.is_own(source) {
+            return Ok(());
+        }
+        check_no_secret_files(&self.submission, "--allow-secret-files    allows that")
+    }
+
+    /// Whether the user has submitted the earlier run in this directory.
+    fn is_own(&self, source: &dyn RunService) -> bool {
+        source
+            .local_worker()
+            .is_some_and(|worker| worker.is_own(&self.submission.run))
+    }
+
     /// Starts the run and the shell in `backend`, with the step's inputs from `source`.
     pub fn start(
         mut self,
@@ -111,10 +126,7 @@ impl StepShell {
         let is_generated_name = true;
         let live = foreground::claim(&backend.project, &run_names::generate(), is_generated_name)?;
         // The new run repeats a recorded command, so it is the user's own only if that record is.
-        if source
-            .local_worker()
-            .is_some_and(|worker| worker.is_own(&self.submission.run))
-        {
+        if self.is_own(source) {
             Stamp::Own.put_on(live.dir())?;
         }
 

@@ -22,6 +22,9 @@ pub struct ShellArguments {
     /// Start the shell in the working tree instead of a copy
     #[arg(long)]
     pub in_place: bool,
+    /// Let a run that was not started in this directory read secrets from your files
+    #[arg(long)]
+    pub allow_secret_files: bool,
 }
 
 pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
@@ -31,6 +34,9 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
         return Err(error.with_help(format!("dagmar shell {run}/STEP")).into());
     };
     let shell = StepShell::prepare(&*session.service, &run, &path, attempt, arguments.in_place)?;
+    if !arguments.allow_secret_files {
+        shell.check_secret_files(&*session.service)?;
+    }
 
     // The shell runs on this machine, wherever the step ran.
     let mut local = session.local()?;

@@ -62,7 +62,7 @@ pub use archived_runs::ArchivedRuns;
 pub use backend::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch};
 pub use history::RunHistory;
 pub use history::directory::{ArchiveDirectory, deletion_hint};
-pub use reproduce::{check_not_reproduction, remove_destinations};
+pub use reproduce::{check_no_secret_files, check_not_reproduction, remove_destinations};
 pub use retention::{Retention, RunFootprint, Sweep, UnloggedTree};
 pub use service::Runs;
 pub use working_tree::{SecretLookups, WorkingTree};

@@ -379,13 +379,17 @@ pub(crate) fn check_secret_files_of_retry(
     if backend.working_tree().is_none_or(|tree| tree.is_own(run)) {
         return Ok(());
     }
+    let help = format!("dagmar retry {run} FILE --config CONFIG    retries with your own files");
+    check_no_secret_files(recorded, &help)
+}
+
+/// Fails, with this `help`, if somebody else's pipeline would get secrets from the user's files.
+pub fn check_no_secret_files(recorded: &Submission, help: &str) -> Result<(), Error> {
     let graph = recorded.decode_graph()?;
-    if let Some(file) = unconfined_secret_files(&graph, &recorded.context).first() {
-        let help =
-            format!("dagmar retry {run} FILE --config CONFIG    retries with your own files");
-        return Err(foreign_secrets_error(file).with_help(help));
+    match unconfined_secret_files(&graph, &recorded.context).first() {
+        Some(file) => Err(foreign_secrets_error(file).with_help(help)),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Removes the places to which a run is delivered. Another user's record could name any local
