@@ -243,12 +243,14 @@ struct BundledInputs {
 }
 
 impl BundledInputs {
-    fn report(&self, record: &RunRecord, notices: &Notices) {
+    fn report(mut self, record: &RunRecord, notices: &Notices) {
         if let Some(names) = list_paths(&self.unlisted) {
             notices.info(format!(
                 "the export includes inputs that are ignored by git or outside the project: {names}"
             ));
         }
+        self.omissions
+            .remove_named_in(&record.context.snapshot_gaps);
         if let Some(warning) = describe_omissions(record, &self.omissions) {
             notices.warn(warning);
         }

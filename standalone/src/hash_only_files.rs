@@ -46,6 +46,18 @@ impl Omissions {
         self.0.contains_key(&reason)
     }
 
+    /// Leaves out the credential files that the gaps of a snapshot name already.
+    pub fn remove_named_in(&mut self, gaps: &[String]) {
+        let lists = gaps
+            .iter()
+            .filter_map(|gap| gap.strip_suffix(" (credentials)"));
+        if let Some(paths) = self.0.get_mut(&Omission::Private) {
+            for name in lists.flat_map(|list| list.split(", ")) {
+                paths.remove(Path::new(name));
+            }
+        }
+    }
+
     /// One line for each reason.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -99,6 +111,8 @@ pub struct HashOnlyFiles<'a> {
     imported_modules: HashSet<Digest>,
     /// The Python files whose contents are in a snapshot.
     stored_modules: HashSet<PathBuf>,
+    /// The files that steps have appended to without reading them.
+    logs: HashSet<PathBuf>,
     pub omissions: Omissions,
 }
 
@@ -114,6 +128,7 @@ impl<'a> HashOnlyFiles<'a> {
             visited: Default::default(),
             imported_modules: Default::default(),
             stored_modules: Default::default(),
+            logs: Default::default(),
             omissions: Default::default(),
         }
     }
@@ -152,6 +167,9 @@ impl<'a> HashOnlyFiles<'a> {
         let trace = Trace::load(self.store, blob)?;
         self.produced
             .extend(trace.writes.iter().filter_map(|write| write.state.hash()));
+        let logs = trace.clues.files.iter().filter(|file| !file.was_read);
+        self.logs
+            .extend(logs.map(|file| file.path.as_path().to_owned()));
         for input in trace.inputs.iter() {
             self.add_input(input);
         }
@@ -188,7 +206,7 @@ impl<'a> HashOnlyFiles<'a> {
             }
             Observation::State(FileState::Credential(_)) => {
                 if !self.is_installed(path) {
-                    self.omissions.add(Omission::Private, path);
+                    self.report(Omission::Private, path);
                 }
                 return;
             }
@@ -224,10 +242,10 @@ impl<'a> HashOnlyFiles<'a> {
             let size = if taken.contains(&hash) { 0 } else { size };
             let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
             if is_private {
-                self.omissions.add(Omission::Private, &path);
+                self.report(Omission::Private, &path);
                 selection.omitted.insert(hash);
             } else if size > *remaining_bytes {
-                self.omissions.add(Omission::TooLarge, &path);
+                self.report(Omission::TooLarge, &path);
                 selection.omitted.insert(hash);
             } else {
                 *remaining_bytes -= size;
@@ -273,10 +291,28 @@ impl<'a> HashOnlyFiles<'a> {
                     taken.insert(file.hash);
                     take(&file, opened)?;
                 }
-                Err(reason) => self.omissions.add(reason, &file.path),
+                Err(reason) => self.report(reason, &file.path),
             }
         }
         Ok(self.omissions)
+    }
+
+    /// Notes an omission, unless the user could do nothing about it or need not.
+    fn report(&mut self, reason: Omission, path: &Path) {
+        let is_expected = match reason {
+            // The step itself has changed its log.
+            Omission::Changed => self.logs.contains(path),
+            // A tool fills its cache again.
+            Omission::External => path.iter().any(|name| name == ".cache"),
+            // Git reads the `.gitignore` of Dagmar's state, and libraries read their own settings.
+            Omission::Private => {
+                (is_private_state(path) && path.ends_with(".gitignore")) || path.starts_with("/opt")
+            }
+            _ => false,
+        };
+        if !is_expected || self.is_requested(path) {
+            self.omissions.add(reason, path);
+        }
     }
 
     /// False for a file that a rerun gets in another way. It is not reported as an omission.
