@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use anstream::adapter::strip_str;
 use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, check_run_id};
@@ -362,7 +363,7 @@ impl Stream {
     }
 
     /// The line around an offset of `start`, with its number. None if the text has ended before.
-    fn excerpt(&self, offset: usize) -> Option<String> {
+    fn excerpt(&self, offset: usize, to_text: fn(&[u8]) -> String) -> Option<String> {
         let is_newline = |byte: &u8| *byte == b'\n';
         let (before, after) = self.start.split_at(offset);
         let number = before.split(is_newline).count();
@@ -372,13 +373,24 @@ impl Stream {
         }
 
         let line = [equal_part, after.split(is_newline).next()?].concat();
-        let equal_chars = String::from_utf8_lossy(equal_part).chars().count();
+        let equal_chars = to_text(equal_part).chars().count();
         let skipped = equal_chars.saturating_sub(CONTEXT_CHARS);
         let ellipsis = if skipped > 0 { "…" } else { "" };
-        let line = String::from_utf8_lossy(&line);
+        let line = to_text(&line);
         let text: String = line.chars().skip(skipped).take(EXCERPT_CHARS_MAX).collect();
         Some(format!("line {number}: {ellipsis}{text}"))
     }
+}
+
+/// The lines at which two texts differ. They keep their colour codes only if nothing else differs.
+fn excerpts(streams: [&Stream; 2], offset: usize) -> [Option<String>; 2] {
+    let exact = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let plain = |bytes: &[u8]| strip_str(&String::from_utf8_lossy(bytes)).to_string();
+    let lines = streams.map(|stream| stream.excerpt(offset, plain));
+    if lines[0] == lines[1] {
+        return streams.map(|stream| stream.excerpt(offset, exact));
+    }
+    lines
 }
 
 fn compare_streams(streams: [&Stream; 2], gaps: [Option<LogGap>; 2]) -> Printed {
@@ -397,7 +409,7 @@ fn compare_streams(streams: [&Stream; 2], gaps: [Option<LogGap>; 2]) -> Printed 
     };
 
     if differs_there {
-        Printed::Different(streams.map(|stream| stream.excerpt(common)))
+        Printed::Different(excerpts(streams, common))
     } else if let Some(gap) = gaps[0].or(gaps[1]) {
         Printed::Unknown(gap)
     } else if left.hash() != right.hash() {
@@ -460,6 +472,14 @@ mod tests {
     fn only_complete_logs_are_the_same() {
         for (texts, expected) in [
             (["$", "!a|$"], Printed::Nothing),
+            (
+                ["\x1b[0ma|$", "\x1b[0mb|$"],
+                different(["line 1: a", "line 1: b"]),
+            ),
+            (
+                ["\x1b[0ma|$", "a|$"],
+                different(["line 1: \x1b[0ma", "line 1: a"]),
+            ),
             (["a|!x|b|$", "^c|!x|ab|$"], Printed::Same),
             (
                 ["a\nb1\nc|$", "a\nb2|$"],
