@@ -34,6 +34,13 @@ fn consequences(advice: &CacheAdvice) -> Vec<String> {
             "leave out a file from which a step takes data, or its result will be stale".to_owned(),
         );
     }
+    if advice
+        .paths
+        .iter()
+        .any(|path| path.pattern.rsplit('/').next() == Some(".git"))
+    {
+        lines.push("a step that calls `git status` still runs again when any file that git looks at changes".to_owned());
+    }
     if !advice.variables.is_empty() {
         lines.push(format!(
             "changes of {} then go unnoticed",

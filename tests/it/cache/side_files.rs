@@ -175,3 +175,30 @@ steps:
     project.dagmar(&["retry", "r"]);
     assert_eq!(project.project.read("count"), "x\nx\n");
 }
+
+#[test]
+fn steps_that_share_a_log_and_a_repository_get_one_line() {
+    let common = "cat .git/state > /dev/null; echo x >> log";
+    let project = two_steps(common, &format!("{common}; date +%N"));
+    project.edit("mkdir -p .git; echo 1 > .git/state");
+    project.run();
+    project.edit("echo 2 > .git/state");
+    assert_eq!(
+        paste(&project, &project.run()),
+        "cache: {ignore: [.git, log], ignore_env: [OLD]}"
+    );
+}
+
+#[test]
+fn undoing_an_edit_makes_its_model_the_latest_again() {
+    two_steps(
+        "cat in > models/$(date +%s%N)",
+        "cat models/$(ls models | tail -1)",
+    )
+    .check(&[
+        ("mkdir models; echo 1 > in", "a s", "1"),
+        ("echo 2 > in", "a s", "2"),
+        ("echo 1 > in", "a s", "1"),
+        ("true", "", "1"),
+    ]);
+}

@@ -113,7 +113,10 @@ fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<
         };
         advice.line = syntax.line(&advice.policy);
         match all.iter_mut().find(|known| known.says_the_same_as(&advice)) {
-            Some(known) => known.steps.append(&mut advice.steps),
+            Some(known) => {
+                known.steps.append(&mut advice.steps);
+                add_sorted(&mut known.not_suggested, &advice.not_suggested);
+            }
             None => all.push(advice),
         }
     }
@@ -203,6 +206,7 @@ impl CacheAdvice {
     fn says_the_same_as(&self, other: &CacheAdvice) -> bool {
         let for_same_steps = CacheAdvice {
             steps: self.steps.clone(),
+            not_suggested: self.not_suggested.clone(),
             ..other.clone()
         };
         *self == for_same_steps

@@ -311,13 +311,23 @@ impl<'a> Review<'a> {
                 let mut written = self.executions.iter().flat_map(|other| &other.written);
                 if !written.any(|path| path.as_path().starts_with(&references)) {
                     let pattern = pattern_of_name(repository.as_path());
-                    self.patterns
-                        .entry(pattern)
-                        .or_default()
-                        .insert(execution.step.clone());
+                    let mut steps = self.advised_readers_of(repository);
+                    steps.push(execution.step.clone());
+                    self.patterns.entry(pattern).or_default().extend(steps);
                 }
             }
         }
+    }
+
+    /// The steps that read a repository and get a line anyway. Without the repository in that line,
+    /// they would need another one after the next commit.
+    fn advised_readers_of(&self, repository: &TracedPath) -> Vec<String> {
+        let is_inside = |path: &TracedPath| path.as_path().starts_with(repository.as_path());
+        self.misses()
+            .filter(|execution| execution.read.iter().any(is_inside))
+            .map(|execution| execution.step.clone())
+            .filter(|step| self.patterns.values().any(|steps| steps.contains(step)))
+            .collect()
     }
 
     fn suggestion(&self, pattern: &str) -> SuggestedPath {

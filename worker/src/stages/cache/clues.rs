@@ -313,7 +313,21 @@ impl Execution<'_> {
             }
         }
         // Printed text often has times in it, so it counts only if the step has nothing else.
-        has_result || stdout == last.clues.stdout
+        has_result || self.has_same_renamed_files(last) || stdout == last.clues.stdout
+    }
+
+    /// Whether the step wrote files under new names, and the last execution wrote all their contents.
+    fn has_same_renamed_files(&self, last: &Trace) -> bool {
+        let earlier =
+            BTreeSet::from_iter(last.writes.iter().filter_map(|write| write.state.hash()));
+        let writes = self.trace.writes.iter();
+        let renamed: BTreeSet<Digest> = writes
+            .filter(|write| last.written_state(&write.path).is_none())
+            .filter(|write| !self.may_be_side_file(&write.path))
+            .filter_map(|write| write.state.hash())
+            .filter(|hash| *hash != Digest::of(b""))
+            .collect();
+        !renamed.is_empty() && renamed.is_subset(&earlier)
     }
 
     fn stdout_hash(&self) -> Option<Digest> {

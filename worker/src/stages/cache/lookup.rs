@@ -20,6 +20,7 @@ use dagmar_common::data::FileContent;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
+use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, OutputValue, Reuse, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
@@ -28,8 +29,8 @@ use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{
-    Comparison, Conflict, Input, KeyPart, OwnFiles, Restoration, ReuseSite, SharedInputs, StepKey,
-    Trace, TracedPath, Write,
+    Change, Comparison, Conflict, FileState, FileView, Input, KeyPart, OwnFiles, Restoration,
+    ReuseSite, SharedInputs, StepKey, Trace, TracedPath, Write,
 };
 use dagmar_storage::tree::{ContentReader, StoredContents, Tree};
 use dagmar_storage::{CachedResult, Selector};
@@ -399,6 +400,14 @@ impl Trial<'_> {
         let mut reasons: Reasons = parts.cloned().map(MissReason::Key).collect();
         if let Err(changes) = self.check_inputs_unchanged(&trace, view) {
             reasons.extend(changes);
+            reasons.extend(self.changed_updates(&trace, view));
+        }
+        // The last result may be from before the user ignored a file.
+        if let Some(policy) = &self.start.task.cache
+            && policy.ignored_paths != trace.ignored.declared
+        {
+            let ignored = IgnoredPaths::new(&policy.ignored_paths);
+            reasons.retain(|reason| !is_about_ignored_file(reason, &ignored));
         }
         if reasons.is_empty() && has_candidate {
             return Ok(None);
@@ -409,6 +418,45 @@ impl Trial<'_> {
             reasons.push(MissReason::NotCached(cause.map(Box::new)));
         }
         Ok(Some((result, reasons)))
+    }
+
+    /// The files that a step has updated in place, and that are no longer as it left them.
+    fn changed_updates(&self, trace: &Trace, view: &StepView<'_>) -> Reasons {
+        let has_changed = |path: &&TracedPath| {
+            let states = trace.written_state(path).zip(view.state(path));
+            states.is_some_and(|(left, now)| left.matches(&now, Some(&self.salt)) == Some(false))
+        };
+        trace
+            .updated_paths()
+            .filter(|path| self.is_in_place() && trace.has_updated(path) && has_changed(path))
+            .map(|path| MissReason::Conflict(Conflict::Updated(path.clone())))
+            .collect()
+    }
+
+    /// Fails if one of the newer `results` has left its output under another name. Such a step may
+    /// name its files after the time, and whoever loads the latest one would get the wrong file.
+    fn check_not_superseded(
+        &self,
+        result: &CachedResult,
+        trace: &Trace,
+        results: &[CachedResult],
+        view: &StepView<'_>,
+    ) -> Result<(), Reasons> {
+        // Equal items of one run share their key, and do not supersede each other.
+        let newer_results = results
+            .iter()
+            .take_while(|newer| newer.trace != result.trace)
+            .filter(|newer| newer.run != result.run);
+        for newer in newer_results {
+            if let Ok(Some(newer)) = self.load_trace(newer)
+                && files_only_in(trace, &newer).next().is_some()
+                && let Some(path) = files_only_in(&newer, trace)
+                    .find(|path| view.state(path) != Some(FileState::Absent))
+            {
+                return Err(vec![MissReason::Superseded(path.clone())]);
+            }
+        }
+        Ok(())
     }
 
     fn validate(
@@ -449,7 +497,9 @@ impl Trial<'_> {
                     .is_latest_execution(self.start, result.trace),
             is_left_by_other: self.is_left_by_other(result, trace, view),
         };
-        self.plan_hit(trace, site, view, catalog)
+        let plan = self.plan_hit(trace, site, view, catalog)?;
+        self.check_not_superseded(result, trace, catalog.results, view)?;
+        Ok(plan)
     }
 
     /// Fails if an input has changed, or if the result does not fit the paths that it has written.
@@ -831,6 +881,25 @@ impl CatalogContents<'_> {
                 })
                 .collect()
         })
+    }
+}
+
+/// The files that `trace` has written and `other` has not.
+fn files_only_in<'t>(trace: &'t Trace, other: &'t Trace) -> impl Iterator<Item = &'t TracedPath> {
+    let files = trace
+        .writes
+        .iter()
+        .filter(|write| write.state.hash().is_some());
+    files
+        .map(|write| &write.path)
+        .filter(|path| other.written_state(path).is_none())
+}
+
+fn is_about_ignored_file(reason: &MissReason, ignored: &IgnoredPaths) -> bool {
+    match reason {
+        MissReason::Input(Change::Modified(path) | Change::Added(path) | Change::Removed(path))
+        | MissReason::Conflict(Conflict::Updated(path)) => ignored.matches(path.as_path()),
+        _ => false,
     }
 }
 

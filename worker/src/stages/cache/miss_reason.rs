@@ -17,6 +17,8 @@ pub enum MissReason {
     OlderResult(String, Conflict),
     /// A hit would replace this file, which also has other names.
     HardLinked(TracedPath),
+    /// A later execution has left this file, in place of one that the result has under another name.
+    Superseded(TracedPath),
     Doubt(Doubt),
     /// The step connected to this address.
     Network(String),
@@ -47,6 +49,7 @@ impl fmt::Display for MissReason {
                 write!(f, "{step} had the same inputs, but {conflict}")
             }
             Self::HardLinked(path) => write!(f, "restoring {path} would break its hard links"),
+            Self::Superseded(path) => write!(f, "a later execution has left {path}"),
             Self::Doubt(doubt) => doubt.fmt(f),
             Self::Network(address) => write!(
                 f,
