@@ -51,7 +51,8 @@ pub struct ReproduceArguments {
     /// is relative to the project. Can be repeated
     #[arg(long, value_name = "PATH[=SOURCE]")]
     pub input: Vec<String>,
-    /// Leave a path or an output out of the comparison, such as logs or stdout. Can be repeated
+    /// Leave a path or an output out of the comparison, such as logs or stdout. `names:DIR` leaves
+    /// out only the generated names in a directory. Can be repeated
     #[arg(long, value_name = "PATTERN")]
     pub ignore: Vec<String>,
     /// Also run steps with `idempotent: false`, instead of keeping their recorded results

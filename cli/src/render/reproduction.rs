@@ -100,8 +100,14 @@ pub fn advice(report: &Report) -> Option<String> {
     if flags.is_empty() {
         return None;
     }
+    let mut patterns = report.suggested_ignores.iter();
+    let renamed = if patterns.any(|pattern| pattern.starts_with("names:")) {
+        ", and the contents of the files whose names differ"
+    } else {
+        ""
+    };
     Some(format!(
-        "  if these are not results, add: {}\n  that compares only {}",
+        "  if these are not results, add: {}\n  that compares only {}{renamed}",
         flags.join(" "),
         identical_outputs(report)
     ))

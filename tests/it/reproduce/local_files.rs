@@ -131,7 +131,7 @@ fn an_output_directory_is_recreated_and_an_ignored_log_is_not_missed() {
 }
 
 #[test]
-fn a_retry_of_a_foreign_run_reads_no_secrets_from_the_users_files() {
+fn a_retry_or_shell_of_a_foreign_run_reads_no_secrets_from_the_users_files() {
     let project = TestProject::with("steps: {a: {secrets: [KEY], command: 'exit 1'}}");
     project.write("config.yaml", "secrets: {type: dotenv}");
     project.write(".env", "KEY=theirs");
@@ -144,6 +144,11 @@ fn a_retry_of_a_foreign_run_reads_no_secrets_from_the_users_files() {
     other.write(".env", "KEY=private");
     let output = other.dagmar(&["retry", "r", "--original"]);
     assert!(output.err.contains("secrets from your .env"), "{output:?}");
+    for command in [&["shell", "r/a"][..], &["shell", "r/a", "--in-place"]] {
+        let output = other.dagmar(command);
+        assert!(output.err.contains("secrets from your .env"), "{output:?}");
+    }
+    dagmar(&other, "shell r/a --allow-secret-files", 0);
 }
 
 #[test]
@@ -176,7 +181,8 @@ fn writes_to_the_project_of_the_original_are_reported_even_if_ignored() {
 
     let other = imported(&project, "r");
     let advice = dagmar(&other, "reproduce r", DIFFERENT).err;
-    assert!(advice.contains("add: --ignore runs\n"), "{advice}");
+    assert!(advice.contains("add: --ignore names:runs\n"), "{advice}");
+    dagmar(&other, "reproduce r --ignore names:runs", SAME);
     assert_report(
         &other.dagmar(&["reproduce", "r", "--ignore", "runs"]),
         SAME,
@@ -192,4 +198,21 @@ fn ignoring_every_result_verifies_nothing() {
     let project = traced("echo $DAGMAR_RUN > database");
     dagmar(&project, "run --run-id r", 0);
     dagmar(&project, "reproduce r --ignore database", NOT_VERIFIED);
+}
+
+#[test]
+fn an_export_names_each_omission_once_and_only_if_it_matters() {
+    let project = TestProject::with(
+        "steps: {a: {cache: true, command: 'cat .env .dagmar/.gitignore >> log'}}",
+    );
+    project.write(".env", "KEY=private");
+    project.write(".gitignore", "log");
+    project.write("log", "earlier");
+    dagmar(&project, "run --run-id r", 0);
+    let warning = dagmar(&project, "export r", 0).err;
+    assert_eq!(warning.matches(".env").count(), 1, "{warning}");
+    assert!(
+        !warning.contains(".gitignore") && !warning.contains("changed"),
+        "{warning}"
+    );
 }

@@ -204,3 +204,56 @@ fn the_suggested_flags_cover_names_that_change_in_every_run() {
     );
     dagmar(&project, &format!("reproduce r {flags}"), SAME);
 }
+
+/// A step with a stable result, and one that saves what `train` prints under a new name in each run.
+fn versioned_model(train: &str) -> TestProject {
+    let project = TestProject::with(&format!(
+        "
+steps:
+  a: {{command: 'echo 1 > table'}}
+  b: {{command: 'd=models/$DAGMAR_RUN; mkdir -p $d; {train} > $d/model; echo $d | tee $d/log'}}
+"
+    ));
+    project.write("rate", "1");
+    dagmar(&project, "run --trace --run-id r", 0);
+    project
+}
+
+#[test]
+fn the_suggested_flags_still_compare_a_versioned_model() {
+    let project = versioned_model("cat rate");
+    let flags = "--ignore models/r/log --ignore names:models --ignore stdout";
+    let advice = dagmar(&project, "reproduce r", DIFFERENT).err;
+    assert!(advice.contains(&format!("add: {flags}\n")), "{advice}");
+    dagmar(&project, &format!("reproduce r {flags}"), SAME);
+
+    project.write("rate", "2");
+    dagmar(
+        &project,
+        &format!("reproduce r {flags} --input rate"),
+        DIFFERENT,
+    );
+}
+
+#[test]
+fn ignoring_all_results_of_one_step_is_neither_suggested_nor_the_same() {
+    let project = versioned_model(RANDOM);
+    let advice = dagmar(&project, "reproduce r", DIFFERENT).err;
+    assert!(!advice.contains("--ignore"), "{advice}");
+    dagmar(
+        &project,
+        "reproduce r --ignore models --ignore stdout",
+        NOT_VERIFIED,
+    );
+}
+
+#[test]
+fn ignoring_the_effect_of_other_data_is_not_the_same() {
+    let project = versioned_model("echo 1 > done; cat rate");
+    project.write("rate", "2");
+    dagmar(
+        &project,
+        "reproduce r --ignore models --ignore stdout --input rate",
+        NOT_VERIFIED,
+    );
+}

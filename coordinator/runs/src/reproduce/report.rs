@@ -5,6 +5,7 @@
 //! Values, artifacts, written files and stdout are compared step by step; `old` is the original,
 //! and `new` the reproduction. Whatever cannot be compared becomes a `Caveat`.
 
+mod generated_names;
 mod inputs;
 mod writes;
 
@@ -93,6 +94,8 @@ pub(crate) fn report(
         outputs: diff::outputs(runs, [&old, &new])?,
         local: local.as_ref(),
         unequal: BTreeSet::new(),
+        may_suggest: true,
+        steps_with_renamed_result: HashSet::new(),
         caveats: BTreeMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
@@ -104,11 +107,13 @@ pub(crate) fn report(
     let are_declared_outputs_equal = comparison.changed_tasks().is_empty();
     comparison.add_caveats_of_run();
     comparison.compare_steps(&PrintedOutputs::read(runs, [&old, &new])?)?;
-    comparison.check_something_is_compared();
+    let may_suggest = are_declared_outputs_equal && comparison.may_suggest;
+    let has_renamed_result = !comparison.steps_with_renamed_result.is_empty();
     let unequal = outermost_paths(&comparison.unequal);
 
     let mut report = comparison.finish()?;
-    if are_declared_outputs_equal && report.same_count > 0 && check_ignored(&unequal).is_ok() {
+    let has_equal_result = report.same_count > 0 || has_renamed_result;
+    if may_suggest && has_equal_result && check_ignored(&unequal).is_ok() {
         report.suggested_ignores = unequal;
     }
     Ok(report)
@@ -125,6 +130,10 @@ struct Comparison<'a> {
     local: Option<&'a LocalFiles>,
     /// The patterns of the undeclared files and the stdout that are not known to be equal.
     unequal: BTreeSet<String>,
+    /// False if ignoring `unequal` would hide what the user has to see.
+    may_suggest: bool,
+    /// The steps that wrote an equal file under another name.
+    steps_with_renamed_result: HashSet<Arc<str>>,
     /// The steps that have each caveat, by the path of their task, such as `each.*.fit`. So the
     /// items of a map share one line of the report.
     caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
@@ -207,6 +216,7 @@ impl<'a> Comparison<'a> {
                     .any(|(name, result)| name != STATE && *result != OutputComparison::Varies);
                 outputs.extend(stdout.map(|result| (STDOUT.to_owned(), result)));
                 self.check_network([original, step], has_outputs);
+                self.check_something_is_compared(task, step, position);
 
                 // Once for each task, not for every item of a map.
                 if compared_tasks.insert(wildcard_path(path)) {
@@ -225,19 +235,64 @@ impl<'a> Comparison<'a> {
         }
         // With other code or data, the differences are what the user wants to see.
         if self.settings.with_changes || audit.has_other_data {
-            self.unequal.clear();
+            self.may_suggest = false;
+        }
+        if audit.has_other_data && !self.settings.with_changes {
+            self.check_nothing_is_hidden();
         }
         self.flag_replayed(replayed)
     }
 
-    /// Any two runs are equal once all of their results are ignored.
-    fn check_something_is_compared(&mut self) {
-        let outputs = self.outputs.iter().flat_map(|(_, outputs)| outputs);
-        let mut results = outputs.filter(|(name, _)| name != STATE).peekable();
-        let are_all_left_out = results.peek().is_some()
-            && results.all(|(_, result)| *result == OutputComparison::Varies);
-        if are_all_left_out && !self.settings.ignored.is_empty() {
-            let message = "--ignore leaves no result to compare";
+    /// Any two executions of a step are equal once all of their results are ignored. So that
+    /// verifies nothing, and is never suggested.
+    fn check_something_is_compared(&mut self, task: &Task, step: &RecordedTask, position: usize) {
+        let path = &step.node.path;
+        let (_, outputs) = &self.outputs[position];
+        let results = Vec::from_iter(outputs.iter().filter(|(name, _)| name != STATE));
+        if results
+            .iter()
+            .any(|(_, result)| *result == OutputComparison::Same)
+        {
+            return;
+        }
+        if results
+            .iter()
+            .any(|(_, result)| *result != OutputComparison::Varies)
+        {
+            self.may_suggest &= self.steps_with_renamed_result.contains(path);
+            return;
+        }
+
+        // The pipeline's author may declare that a step has no stable result. `report` has appended
+        // the values of `--ignore` to those declarations.
+        let declared_count = task
+            .varies
+            .len()
+            .saturating_sub(self.settings.ignored.len());
+        let is_declared = step.matcher(&task.varies[..declared_count]);
+        let are_all_declared = results.iter().all(|(label, _)| {
+            // A label is `stdout`, or a kind and a name, as in `file model.pkl`.
+            let name = label
+                .split_once(' ')
+                .map_or(label.as_str(), |(_, name)| name);
+            task.varies[..declared_count]
+                .iter()
+                .any(|pattern| pattern == name)
+                || is_declared(Path::new(name))
+        });
+        if !are_all_declared && !self.settings.ignored.is_empty() {
+            let message = "--ignore leaves no result to compare; if the step has none, declare that with `varies`";
+            self.add(path, NotCompared.with(message));
+        }
+    }
+
+    /// When a step has read other data than the original, a difference is not known to be noise.
+    fn check_nothing_is_hidden(&mut self) {
+        let mut outputs = self.outputs.iter().flat_map(|(_, outputs)| outputs);
+        let is_any_left_out = outputs.any(|(_, result)| *result == OutputComparison::Varies);
+        if is_any_left_out && !self.settings.ignored.is_empty() {
+            let message =
+                "your files differ from the original's inputs, and --ignore may hide the effect";
             self.add(WHOLE_RUN, NotCompared.with(message));
         }
     }
@@ -412,6 +467,7 @@ impl<'a> Comparison<'a> {
         let writes = StepWrites {
             old: original.complete_trace(),
             new: &trace,
+            ignored: &self.settings.ignored,
             is_skipped: &|file| {
                 artifacts.contains(file) || audit.is_side_file(file, &IgnoredPaths::default())
             },
@@ -421,8 +477,10 @@ impl<'a> Comparison<'a> {
             is_data: &|file| is_data(&old.record.context, file),
         };
         let compared = writes.compare();
-        self.unequal
-            .extend(compared.unequal.into_iter().map(display_path));
+        self.unequal.extend(compared.suggestion.patterns);
+        if compared.suggestion.reveals_equal_file {
+            self.steps_with_renamed_result.insert(path.clone());
+        }
 
         self.add_list(path, compared.unknown, |files| {
             NotCompared.with(match writes.old {

@@ -26,6 +26,7 @@ use dagmar_storage::trace::{
 };
 use dagmar_storage::tree::Tree;
 
+use super::generated_names::are_names_ignored;
 use crate::project_environments::is_rebuilt;
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask, Snapshots};
@@ -293,6 +294,9 @@ impl<'a> InputAudit<'a> {
             findings.push((Finding::Missing, path));
         }
         for write in &trace.writes {
+            if self.has_generated_name(&write.path) {
+                continue;
+            }
             if self.in_working_tree(&write.path).is_some()
                 || self.in_original_project(write.path.as_path()).is_some()
             {
@@ -300,6 +304,18 @@ impl<'a> InputAudit<'a> {
             }
         }
         Ok(findings)
+    }
+
+    /// Whether a path is new in the original's project, in a directory whose names the user ignores.
+    /// Writing it has replaced no result of the original, and has a note of its own in the report.
+    fn has_generated_name(&self, path: &TracedPath) -> bool {
+        let Some(settings) = &self.new_context.reproduction else {
+            return false;
+        };
+        self.in_original_project(path.as_path())
+            .is_some_and(|relative| {
+                are_names_ignored(&settings.ignored, relative) && self.is_source(relative)
+            })
     }
 
     /// The files among `old_inputs` that the step with `trace` and `shared` lacked. Its own trace
@@ -746,7 +762,10 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
 impl Finding {
     fn caveat(self, files: &BTreeSet<TracedPath>) -> Caveat {
         use CaveatKind::{Contaminated, MissingInput, NotCompared, OtherInput};
-        let paths = list(files);
+        let paths = list(files.iter().map(|file| match file.to_string() {
+            name if name == "." => "the list of the project's files".to_owned(),
+            name => name,
+        }));
         match self {
             Finding::Contaminated => {
                 Contaminated.with(format!("read {paths}, which the original may have written"))

@@ -7,19 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
+use dagmar_common::data::display_path;
 use dagmar_common::record::compare::{OutputComparison, Outputs};
 use dagmar_common::record::display;
 use dagmar_storage::trace::{Doubt, FileState, Observation, Trace, TracedPath};
 
+use super::generated_names::{are_names_ignored, common_path, names_pattern, renamed_files};
 use super::inputs::observations;
 use crate::reproduce::is_empty_outside_file;
 
-type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
+pub(super) type WrittenFiles<'t> = BTreeMap<&'t TracedPath, &'t FileState>;
 
 pub(super) struct StepWrites<'a> {
     /// None if the original was not traced.
     pub old: Option<&'a Trace>,
     pub new: &'a Trace,
+    /// The values of `--ignore`.
+    pub ignored: &'a [String],
     /// Whether a path is not to be compared here.
     pub is_skipped: &'a dyn Fn(&Path) -> bool,
     pub varies: &'a dyn Fn(&Path) -> bool,
@@ -36,8 +40,15 @@ pub(super) struct ComparedWrites<'a> {
     pub unknown: BTreeSet<&'a TracedPath>,
     /// The files of tools outside the project that only the reproduction wrote, such as a cache.
     pub added: Vec<&'a TracedPath>,
-    /// The files and directories that the user would have to ignore for the rest to be equal.
-    pub unequal: BTreeSet<&'a Path>,
+    pub suggestion: Suggestion,
+}
+
+/// The values of `--ignore` with which the remaining files would be equal.
+#[derive(Default)]
+pub(super) struct Suggestion {
+    pub patterns: BTreeSet<String>,
+    /// Whether they show a file to be equal that differs only in its name.
+    pub reveals_equal_file: bool,
 }
 
 impl<'a> StepWrites<'a> {
@@ -45,7 +56,15 @@ impl<'a> StepWrites<'a> {
         let before = self.old.map(|old| self.files(old)).unwrap_or_default();
         let mut after = self.files(self.new);
         match_moved_files(&before, &mut after);
+        for pair in renamed_files([&before, &after]) {
+            if are_names_ignored(self.ignored, pair.directory)
+                && let Some(state) = after.remove(pair.new)
+            {
+                after.insert(pair.old, state);
+            }
+        }
 
+        let mut unequal = Vec::new();
         let mut compared = ComparedWrites::default();
         for trace in self.old.into_iter().chain([self.new]) {
             compared.unknown.extend(self.unsettled_files(trace));
@@ -62,9 +81,7 @@ impl<'a> StepWrites<'a> {
                 None => self.old.is_some() && (states[0].is_some() || (self.is_data)(file)),
             };
             if is_unequal {
-                compared
-                    .unequal
-                    .insert(common_path(file, [&before, &after]));
+                unequal.push(file);
             }
             match result {
                 Some(result) => compared.outputs.push((format!("file {file}"), result)),
@@ -74,6 +91,7 @@ impl<'a> StepWrites<'a> {
                 }
             }
         }
+        compared.suggestion = suggest(&unequal, [&before, &after]);
         compared
     }
 
@@ -159,21 +177,45 @@ pub(super) fn with_project_paths(
     changed
 }
 
-/// The nearest path at or above a file at which both runs wrote, or else the file. For a name that
-/// changes in every run, such as `runs/4f2a/meta`, this is the directory `runs`.
-fn common_path<'t>(file: &'t TracedPath, sides: [&WrittenFiles<'_>; 2]) -> &'t Path {
-    let is_common = |path: &&Path| {
-        let start = TracedPath::new(*path);
-        sides.iter().all(|side| {
-            let next = side.range::<TracedPath, _>(&start..).next();
-            next.is_some_and(|(written, _)| written.as_path().starts_with(path))
-        })
-    };
-    let mut named = file
-        .as_path()
-        .ancestors()
-        .filter(|path| path.file_name().is_some());
-    named.find(is_common).unwrap_or(file.as_path())
+/// What the user would have to ignore for the `unequal` files not to count. A directory with an
+/// equal file is never named as a whole, because that file may be the model.
+fn suggest(unequal: &[&TracedPath], sides: [&WrittenFiles<'_>; 2]) -> Suggestion {
+    let [before, after] = sides;
+    let pairs = renamed_files(sides);
+    let mut pair_of = BTreeMap::new();
+    for pair in &pairs {
+        pair_of.extend([(pair.old, pair), (pair.new, pair)]);
+    }
+
+    let mut with_equal_file = BTreeSet::new();
+    for (&old, state) in before {
+        let new = pair_of.get(old).map_or(old, |pair| pair.new);
+        let is_empty = matches!(state, FileState::Absent | FileState::File { size: 0, .. });
+        if old.is_in_project() && !is_empty && after.get(new) == Some(state) {
+            with_equal_file.extend(old.as_path().ancestors());
+        }
+    }
+
+    let mut suggestion = Suggestion::default();
+    for &file in unequal {
+        let common = common_path(file, sides).filter(|path| !with_equal_file.contains(path));
+        match (common, pair_of.get(file)) {
+            (None, Some(pair)) => {
+                suggestion.patterns.insert(names_pattern(pair.directory));
+                if before[pair.old] == after[pair.new] {
+                    suggestion.reveals_equal_file = true;
+                } else {
+                    suggestion.patterns.insert(display_path(pair.old.as_path()));
+                }
+            }
+            (common, _) => {
+                suggestion
+                    .patterns
+                    .insert(display_path(common.unwrap_or(file.as_path())));
+            }
+        }
+    }
+    suggestion
 }
 
 /// A file such as `../model` or `~/model` has another absolute path for another user. If each run
@@ -280,6 +322,16 @@ mod tests {
             (Some("a="), "", ""),
             (Some("a"), "a=1", "unknown"),
             (Some(""), "/a skipped varying", ""),
+            (Some("v/1/m=1"), "v/2/m=1", "same"),
+            (Some("v/1/m=1"), "v/2/m=2", "different"),
+            (Some("w/1/m=1"), "w/2/m=1", "different different"),
+            (Some("v/1/m=1 v/2/m=2"), "v/3/m=2 v/4/m=1", "same same"),
+            (
+                Some("v/1/a=1 v/1/b=2"),
+                "v/2/a=2 v/2/b=1",
+                "different different",
+            ),
+            (Some("v/1/m=1"), "v/2/m=1 v/3/m=1", "same different"),
             (None, "a=1", "unknown"),
             (None, "varying=1 skipped=1", "varies"),
             (Some(""), "/x/data=1", "unknown"),
@@ -292,6 +344,7 @@ mod tests {
             let writes = StepWrites {
                 old: old_trace.as_ref(),
                 new: &trace(new),
+                ignored: &["names:v".to_owned()],
                 is_skipped: &|path| path.ends_with("skipped"),
                 varies: &|path| path.ends_with("varying"),
                 existed: &|path| path.ends_with("existing"),
