@@ -66,8 +66,8 @@ fn inputs() -> Vec<Input> {
         FileState::Unreadable,
     ];
     let listing = |filter| {
-        let names = vec![EntryName::new("data".as_ref(), true)];
-        let ignored = vec![EntryName::new("out".as_ref(), false)];
+        let names = vec![EntryName::new("data".as_ref(), EntryType::Directory)];
+        let ignored = vec![EntryName::new("out".as_ref(), EntryType::File)];
         Observation::Listing(Listing {
             names,
             ignored,

@@ -57,6 +57,23 @@ fn listings_absent_files_and_links_count() {
 }
 
 #[test]
+fn the_type_of_a_listed_entry_counts() {
+    let edits = [
+        (
+            "mkdir data; touch data/a data/b; ln -s a data/c",
+            "s",
+            "a b",
+        ),
+        ("ln -sf a data/b", "s", "a"),
+        ("echo > unrelated", "", "a"),
+        ("rm data/c; touch data/c", "s", "a c"),
+        ("rm data/c; mkdir data/c; touch data/c/d", "s", "a d"),
+    ];
+    let script = "echo $(find data -type f | xargs -n1 basename | sort)";
+    check_everywhere(&cached_script(script), &edits);
+}
+
+#[test]
 fn a_dotenv_file_counts_wherever_it_is_found() {
     let project = EditedProject::new(&cached_script("python3 app/main.py"));
     project.edit("mkdir app");

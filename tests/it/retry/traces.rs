@@ -63,6 +63,25 @@ fn plan(dagmar: Dagmar<'_>, flags: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_listed_file_that_becomes_a_link_reruns_the_step() {
+    let pipeline = "steps: {list: {trace: true, command: 'find data -type f'}}";
+    in_each_mode(pipeline, |project, dagmar| {
+        std::fs::create_dir(project.path("data")).unwrap();
+        project.write("data/a", "1");
+        project.write("data/b", "1");
+        dagmar("run", 0);
+
+        project.remove("data/b");
+        symlink("a", project.path("data/b")).unwrap();
+        dagmar("retry r", 0);
+        assert_eq!(dagmar("logs r/list:2", 0).out, "data/a\n");
+
+        let unchanged = dagmar("retry r", 1);
+        assert!(unchanged.err.contains("nothing has changed since"));
+    });
+}
+
+#[test]
 fn one_changed_file_reruns_one_item() {
     let pipeline = "
 parameters: {names: [a, b, c]}

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_storage::trace::{EntryName, FileState, ListingFilter, Prior, TracedPath};
+use dagmar_storage::trace::{EntryName, EntryType, FileState, ListingFilter, Prior, TracedPath};
 
 use crate::observe::file_before;
 use crate::report::{Access, Found, Seen};
@@ -68,7 +68,13 @@ impl ChangedPath<'_> {
     fn was_in_listing(&self) -> Option<bool> {
         let (filter, names) = self.parent()?.listing.as_ref()?;
         let name = self.path.as_path().file_name()?;
-        let entry = EntryName::new(name, self.access.before == Found::Directory);
+        let entry_type = match self.access.before {
+            Found::Directory => EntryType::Directory,
+            Found::Link(_) => EntryType::Link,
+            Found::Special => EntryType::Special,
+            _ => EntryType::File,
+        };
+        let entry = EntryName::new(name, entry_type);
         (*filter == ListingFilter::All).then(|| names.binary_search(&entry).is_ok())
     }
 

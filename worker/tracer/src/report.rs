@@ -174,6 +174,8 @@ impl Found {
 
 #[cfg(test)]
 mod tests {
+    use dagmar_storage::trace::EntryType;
+
     use super::*;
 
     /// A step that runs across an upgrade reports to a newer worker.
@@ -183,7 +185,7 @@ mod tests {
         stamp.size = 300;
         let listing = Some((
             ListingFilter::All,
-            vec![EntryName::new("data".as_ref(), true)],
+            vec![EntryName::new("data".as_ref(), EntryType::Directory)],
         ));
         let accesses = [
             Access {

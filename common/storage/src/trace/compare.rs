@@ -163,13 +163,19 @@ impl Listing {
             _ => return Some(vec![Change::Modified(path.clone())]),
         };
 
-        let added = self
+        let mut changes: Vec<Change> = self
             .only_in(&current, &self.names)
-            .map(|name| Change::Added(path.join(name)));
-        let removed = self
-            .only_in(&self.names, &current)
-            .map(|name| Change::Removed(path.join(name)));
-        Some(added.chain(removed).collect())
+            .map(|name| Change::Added(path.join(name)))
+            .collect();
+        for name in self.only_in(&self.names, &current) {
+            let entry = path.join(name);
+            match changes.iter().position(|added| *added.path() == entry) {
+                // The name is still there, with another type.
+                Some(index) => changes[index] = Change::Modified(entry),
+                None => changes.push(Change::Removed(entry)),
+            }
+        }
+        Some(changes)
     }
 
     /// Up to `CHANGES_MAX` of the `names` that are missing from `others`, which must be sorted.

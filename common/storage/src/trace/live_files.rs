@@ -18,7 +18,7 @@ use dagmar_common::ids::Digest;
 use dagmar_fingerprint::SOURCE_BYTES_MAX;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, statat};
 
-use super::{EntryName, FileState, FileView, TracedPath};
+use super::{EntryName, EntryType, FileState, FileView, TracedPath};
 use crate::hash;
 use crate::hash_memo::{FileStamp, HashMemo, KnownFiles};
 use crate::regular_file::{self, FLAGS, open_outside_proc};
@@ -270,8 +270,14 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
                 }),
             kind => kind,
         };
+        let entry_type = match kind {
+            FileType::RegularFile | FileType::Unknown => EntryType::File,
+            FileType::Directory => EntryType::Directory,
+            FileType::Symlink => EntryType::Link,
+            _ => EntryType::Special,
+        };
         if name != "." && name != ".." {
-            names.push(EntryName::new(name, kind == FileType::Directory));
+            names.push(EntryName::new(name, entry_type));
         }
     }
     names.sort_unstable();

@@ -31,7 +31,7 @@ use dagmar_common::value::Value;
 pub use dagmar_fingerprint::EntryPoints;
 pub use key::{KeyPart, Salt, StepKey};
 pub use live_files::{FileHashes, LiveFiles, list_directory};
-pub use path::{EntryName, TracedPath};
+pub use path::{EntryName, EntryType, TracedPath};
 pub use restore::{Conflict, Restoration};
 pub use reuse::{OwnFiles, Precondition, Prior, ReuseSite};
 pub use side_files::{ChangedFile, ChangedVariable, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
@@ -329,6 +329,21 @@ impl SharedInputs {
 }
 
 impl Listing {
+    /// A copy in which every entry other than a directory is a regular file. Reports compare two
+    /// runs in this form, because a reproduction links some files into its fresh directory, and
+    /// traces of version 1 have no other types.
+    #[must_use]
+    pub fn without_file_types(&self) -> Listing {
+        let mut listing = self.clone();
+        for name in listing.names.iter_mut().chain(&mut listing.ignored) {
+            // The names stay sorted, because the removed marks start with the lowest byte.
+            if !name.is_directory() {
+                *name = EntryName::new(name.as_os_str(), EntryType::File);
+            }
+        }
+        listing
+    }
+
     /// Whether adding or removing an entry with this name can affect the step.
     pub fn counts(&self, name: &EntryName) -> bool {
         let is_path_file = name.as_bytes().ends_with(b".pth");

@@ -11,15 +11,45 @@ use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use dagmar_common::data::display_path;
 
+use super::FileState;
+
+// No file name contains a slash or a zero byte, so these suffixes are unambiguous.
+const DIRECTORY_MARK: &[u8] = b"/";
+const LINK_MARK: &[u8] = b"\0l";
+const SPECIAL_MARK: &[u8] = b"\0s";
+
 /// A path in which only the last component can be a symbolic link. It is relative inside the
 /// project, empty for the project itself, and absolute outside, so `project.join(path)` finds it in
 /// any workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
 pub struct TracedPath(Vec<u8>);
 
-/// The name of an entry in a directory. A subdirectory's name ends with `/`.
+/// The name of an entry in a directory, followed by a mark of its type unless it is a regular file.
+/// Traces of version 1 mark only directories.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct EntryName(Vec<u8>);
+
+/// A listing tells a step the type of each entry, so `find -type f` never looks at the files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EntryType {
+    File,
+    Directory,
+    Link,
+    /// A socket, a pipe or a device.
+    Special,
+}
+
+impl EntryType {
+    /// The type of a path that exists.
+    pub fn of(state: &FileState) -> Self {
+        match state {
+            FileState::Directory => EntryType::Directory,
+            FileState::Link(_) => EntryType::Link,
+            FileState::Special => EntryType::Special,
+            _ => EntryType::File,
+        }
+    }
+}
 
 impl TracedPath {
     /// `path` must be in normal form: no `.`, no `..` and no redundant slashes.
@@ -98,13 +128,22 @@ impl fmt::Display for TracedPath {
 }
 
 impl EntryName {
-    pub fn new(name: &OsStr, is_directory: bool) -> Self {
-        EntryName([name.as_bytes(), if is_directory { b"/" } else { b"" }].concat())
+    pub fn new(name: &OsStr, entry_type: EntryType) -> Self {
+        let mark: &[u8] = match entry_type {
+            EntryType::File => &[],
+            EntryType::Directory => DIRECTORY_MARK,
+            EntryType::Link => LINK_MARK,
+            EntryType::Special => SPECIAL_MARK,
+        };
+        EntryName([name.as_bytes(), mark].concat())
     }
 
-    /// The name without the mark of a directory.
+    /// The name without the mark of its type.
     pub fn as_bytes(&self) -> &[u8] {
-        self.0.strip_suffix(b"/").unwrap_or(&self.0)
+        [DIRECTORY_MARK, LINK_MARK, SPECIAL_MARK]
+            .into_iter()
+            .find_map(|mark| self.0.strip_suffix(mark))
+            .unwrap_or(&self.0)
     }
 
     pub fn as_os_str(&self) -> &OsStr {
@@ -112,7 +151,7 @@ impl EntryName {
     }
 
     pub fn is_directory(&self) -> bool {
-        self.0.ends_with(b"/")
+        self.0.ends_with(DIRECTORY_MARK)
     }
 }
 

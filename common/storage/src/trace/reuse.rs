@@ -214,7 +214,7 @@ mod tests {
     use dagmar_common::ids::Digest;
 
     use super::*;
-    use crate::trace::{EntryName, Write};
+    use crate::trace::{EntryName, EntryType, Write};
 
     const ABSENT: Prior = Prior::State(FileState::Absent);
 
@@ -232,7 +232,7 @@ mod tests {
             let paths = self.0.iter().map(|(name, _)| Path::new(name));
             paths
                 .filter(|path| path.parent() == Some(directory.as_path()))
-                .map(|path| Some(EntryName::new(path.file_name()?, false)))
+                .map(|path| Some(EntryName::new(path.file_name()?, EntryType::File)))
                 .collect()
         }
     }

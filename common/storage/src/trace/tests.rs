@@ -120,7 +120,7 @@ fn credentials_count_by_their_salted_hash() {
 
 #[test]
 fn a_listing_names_new_and_missing_entries_but_not_the_own_ones() {
-    let names = |name: &str| vec![EntryName::new(name.as_ref(), false)];
+    let names = |name: &str| vec![EntryName::new(name.as_ref(), EntryType::File)];
     let listing = Listing {
         names: names("a"),
         ignored: names("out"),

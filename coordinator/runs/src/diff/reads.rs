@@ -50,7 +50,7 @@ impl Reads {
                     reads.add_package_file(name, inner, &state_of(&observed));
                 }
                 (_, Observation::Listing(listing)) => {
-                    reads.listings.insert(path, listing);
+                    reads.listings.insert(path, listing.without_file_types());
                 }
                 (owner, observed) => {
                     reads.uses_python |= owner == PathOwner::Python;
@@ -206,7 +206,7 @@ pub(super) fn describe_state(state: &FileState) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_storage::trace::EntryName;
+    use dagmar_storage::trace::{EntryName, EntryType};
 
     use super::*;
 
@@ -223,7 +223,7 @@ mod tests {
     fn listing(names: &[&str], ignored: &[&str]) -> Observation {
         let entries = |all: &[&str]| {
             all.iter()
-                .map(|name| EntryName::new(name.as_ref(), false))
+                .map(|name| EntryName::new(name.as_ref(), EntryType::File))
                 .collect()
         };
         let names = entries(names);

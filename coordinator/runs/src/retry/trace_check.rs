@@ -14,10 +14,10 @@ use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
-    Change, Comparison, EntryName, FileState, FileView, Input, Listing, LiveFiles, Observation,
-    Precondition, Salt, Trace, TracedCode, TracedPath, stored_source,
+    Change, Comparison, EntryName, EntryType, FileState, FileView, Input, Listing, LiveFiles,
+    Observation, Precondition, Salt, Trace, TracedCode, TracedPath, stored_source,
 };
-use dagmar_storage::tree::{EntryKind, Tree};
+use dagmar_storage::tree::Tree;
 
 use crate::recorded_run::{WriteIndex, state_of};
 
@@ -98,13 +98,28 @@ fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
     let names = snapshot.below(directory).iter().filter_map(|entry| {
         let mut components = entry.path.strip_prefix(directory).ok()?.iter();
         let name = components.next()?;
-        let is_directory = components.next().is_some() || entry.kind == EntryKind::EmptyDir;
-        Some(EntryName::new(name, is_directory))
+        let entry_type = if components.next().is_some() {
+            EntryType::Directory
+        } else {
+            EntryType::of(&state_of(entry))
+        };
+        Some(EntryName::new(name, entry_type))
     });
     let mut names = Vec::from_iter(names);
     names.sort_unstable();
     names.dedup();
     names
+}
+
+/// An outdated trace lists links and special files as regular files. That must not look like a
+/// change, so its entries get the types that they have now, which keeps them sorted.
+fn assume_current_types(recorded: &mut [EntryName], current: &[EntryName]) {
+    for name in current.iter().filter(|name| !name.is_directory()) {
+        let as_file = EntryName::new(name.as_os_str(), EntryType::File);
+        if let Ok(index) = recorded.binary_search(&as_file) {
+            recorded[index].clone_from(name);
+        }
+    }
 }
 
 /// A view that reports the same state for every path, to compare one input with that state.
@@ -191,6 +206,7 @@ impl<'a> TraceCheck<'a> {
         let check = InputCheck {
             visible: &visible,
             code: &trace.code,
+            is_outdated: trace.is_outdated,
             files: self.files,
             written: self.written,
             salt: self
@@ -233,6 +249,7 @@ struct InputCheck<'a> {
     /// Like `files`, but its listings lack the entries that the step ignores.
     visible: &'a dyn FileView,
     code: &'a TracedCode,
+    is_outdated: bool,
     files: &'a CurrentFiles<'a>,
     written: &'a WriteIndex,
     /// The salt for hashing credential files. None unless the trace was made with the same one.
@@ -294,12 +311,12 @@ impl InputCheck<'_> {
             self.written.states_at(path).next().is_some() || self.is_in_neither_snapshot(path)
         };
         let mut listing = listing.clone();
-        let names = self
-            .files
-            .list(path)
-            .into_iter()
-            .flatten()
-            .chain(listing.names.iter().cloned());
+        let current = self.files.list(path).unwrap_or_default();
+        if self.is_outdated {
+            assume_current_types(&mut listing.names, &current);
+            assume_current_types(&mut listing.ignored, &current);
+        }
+        let names = current.into_iter().chain(listing.names.iter().cloned());
         listing
             .ignored
             .extend(names.filter(|name| is_from_run(&path.join(name))));

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{
-    EntryName, FileState, FileView, LiveFiles, TracedPath, Write, list_directory, stored_source,
+    EntryName, EntryType, FileState, FileView, LiveFiles, TracedPath, Write, list_directory,
+    stored_source,
 };
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
@@ -79,7 +80,7 @@ impl FileView for StepView<'_> {
         for (child, state) in predicted.below(path) {
             if child.as_path().parent() == Some(path.as_path()) && *state != FileState::Absent {
                 let name = child.as_path().file_name()?;
-                names.push(EntryName::new(name, *state == FileState::Directory));
+                names.push(EntryName::new(name, EntryType::of(state)));
             }
         }
         names.sort_unstable();

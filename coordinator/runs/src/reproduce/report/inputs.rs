@@ -737,6 +737,8 @@ impl Baseline<'_> {
 fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option<bool> {
     match (recorded, observed) {
         (Observation::Listing(old), Observation::Listing(new)) => {
+            let old = old.without_file_types();
+            let new = new.without_file_types();
             // Ignore hidden names, because a snapshot lacks `.git` and the like.
             let names = |listing: &Listing| {
                 listing
@@ -747,7 +749,7 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
                     .cloned()
                     .collect::<Vec<_>>()
             };
-            Some(names(old) == names(new))
+            Some(names(&old) == names(&new))
         }
         (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
         // The hashes are those of what the step then wrote, which is compared as a result.
