@@ -325,3 +325,70 @@ fn tcp_port(socket: Socket) -> Option<u16> {
     let entry = table.iter().find(|entry| entry.inode == socket.inode)?;
     Some(entry.local.port())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::net::UnixDatagram;
+
+    use super::*;
+
+    #[test]
+    fn an_address_is_parsed_by_its_family() {
+        let ipv6 = |ip: Ipv6Addr| [&[0, 80, 0, 0, 0, 0][..], &ip.octets()].concat();
+        let internet = |text: &str| Address::Internet(text.parse().unwrap());
+        let mapped = Ipv4Addr::LOCALHOST.to_ipv6_mapped();
+        for (family, data, expected) in [
+            (
+                libc::AF_INET6,
+                ipv6(Ipv6Addr::LOCALHOST),
+                internet("[::1]:80"),
+            ),
+            (libc::AF_INET6, ipv6(mapped), internet("127.0.0.1:80")),
+            (libc::AF_UNIX, b"a\0b".to_vec(), Address::Path("a".into())),
+            (libc::AF_NETLINK, Vec::new(), Address::Local),
+            (libc::AF_VSOCK, Vec::new(), Address::Other(40)),
+        ] {
+            let mut bytes = u16::try_from(family).unwrap().to_ne_bytes().to_vec();
+            bytes.extend(data);
+            assert_eq!(Address::parse(&bytes), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_multicast_group_is_not_this_host() {
+        assert!(is_this_host("0.0.0.0:80".parse().unwrap()));
+        assert!(!is_this_host("224.0.0.1:80".parse().unwrap()));
+    }
+
+    #[test]
+    fn only_the_sockets_of_the_c_library_are_exempt() {
+        assert!(is_system_socket("/run/nscd/socket".as_ref()));
+        assert!(!is_system_socket("/run/docker.sock".as_ref()));
+    }
+
+    /// A firewall can forward a port on which no socket of this host listens.
+    #[test]
+    fn a_connection_to_a_later_port_of_the_step_counts_unless_it_was_refused() {
+        let thread = Tracee(std::process::id().try_into().unwrap());
+        let unlisted = UnixDatagram::unbound().unwrap();
+        let socket = Socket::of(thread, unlisted.as_raw_fd()).unwrap();
+        for (result, count) in [
+            (Some(-libc::ECONNREFUSED), 0),
+            (Some(-libc::EINPROGRESS), 0),
+            (Some(0), 1),
+            (None, 1),
+        ] {
+            let mut network = Network::default();
+            network.clients.entry(Server::TcpPort(1)).or_default();
+            let call = PendingCall::Connect(socket, "127.0.0.1:1".parse().unwrap());
+            network.pending.insert(thread, call);
+            match result {
+                Some(result) => network.on_return(thread, result.into()),
+                None => network.abandon_call(thread),
+            }
+            assert!(!network.awaits_return(thread));
+            assert_eq!(network.connections().len(), count, "{result:?}");
+        }
+    }
+}

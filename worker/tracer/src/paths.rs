@@ -707,3 +707,18 @@ fn interpreter_of(script: &Path) -> Option<PathBuf> {
         .find(|word| !word.is_empty())?;
     Some(OsStr::from_bytes(word).into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_memory_holds_data_unlike_devices_and_processes() {
+        for path in ["/dev/null", "/proc", "/sys/kernel"] {
+            assert!(is_virtual(path.as_ref()), "{path}");
+        }
+        for path in ["/dev/shm/a", "/development", "/processed/a"] {
+            assert!(!is_virtual(path.as_ref()), "{path}");
+        }
+    }
+}

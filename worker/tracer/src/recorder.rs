@@ -428,6 +428,8 @@ impl<'a> Recorder<'a> {
             // The call succeeds only if the target is missing, so it also tests that path.
             self.paths.see(&to, Seen::Metadata);
             if self.paths.found(&to) != Found::Absent {
+                // The error still tells whether the source exists.
+                self.paths.see(&from, Seen::Metadata);
                 return Ok(());
             }
         }

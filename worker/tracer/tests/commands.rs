@@ -4,12 +4,16 @@
 
 use std::env;
 use std::io::{Read, Write};
+use std::os::unix::net::UnixListener;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Output, Stdio};
 
 use dagmar_common::ids::Digest;
+use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::{FileStamp, HashMemo};
-use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Precondition, Prior};
+use dagmar_storage::trace::{
+    EntryName, FileHashes, FileState, Input, Observation, Precondition, Prior,
+};
 use dagmar_tracer::{Layout, Observed, observe};
 use libtest_mimic::{Arguments, Trial};
 use tempfile::TempDir;
@@ -209,6 +213,255 @@ const CASES: &[(&str, &str, &str, &str)] = &[
         "cat own/a >own/b; echo *",
         ".: []",
     ),
+    (
+        "link_looked_through",
+        "touch a; ln -s a l",
+        "stat -L l",
+        "a: file, l: link",
+    ),
+    ("link_looked_at", "touch a; ln -s a l", "stat l", "l: link"),
+    (
+        "link_followed_then_removed",
+        "touch a; ln -s a l",
+        "cat l; unlink l",
+        "a: file, l: link, deleted l",
+    ),
+    ("link_removed", "ln -s a l", "unlink l", "deleted l"),
+    (
+        "link_to_a_private_file",
+        "",
+        "ln -s \"$PWD/own/a\" l",
+        "wrote l, unrestorable l",
+    ),
+    (
+        "moved_directory",
+        "mkdir d; touch d/a",
+        "mv d e",
+        "d: [a], d/a: file, e: [], deleted d, deleted d/a, wrote e, wrote e/a, updated d/a",
+    ),
+    (
+        "interpreter_after_a_space",
+        "cp /bin/sh i; echo '#! ./i -e' >s; chmod +x s",
+        "./s",
+        "i: file, s: file",
+    ),
+    (
+        "directory_named_self",
+        "mkdir self; touch self/a",
+        "cat self/a",
+        "self/a: file",
+    ),
+    (
+        "listed_then_overwritten",
+        "touch a b",
+        "echo *; echo 1 >a",
+        ".: [b], wrote a",
+    ),
+    (
+        "listed_then_appended",
+        "touch a",
+        "echo *; echo 1 >>a",
+        ".: [a], a: file, wrote a, updated a",
+    ),
+    (
+        "listed_then_appended_to_nothing",
+        "",
+        "echo *; : >>a",
+        ".: [], a: absent or empty, wrote a",
+    ),
+    (
+        "listed_then_overwritten_and_removed",
+        "touch a",
+        "echo *; : >a; unlink a",
+        ".: [a], deleted a",
+    ),
+    (
+        "maybe_recreated_tree",
+        "",
+        "test -d d || mkdir d d/e",
+        "d: [], d/e: [], wrote d, wrote d/e",
+    ),
+    (
+        "bytecode_without_its_source",
+        "mkdir __pycache__; touch __pycache__/a.x.pyc",
+        "cat __pycache__/a.x.pyc",
+        "__pycache__/a.x.pyc: file",
+    ),
+    (
+        "bytecode_only_looked_up",
+        "mkdir __pycache__; touch __pycache__/a.x.pyc",
+        "test -f __pycache__/a.x.pyc",
+        "",
+    ),
+    (
+        "bytecode_that_python_checks",
+        "mkdir __pycache__; touch a.py; printf '1234\\3\\0\\0\\0abcdefgh' >__pycache__/a.x.pyc",
+        "cat a.py __pycache__/a.x.pyc",
+        "a.py: file",
+    ),
+    (
+        "bytecode_that_python_trusts",
+        "mkdir __pycache__; touch a.py; printf '1234\\1\\0\\0\\0abcdefgh' >__pycache__/a.x.pyc",
+        "cat a.py __pycache__/a.x.pyc",
+        "__pycache__/a.x.pyc: file, a.py: file",
+    ),
+];
+
+/// Comes before each program of `CALLS`. What `outside` calls stands for another process.
+const CALL_HELPERS: &str = "
+import ctypes, os
+libc = ctypes.CDLL(None)
+CWD, NOREPLACE, EXCHANGE, FOLLOW = -100, 1, 2, 0x400
+def announce(text): os.access('/dev/null/dagmar/' + text, os.F_OK)
+def load(digit): announce(f'module/{64 * digit}{os.getcwd()}/m.py')
+def append(path): open(path, 'a').write('more')
+def outside(call, *arguments):
+    announce('ignore')
+    call(*arguments)
+";
+
+/// Like `CASES`, in Python, for calls that shell commands do not make on their own.
+const CALLS: &[(&str, &str, &str, &str)] = &[
+    (
+        "exchanged",
+        "echo 1 >a; echo 2 >b",
+        "libc.renameat2(CWD, b'a', CWD, b'b', EXCHANGE)",
+        "a: file, b: file, wrote a, wrote b, updated a, updated b",
+    ),
+    (
+        "rename_refused",
+        "touch a b",
+        "libc.renameat2(CWD, b'a', CWD, b'b', NOREPLACE)",
+        "a: file, b: file",
+    ),
+    (
+        "renamed_nothing",
+        "touch b",
+        "libc.rename(b'a', b'b')",
+        "a: absent",
+    ),
+    (
+        "renamed_unconditionally",
+        "",
+        "open('t', 'w'); os.rename('t', 'a')",
+        "wrote a",
+    ),
+    (
+        "hard_link_to_a_link",
+        "touch a; ln -s a l",
+        "libc.linkat(CWD, b'l', CWD, b'b', 0)",
+        "l: link, wrote b",
+    ),
+    (
+        "hard_link_through_a_link",
+        "touch a; ln -s a l",
+        "libc.linkat(CWD, b'l', CWD, b'b', FOLLOW)",
+        "a: file, b: absent or own, l: link, wrote b",
+    ),
+    (
+        "creat",
+        "echo 1 >a",
+        "libc.creat(b'a', 0o600); libc.creat(b'b', 0o600)",
+        "wrote a, wrote b",
+    ),
+    (
+        "opened_without_following",
+        "touch a; ln -s a l",
+        "libc.open(b'l', os.O_NOFOLLOW)",
+        "l: link",
+    ),
+    (
+        "exclusive_on_a_link",
+        "ln -s a l",
+        "libc.open(b'l', os.O_CREAT | os.O_EXCL, 0o600)",
+        "l: link",
+    ),
+    (
+        "opened_without_creating",
+        "",
+        "libc.open(b'a', os.O_WRONLY | os.O_TRUNC)",
+        "a: absent",
+    ),
+    (
+        "created_for_reading",
+        "",
+        "os.open('a', os.O_CREAT)",
+        "a: absent or empty, wrote a",
+    ),
+    (
+        "shortened",
+        "echo 12 >a",
+        "open('a', 'ab').truncate(1)",
+        "a: file, wrote a, updated a",
+    ),
+    ("long_path", "touch a", "open(1900 * './' + 'a')", "a: file"),
+    (
+        "invalid_arguments",
+        "",
+        "libc.access(1, 0); libc.access(20000 * b'a', 0); libc.listen(1, 1)",
+        "",
+    ),
+    ("escape", "", "libc.chroot(b'missing')", "not traced"),
+    (
+        "imported_twice",
+        "touch m.py",
+        "load('0'); load('0')",
+        "m.py: module",
+    ),
+    (
+        "imported_in_two_versions",
+        "touch m.py",
+        "load('0'); outside(append, 'm.py'); load('1')",
+        "m.py: module, m.py changed while the step ran",
+    ),
+    (
+        "imported_and_read",
+        "touch m.py",
+        "load('0'); open('m.py')",
+        "m.py: file, m.py: module",
+    ),
+    (
+        "listed_with_and_without_a_filter",
+        "touch a",
+        "announce('packages'); os.listdir(); os.listdir()",
+        ".: [a]",
+    ),
+    (
+        "entry_added_by_another",
+        "mkdir d",
+        "os.listdir('d'); outside(append, 'd/a')",
+        "d: [], d changed while the step ran",
+    ),
+    (
+        "appended_by_another_too",
+        "touch a",
+        "append('a'); outside(append, 'a')",
+        "a: file, wrote a, modified a",
+    ),
+    (
+        "created_and_appended_by_another",
+        "",
+        "append('a'); outside(append, 'a')",
+        "a: absent or empty, wrote a, modified a",
+    ),
+    (
+        "removed_by_another",
+        "touch a",
+        "append('a'); outside(os.unlink, 'a')",
+        "a: file, deleted a, modified a",
+    ),
+    (
+        "replaced_by_another",
+        "touch a; echo 1 >b",
+        "append('a'); outside(os.rename, 'b', 'a')",
+        "a: file, wrote a, modified a",
+    ),
+    (
+        "rewritten_after_another",
+        "echo 1 >a",
+        "f = open('a', 'r+'); outside(append, 'a'); f.read(); f.truncate(0)",
+        "a: file, wrote a, modified a",
+    ),
 ];
 
 /// A script that prepares the project, the step, and what it knew of the paths that it changed.
@@ -236,6 +489,11 @@ const PRECONDITIONS: &[(&str, &str, &str)] = &[
         "rm -r d; mkdir d",
         "d: directory, d/a: present",
     ),
+    ("mkdir d", "echo d/*; : >d/t; rm d/t", "d/t: absent"),
+    ("", "mkdir d; : >d/t; rm d/t", "d: absent, d/t: absent"),
+    ("touch a", "unlink a", "a: present"),
+    ("ln -s b a", "echo *; unlink a; : >a", "a: present"),
+    ("mkfifo a", "echo *; unlink a; : >a", "a: present"),
 ];
 
 /// Python programs, and the connections that leave them.
@@ -270,6 +528,15 @@ const CONNECTIONS: &[(&str, &str, &[&str])] = &[
         "address_sorting",
         "socket(type=SOCK_DGRAM).connect_ex(('127.0.0.1', 0))",
         &[],
+    ),
+    (
+        "several_messages",
+        "import ctypes, struct
+names = [struct.pack('H', AF_INET) + struct.pack('!H4B8x', port, 127, 0, 0, 1) for port in (7, 9)]
+buffers = [ctypes.create_string_buffer(name) for name in names]
+headers = b''.join(struct.pack('PI52x', ctypes.addressof(name), 16) for name in buffers)
+s = socket(type=SOCK_DGRAM); ctypes.CDLL(None).sendmmsg(s.fileno(), headers, 2, 0)",
+        &["127.0.0.1:7", "127.0.0.1:9"],
     ),
 ];
 
@@ -476,6 +743,62 @@ const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
         &["", "read('a')", "write('b'); os.kill(os.getpid(), 9)"],
         &["a: file", "a: file, wrote b"],
     ),
+    (
+        "items_inherit_no_unread_download",
+        "",
+        &["", "os.access('a', 0) or write('a'); os.stat('a')", ""],
+        &["a: absent or own, wrote a", ""],
+    ),
+    (
+        "items_inherit_no_failed_read",
+        "",
+        &["", "try: read('a')\nexcept OSError: write('a')", ""],
+        &["a: absent or own, wrote a", ""],
+    ),
+    (
+        "items_inherit_the_listing_of_a_made_directory",
+        "mkdir d; touch d/a",
+        &["os.makedirs('d', exist_ok=True); os.listdir('d')", "", ""],
+        &["d: [a], wrote d", "d: [a]"],
+    ),
+    (
+        "items_inherit_a_listing_above_own_files",
+        "mkdir -p in/1",
+        &[
+            "",
+            "announce(f'own{os.getcwd()}/in/1'); os.listdir('in')",
+            "",
+        ],
+        &["in: [1]", "in: [1]"],
+    ),
+    (
+        "items_inherit_a_touched_module",
+        "touch m.py",
+        &[
+            "announce(f'module/{64 * \"0\"}{os.getcwd()}/m.py')",
+            "os.utime('m.py')",
+            "",
+        ],
+        &["m.py: file", "m.py: module"],
+    ),
+    (
+        "item_keeps_an_emptied_file_open",
+        "echo 1 >a",
+        &["log = open('a', 'w')", "", ""],
+        &["wrote a, modified a", "wrote a, modified a"],
+    ),
+    (
+        "item_keeps_a_new_log_open",
+        "",
+        &["log = open('a', 'a')", ""],
+        &["wrote a, modified a"],
+    ),
+    (
+        "item_keeps_its_output_open_for_reading",
+        "",
+        &["", "write('a'); kept = open('a')", ""],
+        &["wrote a", ""],
+    ),
 ];
 
 /// Runs its arguments as code. Like a worker, the test looks at each item before the next begins.
@@ -508,6 +831,14 @@ fn main() -> ExitCode {
             assert_eq!(summary(&observed), *expected);
         })
     });
+    let calls = CALLS.iter().map(|(name, setup, program, expected)| {
+        test(name, move || {
+            let program = format!("{CALL_HELPERS}{program}");
+            let (observed, output) = trace(setup, &["python3", "-Ic", &program]);
+            assert!(output.status.success(), "{output:?}");
+            assert_eq!(summary(&observed), *expected);
+        })
+    });
     let network = CONNECTIONS.iter().map(|(name, program, expected)| {
         test(name, move || {
             let (observed, _) = python(&format!("from socket import *; {program}"));
@@ -532,7 +863,18 @@ fn main() -> ExitCode {
             )
         })
     });
-    let others = [
+    let tests = files
+        .chain(calls)
+        .chain(network)
+        .chain(servers)
+        .chain(residents)
+        .chain(single_tests())
+        .collect();
+    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
+}
+
+fn single_tests() -> Vec<Trial> {
+    vec![
         test(
             "a_step_depends_on_the_paths_that_it_tests",
             a_step_depends_on_the_paths_that_it_tests,
@@ -557,20 +899,38 @@ fn main() -> ExitCode {
             "a_search_is_recorded_up_to_its_first_find",
             a_search_is_recorded_up_to_its_first_find,
         ),
+        test("a_missing_report_is_a_doubt", a_missing_report_is_a_doubt),
+        test(
+            "a_write_keeps_its_mode_unless_it_is_changed_later",
+            a_write_keeps_its_mode_unless_it_is_changed_later,
+        ),
+        test(
+            "only_read_files_count_in_homes_and_the_state",
+            only_read_files_count_in_homes_and_the_state,
+        ),
+        test(
+            "an_update_in_place_needs_a_file_without_other_writers",
+            an_update_in_place_needs_a_file_without_other_writers,
+        ),
+        test(
+            "a_listing_separates_what_the_step_has_made",
+            a_listing_separates_what_the_step_has_made,
+        ),
+        test(
+            "a_foreign_socket_is_a_connection_unless_it_is_private",
+            a_foreign_socket_is_a_connection_unless_it_is_private,
+        ),
+        test(
+            "only_installed_bytecode_is_trusted_by_the_mtime_of_its_source",
+            only_installed_bytecode_is_trusted_by_the_mtime_of_its_source,
+        ),
         test("signals_disturb_no_call", signals_disturb_no_call),
         test("announcements_are_recorded", announcements_are_recorded),
         test(
             "a_process_that_lingers_is_ended",
             a_process_that_lingers_is_ended,
         ),
-    ];
-    let tests = files
-        .chain(network)
-        .chain(servers)
-        .chain(residents)
-        .chain(others)
-        .collect();
-    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
+    ]
 }
 
 fn the_exit_status_is_that_of_the_command() {
@@ -579,6 +939,7 @@ fn the_exit_status_is_that_of_the_command() {
         trace("", &["sh", "-c", "kill -TERM $$"]).1.status.signal(),
         Some(15)
     );
+    assert_eq!(trace("touch a", &["./a"]).1.status.code(), Some(126));
     assert_eq!(trace("", &["no-such-program"]).1.status.code(), Some(127));
 }
 
@@ -651,6 +1012,106 @@ fn a_step_depends_on_the_paths_that_it_tests() {
     }
 }
 
+fn a_missing_report_is_a_doubt() {
+    assert_eq!(summary(&Project::new("").observe("report")), "not traced");
+}
+
+fn a_write_keeps_its_mode_unless_it_is_changed_later() {
+    let project = Project::new("");
+    let observed = project.run(": >a; chmod 640 a");
+    assert_eq!(observed.writes[0].mode, 0o640);
+
+    std::fs::write(project.layout.project.join("a"), "later").unwrap();
+    assert_eq!(
+        summary(&project.observe("report")),
+        "a changed while the step ran"
+    );
+}
+
+fn only_read_files_count_in_homes_and_the_state() {
+    for (step, expected) in [
+        ("cat state/a", "state/a: file"),
+        ("test -f state/a; cat state/b || echo * state/*", ".: []"),
+        ("cat own/a", "not traced"),
+        ("test -f own/a; cat own/b || : >own/b; cat own/b", ""),
+    ] {
+        let mut project = Project::new("mkdir own state; touch own/a state/a");
+        project.layout.homes = Some(project.layout.project.join("own"));
+        project.layout.state = Some(project.layout.project.join("state"));
+        assert_eq!(summary(&project.run(step)), expected, "{step}");
+    }
+}
+
+fn an_update_in_place_needs_a_file_without_other_writers() {
+    let old = "touch -d @1 a";
+    let run_start = WallTime(1_000_000_000);
+    for (setup, step, expected) in [
+        (old, "echo 1 >>a", "a: file, wrote a, updated a"),
+        ("touch a", "echo 1 >>a", "a: file, wrote a, modified a"),
+        // The file is too large to be hashed beforehand.
+        (
+            "truncate -s 1G a; touch -d @1 a",
+            "truncate -s 1 a",
+            "wrote a, updated a",
+        ),
+        (
+            old,
+            "cat a; test -e /dev/null/dagmar/ignore || echo 1 >a; echo 2 >a",
+            "wrote a, modified a",
+        ),
+    ] {
+        let mut project = Project::new(setup);
+        project.layout.in_place_since = Some(run_start);
+        assert_eq!(summary(&project.run(step)), expected, "{setup}: {step}");
+    }
+}
+
+fn a_listing_separates_what_the_step_has_made() {
+    for (step, may_be_absent) in [
+        (": >d/a; : >d/t; echo d/*; rm d/t", false),
+        ("mkdir -p d; : >d/a; echo d/*", true),
+    ] {
+        let inputs = Project::new("mkdir d").run(step).inputs;
+        let input = inputs.iter().find(|input| input.path.is_in_project());
+        let Observation::Listing(listing) = &input.unwrap().observed else {
+            panic!("{input:?}");
+        };
+        let ignored: Vec<_> = listing.ignored.iter().map(EntryName::as_os_str).collect();
+        assert_eq!(ignored, ["a"], "{step}");
+        assert_eq!(listing.may_be_absent, may_be_absent, "{step}");
+    }
+}
+
+fn a_foreign_socket_is_a_connection_unless_it_is_private() {
+    let project = Project::new("mkdir own");
+    let paths = ["s", "own/s"].map(|name| project.layout.project.join(name));
+    let _servers = paths
+        .each_ref()
+        .map(|path| UnixListener::bind(path).unwrap());
+    let observed = project.run(
+        "python3 -Ic \"from socket import *
+for path in 's', 'own/s': socket(AF_UNIX).connect(path)\"",
+    );
+    assert_eq!(observed.connections, [paths[0].to_str().unwrap()]);
+}
+
+fn only_installed_bytecode_is_trusted_by_the_mtime_of_its_source() {
+    for (directory, expected) in [
+        ("src", "src/__pycache__/a.x.pyc: file, src/a.py: file"),
+        ("site-packages", "site-packages/a.py: file"),
+    ] {
+        let source = format!("{directory}/a.py");
+        let bytecode = format!("{directory}/__pycache__/a.x.pyc");
+        // A header of zeros describes an empty source with an mtime of 0.
+        let project = Project::new(&format!(
+            "mkdir -p {directory}/__pycache__; touch -d @0 {source}
+             truncate -s 16 {bytecode}; touch -d @1 {bytecode}"
+        ));
+        let observed = project.run(&format!("cat {source} {bytecode}"));
+        assert_eq!(summary(&observed), expected);
+    }
+}
+
 fn signals_disturb_no_call() {
     let program = "
 import os, signal
@@ -666,6 +1127,7 @@ fn announcements_are_recorded() {
 import os
 def announce(text): os.access('/dev/null/dagmar/' + text, os.F_OK)
 announce('value/n')
+announce('values')
 announce('ignore'); os.access('ignored', os.F_OK); os.access('counted', os.F_OK)
 announce('path-files'); os.listdir('d')
 announce('packages'); os.listdir('d')
@@ -678,6 +1140,7 @@ os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
         summary(&observed),
         "counted: absent, d: [a.dist-info], d/m.py: module"
     );
+    assert!(observed.saw_all_values);
     assert_eq!(Vec::from_iter(observed.values), ["n"]);
 }
 
@@ -822,6 +1285,12 @@ impl Project {
         tracer
     }
 
+    fn run(&self, step: &str) -> Observed {
+        let output = self.tracer(&["sh", "-ec", step]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        self.observe("report")
+    }
+
     fn observe(&self, report: &str) -> Observed {
         observe(
             &self.layout.project.with_file_name(report),
@@ -865,6 +1334,8 @@ fn summary(observed: &Observed) -> String {
     let doubts = observed.doubts.iter().map(|doubt| match doubt {
         Doubt::ModifiedInput(path) => format!("modified {path}"),
         Doubt::ReadSpecialFile(path) => format!("special {path}"),
+        Doubt::UnrestorableWrite(path) => format!("unrestorable {path}"),
+        Doubt::NotTraced(_) => "not traced".to_owned(),
         other => other.to_string(),
     });
     let updates = observed
