@@ -149,6 +149,8 @@ fn other_tasks_pipelines_and_options_do_not_count() {
         PIPELINE,
         ["retry=3", "retry=5, memory='1G'"],
         ["cpus=2", "cpus=LIMIT * 2"],
+        ["size: int = 3", "size = 4"],
+        ["size: int = 3", "pass"],
         ["rate=0.1", "rate: int | None = -1"],
         [
             "dg.Dir(\"raw\")",
@@ -165,6 +167,13 @@ fn other_tasks_pipelines_and_options_do_not_count() {
 }
 
 #[test]
+fn the_own_class_counts_without_its_options() {
+    let options = ["@dg.task\nclass", "@dg.task(cpus=2)\nclass"];
+    let found = [CLASS, options].map(|edit| changes_for(&entry("Embed"), [FLOW, ""], edit));
+    assert_eq!(found, ["Embed", ""]);
+}
+
+#[test]
 fn a_task_counts_if_its_name_occurs_elsewhere() {
     for body in [
         "return fit(train)",
@@ -172,7 +181,13 @@ fn a_task_counts_if_its_name_occurs_elsewhere() {
         "return cloudpickle.dumps(lambda: fit(train))",
         "return getattr(model, 'fit')",
         "return hydra.call('flow.fit')",
+        "return hydra.call('my_package.flow:fit')",
         "return [fit for fit in fit()]",
+        "return {fit for fit in train}, fit()",
+        "return (fit for fit in train), fit()",
+        "return {fit: 1 for fit in train}, fit()",
+        "try: model()\n    except OSError: fit()",
+        "match model:\n        case fit.name: pass",
         "return lambda fit=fit: fit",
         "return f'{fit()}'",
         "global fit; fit = fit()",
@@ -189,6 +204,7 @@ fn a_task_counts_if_its_name_occurs_elsewhere() {
         "REGISTRY = {'linear': fit}",
         "@numba.njit\ndef kernel(): return fit()",
         "@dg.task\ndef third(): return fit()",
+        "@dg.pipeline\ndef other(model=fit()): pass",
     ] {
         assert_eq!(changes(&with_end(end), FIT), "fit", "{end}");
         assert_eq!(
@@ -211,6 +227,12 @@ fn the_same_word_for_something_else_does_not_count() {
         "import numpy; return numpy.fit",
         "fit = 1; return lambda: fit",
         "return [fit for fit in train]",
+        "return lambda fit: fit",
+        "try: model()\n    except OSError as fit: return fit",
+        "match model:\n        case fit: return fit",
+        "match model:\n        case [*fit]: return fit",
+        "match model:\n        case {**fit}: return fit",
+        "from sys import argv; return argv.fit",
         "return model(fit=1), train['train'], 'cannot fit this'",
         "return model.eval(), model.modules(), getattr(model, train), vars(model), locals()",
     ] {
@@ -266,6 +288,8 @@ fn reflection_makes_every_definition_count() {
         "return eval(model)",
         "exec(model)",
         "return sys.modules[__name__]",
+        "return os.sys.modules[model]",
+        "import sys as s; return s.modules[model]",
         "from sys import modules as m",
         "from importlib import import_module as load",
         "import builtins as b",
@@ -311,6 +335,12 @@ fn only_our_decorators_are_trusted() {
         ("import torch", "@dg.task\n@torch.no_grad()", ""),
         ("", "", "rest"),
         ("from celery import task", "@task", "rest"),
+        ("from celery import *", "@task", "rest"),
+        (
+            "from other import *\nimport dagmar as dg",
+            "@dg.task\n@staticmethod",
+            "rest",
+        ),
         ("from .dagmar import task", "@task", "rest"),
         ("import prefect as dg", "@dg.task", "rest"),
         (
@@ -348,6 +378,7 @@ fn what_a_definition_runs_at_import_counts() {
         ("class Embed:", "class Embed(metaclass=Registry):"),
         ("size: int = 3", "size = load()"),
         ("size: int = 3", "SETTINGS.size = 3"),
+        ("size: int = 3", "SETTINGS.size: int = 3"),
         ("size: int = 3", "import plugin"),
         ("size: int = 3", "@register"),
     ] {
@@ -392,8 +423,12 @@ fn code_that_starts_a_run_does_not_count() {
         ),
         ("if '__main__' == __name__: globals()[71]", ""),
         ("run = train.run(lr=71)", ""),
+        ("run: dg.Run = train.run(lr=71)", ""),
+        ("loss = train.run(lr=71).result['loss']", ""),
         ("print(train.submit().result)\nprint(71)", ""),
         ("train.run(lr=seed(71))", "rest"),
+        ("if __name__ == 'flow': LIMIT = 71", "rest"),
+        ("if MODE == '__main__': LIMIT = 71", "rest"),
         ("if __name__ != '__main__': LIMIT = 71", "rest"),
         ("if __name__ == '__main__': pass\nelse: LIMIT = 71", "rest"),
     ] {
@@ -437,6 +472,7 @@ fn hostile_sources_are_refused() {
     let count = SOURCE_BYTES_MAX as usize / 2 - 10;
     let blocks = (0..700).map(|depth| format!("{}if a:\n", " ".repeat(depth)));
     for source in [
+        format!("a{}", "+a".repeat(410)),
         format!("a{}", "+a".repeat(count)),
         format!("a{} = 1", ".a".repeat(count)),
         format!("a{})", "()".repeat(count)),
@@ -492,6 +528,7 @@ fn a_definition_is_isolated_if_one_statement_binds_it() {
 
     for end in [
         "own = timed(own)",
+        "def own(): pass",
         "from a import own",
         "if a:\n def own(): pass",
         "(",
