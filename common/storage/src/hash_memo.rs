@@ -454,6 +454,7 @@ mod tests {
         memo.replace((1..).map(stamp).zip(&contents));
         memo.append(stamp(0), Digest::of(b"large"));
         let known = memo.load();
+        assert_eq!(known.count(), contents.len() + 1);
         assert_eq!(known.packed().collect::<Vec<_>>(), contents);
         assert_eq!(known.hash(stamp(0)), Some(Digest::of(b"large")));
         assert_eq!(known.hash(stamp(3)), Some(contents[2].hash));
@@ -492,7 +493,7 @@ mod tests {
         file.write_all(&[0; 100]).unwrap();
 
         assert_eq!(memo.load().hash(stamp(1)), None);
-        assert_eq!(memo.load().packed().count(), 1);
+        assert_eq!(Vec::from_iter(memo.load().packed()), [packed(1)]);
         memo.append(stamp(1), content.hash);
         assert_eq!(memo.load().hash(stamp(1)), Some(content.hash));
     }
@@ -511,5 +512,71 @@ mod tests {
             fs::write(path, bytes).unwrap();
             assert_eq!(memo.load().hash(stamp(1)), None, "byte {index}");
         }
+    }
+
+    #[test]
+    fn stamps_tell_a_new_link_from_an_edit_and_from_another_file() {
+        let old = stamp(1);
+        let stamps = [
+            FileStamp { changed: 8, ..old },
+            FileStamp { modified: 8, ..old },
+            FileStamp { size: 8, ..old },
+            stamp(2),
+        ];
+        assert_eq!(
+            stamps.map(|new| new.equals_except_ctime(old)),
+            [true, false, false, false]
+        );
+        assert_eq!(
+            stamps.map(|new| new.is_same_file(old)),
+            [true, true, true, false]
+        );
+    }
+
+    #[test]
+    fn a_change_since_a_time_includes_one_at_that_time() {
+        let times = [5_000_000, 5_000_001, 7_000_000, 7_000_001].map(WallTime);
+        assert_eq!(
+            times.map(|time| stamp(1).is_modified_since(time)),
+            [true, false, false, false]
+        );
+        assert_eq!(
+            times.map(|time| stamp(1).is_changed_since(time)),
+            [true, true, true, false]
+        );
+    }
+
+    #[test]
+    fn only_a_small_blob_is_remembered_as_a_pack() {
+        let dir = TempDir::new().unwrap();
+        let memo = HashMemo::new(dir.path(), dir.path());
+        for (size, pack_count) in [(PACKED_FILE_BYTES_MAX, 1), (PACKED_FILE_BYTES_MAX + 1, 0)] {
+            let content = FileContent {
+                size,
+                location: FileLocation::Blob,
+                ..packed(1)
+            };
+            memo.replace([(FileStamp { size, ..stamp(1) }, &content)].into_iter());
+
+            let known = memo.load();
+            assert_eq!(known.packed().count(), pack_count);
+            assert_eq!(known.blob_sizes(), HashMap::from([(content.hash, size)]));
+        }
+    }
+
+    #[test]
+    fn replacing_a_memo_deletes_the_expired_ones() {
+        let dir = TempDir::new().unwrap();
+        let others = [("recent", RETENTION / 2), ("old", RETENTION * 2)];
+        for (name, age) in others {
+            let file = File::create(dir.path().join(name)).unwrap();
+            file.set_modified(SystemTime::now() - age).unwrap();
+        }
+
+        HashMemo::new(dir.path(), dir.path()).replace(std::iter::empty());
+        assert_eq!(
+            others.map(|(name, _)| dir.path().join(name).exists()),
+            [true, false]
+        );
     }
 }

@@ -304,4 +304,34 @@ mod tests {
             assert_eq!(remembered(), Some(hash));
         }
     }
+
+    #[test]
+    fn a_cache_on_disk_is_emptied_once_it_exceeds_its_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || DiskCache::new(directory.path(), "files", 2);
+        let mut counts = Vec::new();
+        for _ in 0..3 {
+            let cache = open();
+            cache.known();
+            for _ in 0..5 {
+                cache.add(FileStamp::default(), Digest::default());
+            }
+            cache.save();
+            counts.push(cache.memo.load().count());
+        }
+        assert_eq!(counts, [2, 4, 2]);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_not_absent() {
+        let kinds = [
+            ErrorKind::NotFound,
+            ErrorKind::PermissionDenied,
+            ErrorKind::TimedOut,
+        ];
+        assert_eq!(
+            kinds.map(|kind| state_of_error(kind.into()).ok()),
+            [Some(FileState::Absent), Some(FileState::Unreadable), None]
+        );
+    }
 }

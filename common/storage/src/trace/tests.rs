@@ -1,12 +1,17 @@
 use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::sync::Arc;
+use std::time::Duration;
 
 use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::encoding;
+use dagmar_fingerprint::SOURCE_BYTES_MAX;
 use tempfile::TempDir;
 
 use super::*;
-use crate::BlobStore;
-use crate::tree::Entry;
+use crate::load_budget::Load;
+use crate::tree::{BlobSink, Entry, PackSize, TreeWriter};
+use crate::{BlobStore, LoadBudget};
 
 fn file(text: &str) -> FileState {
     let hash = Digest::of(text.as_bytes());
@@ -28,6 +33,19 @@ fn project(files: &[(&str, &str)]) -> TempDir {
     project
 }
 
+fn put(store: &BlobStore, bytes: &[u8]) -> FileContent {
+    let hash = Digest::of(bytes);
+    let mut writer = store.writer().unwrap();
+    BlobSink::put_bytes(&mut writer, hash, bytes.to_vec()).unwrap();
+    writer.commit().unwrap();
+    FileContent {
+        hash,
+        size: bytes.len() as u64,
+        is_executable: false,
+        location: FileLocation::Blob,
+    }
+}
+
 fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<String> {
     let project = project(files);
     let hashes = FileHashes::default();
@@ -41,6 +59,7 @@ fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<Str
     };
     let comparison = Comparison::of([&input], &view, Some(&Salt([1; 32])));
     assert_eq!(comparison.unknown, None);
+    assert_eq!(comparison.is_unchanged(), comparison.changes.is_empty());
     comparison.changes.iter().map(Change::to_string).collect()
 }
 
@@ -57,6 +76,43 @@ fn files_count_by_content() {
 }
 
 #[test]
+fn a_file_that_the_step_creates_may_be_absent_or_have_one_content() {
+    for (observed, allowed, change) in [
+        (Observation::AbsentOrEmpty, "", "a was added"),
+        (Observation::AbsentOrOwn(Digest::of(b"1")), "1", "a changed"),
+    ] {
+        assert!(changes("a", observed.clone(), &[]).is_empty());
+        assert!(changes("a", observed.clone(), &[("a", allowed)]).is_empty());
+        assert_eq!(changes("a", observed, &[("a", "2")]), [change]);
+    }
+}
+
+#[test]
+fn a_comparison_keeps_the_first_distinct_changes() {
+    let added = |number: u32| Change::Added(TracedPath::new(number.to_string()));
+    let mut comparison = Comparison::default();
+    for count in [5, 30] {
+        comparison.merge(Comparison {
+            changes: (0..count).map(added).collect(),
+            unknown: None,
+        });
+    }
+    assert_eq!(comparison.changes, Vec::from_iter((0..20).map(added)));
+}
+
+#[test]
+fn a_snapshot_provides_sources_up_to_the_size_limit() {
+    let catalog = project(&[]);
+    let store = BlobStore::open(catalog.path()).unwrap();
+    for (size, is_provided) in [(SOURCE_BYTES_MAX, true), (SOURCE_BYTES_MAX + 1, false)] {
+        let source = vec![b'#'; size as usize];
+        let snapshot = Tree::new(vec![Entry::file("a.py", put(&store, &source))]).unwrap();
+        let found = stored_source(&store, &snapshot, &TracedPath::new("a.py"));
+        assert!(found == is_provided.then_some(source), "{size} bytes");
+    }
+}
+
+#[test]
 fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
     let flow = "import dagmar\nA = 1\n@dagmar.task\ndef own(): 2\n@dagmar.task\ndef other(): 3";
     let imported = ("flow.py", Observation::Module(Digest::of(flow.as_bytes())));
@@ -66,7 +122,11 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
             observed: observed.clone(),
         };
         let inputs = Vec::from_iter(inputs.iter().map(input));
-        let project = project(&[("flow.py", flow), ("plugin.py", "other()")]);
+        let project = project(&[
+            ("flow.py", flow),
+            ("plugin.py", "other()"),
+            ("notes.txt", "other()"),
+        ]);
         let hashes = FileHashes::default();
         let view = LiveFiles {
             project: project.path(),
@@ -92,6 +152,15 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
             "flow.py changed"
         ]
     );
+
+    let both = flow.replace(['1', '2'], "4");
+    assert_eq!(
+        compare(std::slice::from_ref(&imported), [flow, &both]),
+        "source of own in flow.py changed, flow.py changed"
+    );
+
+    let notes = ("notes.txt", Observation::State(file("other()")));
+    assert_eq!(compare(&[imported.clone(), notes], ["3", "4"]), "");
 
     // The step has imported the snapshot's version, and read the edited one.
     let read = ("flow.py", Observation::State(file(&flow.replace('3', "4"))));
@@ -134,6 +203,198 @@ fn a_listing_names_new_and_missing_entries_but_not_the_own_ones() {
 }
 
 #[test]
+fn an_entry_of_another_type_is_one_change() {
+    let listing = Listing {
+        names: vec![EntryName::new("a".as_ref(), EntryType::Link)],
+        ..Listing::default()
+    };
+    assert_eq!(
+        changes("d", Observation::Listing(listing), &[("d/a", "")]),
+        ["d/a changed"]
+    );
+}
+
+#[test]
+fn a_listed_directory_may_be_missing_only_if_the_step_creates_it() {
+    let listed = |may_be_absent| {
+        Observation::Listing(Listing {
+            may_be_absent,
+            ..Listing::default()
+        })
+    };
+    assert!(changes("d", listed(true), &[]).is_empty());
+    assert_eq!(changes("d", listed(false), &[]), ["d was removed"]);
+}
+
+#[test]
+fn a_listing_records_what_counts_and_the_versions_of_packages() {
+    let names = ["a.py", "a.pth", "a-1.egg-info"];
+    for (filter, expected) in [
+        (ListingFilter::All, [true, true, true]),
+        (ListingFilter::PackageMetadata, [false, true, true]),
+        (ListingFilter::PathFiles, [false, true, true]),
+    ] {
+        let listing = Listing {
+            filter,
+            ..Listing::default()
+        };
+        let records = |name: &str| listing.records(&EntryName::new(name.as_ref(), EntryType::File));
+        assert_eq!(names.map(records), expected, "{filter:?}");
+    }
+}
+
+#[test]
+fn a_view_without_ignored_files_keeps_the_others() {
+    let project = project(&[("a.py", "pass"), ("a.log", "")]);
+    let hashes = FileHashes::default();
+    let live = LiveFiles {
+        project: project.path(),
+        hashes: &hashes,
+    };
+    let ignored = IgnoredFiles {
+        patterns: vec!["*.log".to_owned()],
+        ..IgnoredFiles::default()
+    };
+    let view = ignored.hide_in(&live);
+
+    let names = view.list(&TracedPath::default()).unwrap();
+    assert_eq!(names, [EntryName::new("a.py".as_ref(), EntryType::File)]);
+    let source = view.source(&TracedPath::new("a.py"), Digest::of(b"pass"));
+    assert_eq!(source.unwrap(), b"pass");
+}
+
+#[test]
+fn one_clue_is_enough_to_look_for_advice() {
+    let repository = Clues {
+        repositories: vec![TracedPath::new(".git")],
+        ..Clues::default()
+    };
+    assert!(repository.may_lead_to_advice());
+
+    for keeps_changing in [false, true] {
+        let variable = ChangedVariable {
+            name: "SESSION".to_owned(),
+            keeps_changing,
+            may_be_input: false,
+        };
+        let clues = Clues {
+            variables: vec![variable],
+            ..Clues::default()
+        };
+        assert_eq!(clues.may_lead_to_advice(), keeps_changing);
+    }
+}
+
+#[test]
+fn only_the_trace_output_names_a_trace() {
+    let blob = Digest::of(b"trace");
+    let own = Trace::output(blob);
+    let other = Value::text(&Digest::of(b"other").to_string());
+    let outputs = [("checksum", other), (&*own.key, own.value)];
+    assert_eq!(Trace::named_in(&outputs), Some(blob));
+    assert_eq!(Trace::named_in(&outputs[..1]), None);
+}
+
+#[test]
+fn doubts_tell_an_update_from_an_incomplete_trace() {
+    let log = TracedPath::new("log");
+    let mut trace = Trace {
+        doubts: vec![Doubt::ModifiedInput(log.clone())],
+        ..Trace::default()
+    };
+    assert!(trace.is_complete());
+
+    trace.doubts.push(Doubt::NotTraced(String::new()));
+    assert!(!trace.is_complete());
+    assert_eq!(Vec::from_iter(trace.updated_paths()), [&log]);
+}
+
+#[test]
+fn a_trace_loads_its_shared_inputs_and_written_files() {
+    let catalog = project(&[]);
+    let store = BlobStore::open(catalog.path()).unwrap();
+    let mut sink = store.writer().unwrap();
+    let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
+    writer.add_small("out".into(), b"new", false).unwrap();
+    let written = writer.finish(&mut |_| unreachable!()).unwrap();
+    sink.commit().unwrap();
+    let shared = SharedInputs::new(vec![Input {
+        path: TracedPath::new("/lib/a"),
+        observed: Observation::State(file("1")),
+    }]);
+
+    let trace = Trace {
+        shared_inputs: Some(put(&store, &shared.to_bytes()).hash),
+        written_files: Some(written.reference.root),
+        ..Trace::default()
+    };
+    assert_eq!(trace.load_shared_inputs(&store).unwrap(), shared);
+    assert_eq!(trace.load_written_files(&store).unwrap(), written.tree);
+}
+
+struct BudgetedStore {
+    store: BlobStore,
+    budget: Arc<LoadBudget>,
+}
+
+impl BlobSource for BudgetedStore {
+    fn open_blob(&self, blob: Digest) -> Result<fs::File, Error> {
+        self.store.open_blob(blob)
+    }
+
+    fn load_budget(&self) -> Option<&Arc<LoadBudget>> {
+        Some(&self.budget)
+    }
+}
+
+#[test]
+fn a_loaded_record_holds_its_memory_until_it_is_dropped() {
+    const BYTES_MAX: usize = 1 << 20;
+
+    fn check<T: MeteredRecord + Default>() {
+        let catalog = project(&[]);
+        let source = BudgetedStore {
+            store: BlobStore::open(catalog.path()).unwrap(),
+            budget: LoadBudget::new(BYTES_MAX, Duration::ZERO, || ()),
+        };
+        let is_all_free = || Load::start(source.load_budget()).grow(BYTES_MAX).is_ok();
+        let blob = put(&source.store, &metered::seal(&T::default())).hash;
+
+        let record: T = metered::load(&source, blob).unwrap();
+        assert!(!is_all_free());
+        drop(record);
+        assert!(is_all_free());
+    }
+
+    check::<Trace>();
+    check::<SharedInputs>();
+}
+
+#[test]
+fn secrets_are_compared_only_under_the_same_salt() {
+    let value = KeyPart::Value("n".into());
+    let secret = KeyPart::Secret("TOKEN".into());
+    let key = |content: u8, salt: u8| StepKey {
+        parts: [&value, &secret]
+            .map(|part| (part.clone(), Digest([content; 32])))
+            .into(),
+        salt: Digest([salt; 32]),
+    };
+    let old = key(1, 1);
+    assert_eq!(
+        Vec::from_iter(old.differences(&key(2, 1))),
+        [&value, &secret]
+    );
+    assert_eq!(Vec::from_iter(old.differences(&key(2, 2))), [&value]);
+}
+
+#[test]
+fn the_machine_is_a_circumstance_but_the_image_is_not() {
+    assert!(KeyPart::HostCpus.is_circumstance());
+    assert!(!KeyPart::Image.is_circumstance());
+}
+
+#[test]
 fn a_path_that_leaves_the_project_cannot_be_decoded() {
     let decode = |path: &str| {
         let mut bytes = Vec::new();
@@ -167,41 +428,42 @@ fn the_encoding_of_a_key_is_stable() {
     );
 }
 
-/// Restores a step that has deleted `old/` and written `out`, in a project with these files.
-fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
-    let catalog = project(&[]);
-    let project = project(files);
-    let hashes = FileHashes::default();
+/// Repeats writes, of which only the content `new` of `out` is stored. Returns the number of files
+/// whose content was needed, or None if there was nothing to do.
+fn repeat(project: &TempDir, writes: &[(&str, FileState)]) -> Result<Option<usize>, Conflict> {
+    let catalog = tempfile::tempdir().unwrap();
     let store = BlobStore::open(catalog.path()).unwrap();
-    let mut writer = store.writer().unwrap();
-    let hash = Digest::of(b"new");
-    crate::tree::BlobSink::put_bytes(&mut writer, hash, b"new".to_vec()).unwrap();
-    writer.commit().unwrap();
-    let content = FileContent {
-        hash,
-        size: 3,
-        is_executable: false,
-        location: FileLocation::Blob,
-    };
-    let stored = Tree::new(vec![Entry::file("out", content)]).unwrap();
-    let writes = [
-        ("old", FileState::Absent),
-        ("old/a", FileState::Absent),
-        ("out", file("new")),
-    ];
-    let writes = writes.map(|(path, state)| Write {
+    let stored = Tree::new(vec![Entry::file("out", put(&store, b"new"))]).unwrap();
+    let writes = Vec::from_iter(writes.iter().map(|(path, state)| Write {
         path: TracedPath::new(path),
-        state,
-        mode: 0o600,
-    });
+        state: state.clone(),
+        mode: 0o4604,
+    }));
+    let hashes = FileHashes::default();
     let view = LiveFiles {
         project: project.path(),
         hashes: &hashes,
     };
     let is_held = |_: &TracedPath, hash| hash == Digest::of(b"held");
-    Restoration::plan(&writes, &stored, &view, None, &is_held)?
-        .apply(&store, project.path())
-        .unwrap();
+
+    let restoration = Restoration::plan(&writes, &stored, &view, None, &is_held)?;
+    if restoration.is_empty() {
+        return Ok(None);
+    }
+    let file_count = restoration.files().len();
+    restoration.apply(&store, project.path()).unwrap();
+    Ok(Some(file_count))
+}
+
+/// Restores a step that has deleted `old/` and written `out`, in a project with these files.
+fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
+    let project = project(files);
+    let writes = [
+        ("old", FileState::Absent),
+        ("old/a", FileState::Absent),
+        ("out", file("new")),
+    ];
+    repeat(&project, &writes)?;
     Ok(project)
 }
 
@@ -217,9 +479,75 @@ fn a_restoration_repeats_writes_and_deletions() {
 
 #[test]
 fn a_restoration_loses_no_content() {
-    for path in ["out", "old/a", "old/b"] {
+    for path in [
+        "out",
+        "out/a",
+        "old/a",
+        "old/b",
+        "old/a.pyc",
+        "old/__pycache__",
+        "old/__pycache__/notes",
+        "old/__pycache__/a.pyc.bak",
+    ] {
         let conflict = restore(&[(path, "only here")]).unwrap_err();
         assert_eq!(conflict, Conflict::WouldLose(TracedPath::new(path)));
+    }
+}
+
+#[test]
+fn bytecode_does_not_keep_a_deleted_directory() {
+    let files = [
+        ("old/__pycache__/a.pyc", ""),
+        ("old/__pycache__/a.pyc.7", ""),
+    ];
+    assert!(!restore(&files).unwrap().path().join("old").exists());
+}
+
+#[test]
+fn a_restoration_creates_directories_links_and_permissions_without_setuid() {
+    let project = project(&[]);
+    let path = |name: &str| project.path().join(name);
+    let writes = [
+        ("empty", FileState::Directory),
+        ("links/latest", FileState::Link(b"../out".to_vec())),
+        ("out", file("new")),
+    ];
+    assert_eq!(repeat(&project, &writes), Ok(Some(1)));
+
+    assert!(path("empty").is_dir());
+    assert_eq!(
+        path("links/latest").read_link().unwrap(),
+        Path::new("../out")
+    );
+    assert_eq!(path("out").metadata().unwrap().mode() & 0o7777, 0o604);
+    assert_eq!(repeat(&project, &writes), Ok(None));
+}
+
+#[test]
+fn a_restored_file_replaces_a_directory_or_a_link_but_not_its_target() {
+    let with_directory = project(&[("out/a", "held")]);
+    let with_link = project(&[("target", "only here")]);
+    symlink("target", with_link.path().join("out")).unwrap();
+    let read = |root: &TempDir, name: &str| fs::read_to_string(root.path().join(name)).unwrap();
+
+    for root in [&with_directory, &with_link] {
+        repeat(root, &[("out", file("new")), ("out/a", FileState::Absent)]).unwrap();
+        assert_eq!(read(root, "out"), "new");
+    }
+    assert_eq!(read(&with_link, "target"), "only here");
+}
+
+#[test]
+fn only_stored_writes_below_the_project_are_repeated() {
+    let outside = project(&[]);
+    for (path, state) in [
+        ("out", file("not what is stored")),
+        ("other", file("new")),
+        ("", FileState::Absent),
+        (outside.path().to_str().unwrap(), FileState::Absent),
+    ] {
+        let conflict = repeat(&project(&[]), &[(path, state)]).unwrap_err();
+        assert_eq!(conflict, Conflict::NotStored(TracedPath::new(path)));
     }
 }
 
@@ -233,7 +561,7 @@ fn a_view_reads_nothing_through_proc() {
     };
     let open = fs::File::open(project.path().join("closed")).unwrap();
     let descriptor = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
-    std::os::unix::fs::symlink(descriptor, project.path().join("link")).unwrap();
+    symlink(descriptor, project.path().join("link")).unwrap();
 
     let hash = |path: &str| {
         view.state(&TracedPath::new(path))
