@@ -1,5 +1,6 @@
 //! Reusing the results of earlier runs.
 
+pub mod artifacts;
 pub mod command;
 pub mod display;
 pub mod force;
@@ -11,5 +12,7 @@ pub mod own_files;
 pub mod policies;
 pub mod python_edits;
 pub mod random_edits;
+pub mod rewritten_inputs;
+pub mod secrets;
 pub mod side_files;
 pub mod use_cached;

@@ -373,6 +373,7 @@ impl InputCheck<'_> {
 mod tests {
     use dagmar_common::data::{FileContent, FileLocation};
     use dagmar_storage::NoBlobs;
+    use dagmar_storage::trace::{Prior, Write};
     use dagmar_storage::tree::Entry;
 
     use super::*;
@@ -455,5 +456,52 @@ mod tests {
                 "local.cfg was added"
             ]
         );
+    }
+
+    #[test]
+    fn an_empty_project_is_a_directory() {
+        assert_eq!(
+            state_in(&snapshot(&[]), Path::new("")),
+            FileState::Directory
+        );
+    }
+
+    #[test]
+    fn in_a_copy_a_tested_path_must_be_as_the_step_found_or_wrote_it() {
+        let absent = snapshot(&[]);
+        let [old, own, edited] = ["old", "own", "edited"].map(|text| snapshot(&[("out", text)]));
+        let path = TracedPath::new("out");
+        let written = WriteIndex::default();
+        for (case, found, left, now, is_unchanged) in [
+            ("still absent", &absent, &own, &absent, true),
+            ("as found", &old, &own, &old, true),
+            ("as written", &absent, &own, &own, true),
+            ("added", &absent, &own, &edited, false),
+            ("edited", &old, &own, &edited, false),
+            ("removed", &old, &own, &absent, false),
+            ("nothing left to delete", &old, &absent, &absent, false),
+        ] {
+            let trace = Trace {
+                preconditions: vec![Precondition {
+                    path: path.clone(),
+                    found: Prior::State(state_in(found, path.as_path())),
+                }],
+                writes: vec![Write {
+                    path: path.clone(),
+                    state: state_in(left, path.as_path()),
+                    mode: 0o644,
+                }],
+                ..Trace::default()
+            };
+            let attempt = TracedAttempt {
+                step: "a",
+                started_at: WallTime(1),
+                snapshot: Some(found),
+            };
+            let files = CurrentFiles::new(&NoBlobs, Some(now), None);
+            let mut check = TraceCheck::new(&NoBlobs, &files, &written, None);
+            let comparison = check.compare(&trace, attempt).unwrap();
+            assert_eq!(comparison.is_unchanged(), is_unchanged, "{case}");
+        }
     }
 }

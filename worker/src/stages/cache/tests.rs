@@ -2,13 +2,16 @@
 
 use std::fs;
 
+use dagmar_common::code_identity::{IMAGE, PINNED_IMAGE_VARIABLE};
 use dagmar_common::graph::{
     CachePolicy, Function, PythonFunction, Return, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{MapNames, OutputSource, StartTrial};
+use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
+use dagmar_storage::Selector;
 use dagmar_storage::log_segments::{self, LogStream, LogText};
 use dagmar_storage::trace::{
     FileState, FileView, Input, KeyPart, Observation, SharedInputs, StepKey, Trace, TracedPath,
@@ -406,4 +409,50 @@ fn a_long_log_is_replayed_without_its_middle() {
     log_segments::read(dir.path(), Fence(2), &range, &mut visit).unwrap();
     assert!(replayed.starts_with(b"first") && replayed.ends_with(b"last") && omitted > 0);
     assert_eq!(replayed.len() + omitted, text.len());
+}
+
+#[test]
+fn a_log_with_dropped_bytes_is_not_whole() {
+    let dir = TempDir::new().unwrap();
+    let logs = LogStore::open(dir.path()).unwrap();
+    logs.start(Fence(1));
+    logs.append(
+        Fence(1),
+        LogText {
+            stream: LogStream::Stderr,
+            at: None,
+            omitted_bytes: 0,
+            bytes: b"text".as_slice(),
+        },
+    );
+    let mut range = logs.finish(Fence(1), 0, false).location.unwrap();
+    logs.flush_sealed();
+    assert!(log::is_kept_whole(&logs, &range));
+
+    range.dropped_bytes = 1;
+    assert!(!log::is_kept_whole(&logs, &range));
+}
+
+#[test]
+fn a_tag_is_keyed_on_the_image_that_ran_or_else_on_the_pinned_one() {
+    let dir = TempDir::new().unwrap();
+    let image_key = |pinned: &str, outputs: &[OutputValue]| {
+        let workspaces = worker(&dir, &[]);
+        let start = cached(|task| {
+            task.environment.container = Some("image:latest".into());
+            task.environment.env = vec![(PINNED_IMAGE_VARIABLE.to_owned(), pinned.to_owned())];
+        });
+        let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
+        trial
+            .select(&Selector(vec![KeyPart::Image]), outputs)
+            .unwrap()
+    };
+    let used = OutputValue {
+        key: OutputKind::CodeIdentity.key(IMAGE),
+        value: Value::text("sha256:2"),
+        source: OutputSource::File,
+    };
+
+    assert_ne!(image_key("sha256:1", &[]), image_key("sha256:2", &[]));
+    assert_eq!(image_key("sha256:1", &[used]), image_key("sha256:2", &[]));
 }
