@@ -1,5 +1,6 @@
 //! `dagmar reproduce`: past runs again on their recorded inputs, with every result compared.
 
+mod changed_surroundings;
 mod local_files;
 mod original_retry;
 mod outside;

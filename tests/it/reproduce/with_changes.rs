@@ -96,3 +96,11 @@ steps:
     assert_report(&tried, DIFFERENT, &["→ \"oldoldr\""]);
     assert_eq!(project.read("fetched"), "s\n");
 }
+
+#[test]
+fn a_failed_step_without_cache_keeps_its_failure() {
+    let project = TestProject::with("steps: {a: {command: 'exit 3'}}");
+    dagmar(&project, "run --run-id r", 1);
+    let report = project.dagmar(&["reproduce", "r", "--with-changes"]);
+    assert_report(&report, SAME, &["0 steps ran, 1 kept"]);
+}
