@@ -197,6 +197,14 @@ steps: {a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}}";
         ("site-packages/tiny-1.0.dist-info/METADATA", ""),
         ("site-packages/tiny/a.py", "1"),
     ];
+    let mapped = "
+parameters: {rates: [1]}
+steps:
+  m:
+    type: map
+    iterate_on: rates
+    iterate_as: rate
+    branch: {steps: {a: {with: {r: $rate}, command: echo $r}}}";
     let clock = "steps: {a: {command: 'echo x=$(date +%N) >> $DAGMAR_OUTPUT'}}";
     let raw = &[("raw/a", "1"), ("raw/b", "2")];
     let cases: &[Case] = &[
@@ -213,6 +221,13 @@ steps: {a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}}";
             Write("raw/b", "3"),
             "parameter_file",
             "parameter file data/b",
+        ),
+        (
+            mapped,
+            &[],
+            Edit("[1]", "[2]"),
+            "parameter",
+            "parameter rates",
         ),
         (stage, &[], Edit("x=", "x=1"), "definition", "command of a"),
         (stage, &[], Variable, "variable", "variable STAGE"),

@@ -4,6 +4,7 @@ mod causes;
 mod later_steps;
 mod metrics;
 mod printed_output;
+mod verdicts;
 mod written_files;
 
 use crate::support::project::{CommandOutput, TestProject};

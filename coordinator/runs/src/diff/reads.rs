@@ -267,6 +267,19 @@ mod tests {
     }
 
     #[test]
+    fn a_listed_directory_differs_from_none_unless_it_may_be_absent() {
+        let absent = reads([("out", Observation::State(FileState::Absent))]);
+        for may_be_absent in [false, true] {
+            let observed = Observation::Listing(Listing {
+                may_be_absent,
+                ..Listing::default()
+            });
+            let changes = changed_files([&absent, &reads([("out", observed)])]);
+            assert_eq!(changes.is_empty(), may_be_absent);
+        }
+    }
+
+    #[test]
     fn packages_are_compared_across_environments() {
         let left = reads([
             (

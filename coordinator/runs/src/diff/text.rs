@@ -119,6 +119,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_missing_newline_is_mentioned_only_if_it_differs() {
+        for (left, right, has_hint) in [("a\n", "a", true), ("a", "b", false), ("", "a", false)] {
+            let diff = unified_diff(left, right);
+            assert_eq!(diff.contains("No newline"), has_hint, "{diff}");
+        }
+    }
+
+    #[test]
     fn a_diff_has_context_and_is_bounded() {
         assert_eq!(
             unified_diff("a\nb\n", "a\nc\n"),

@@ -122,3 +122,83 @@ fn observations<'t>(
         .take_while(move |input| input.path == *path)
         .map(|input| &input.observed)
 }
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::Digest;
+    use dagmar_storage::trace::{Input, Listing, Write};
+
+    use super::*;
+
+    fn writing(path: &str, state: FileState) -> Trace {
+        Trace {
+            writes: vec![Write {
+                path: TracedPath::new(path),
+                state,
+                mode: 0o644,
+            }],
+            ..Trace::default()
+        }
+    }
+
+    fn reading(path: &str, observed: Observation) -> Trace {
+        let path = TracedPath::new(path);
+        Trace {
+            inputs: vec![Input { path, observed }],
+            ..Trace::default()
+        }
+    }
+
+    fn verdict(left: &Trace, right: &Trace) -> &'static str {
+        match changed_files([left, right]).first() {
+            Some(file) => file.uncertainty.unwrap_or("different"),
+            None => "same",
+        }
+    }
+
+    #[test]
+    fn credential_files_are_compared_only_under_one_salt() {
+        let credential = |text: &[u8]| writing(".env", FileState::Credential(Digest::of(text)));
+        let left = credential(b"1");
+        let mut right = credential(b"2");
+        assert_eq!(verdict(&left, &left), "same");
+        assert_eq!(verdict(&left, &right), "different");
+
+        right.key.salt = Digest::of(b"another salt");
+        assert_eq!(
+            verdict(&left, &right),
+            "the runs hashed it with different salts"
+        );
+    }
+
+    #[test]
+    fn a_deletion_counts_only_for_a_project_file_that_the_other_run_may_have_left() {
+        let unaware = Trace::default();
+        let aware = reading("a", Observation::State(FileState::Absent));
+        for (path, state, other, expected) in [
+            ("a", FileState::Absent, &unaware, "only one run deleted it"),
+            ("a", FileState::Absent, &aware, "same"),
+            ("a", FileState::Directory, &unaware, "same"),
+            ("/a", FileState::Absent, &unaware, "same"),
+        ] {
+            let trace = writing(path, state);
+            assert_eq!(verdict(&trace, other), expected, "{trace:?}");
+        }
+    }
+
+    #[test]
+    fn a_project_file_without_a_final_state_is_never_the_same() {
+        let listing = Observation::Listing(Listing::default());
+        for (path, mut trace, expected) in [
+            ("a", Trace::default(), "another process changed it"),
+            ("a", reading("a", listing), "same"),
+            ("a", writing("a", FileState::Absent), "same"),
+            ("/a", Trace::default(), "same"),
+        ] {
+            for doubt in [Doubt::ChangedWhileRunning, Doubt::ModifiedInput] {
+                trace.doubts = vec![doubt(TracedPath::new(path))];
+                assert_eq!(verdict(&trace, &trace), expected, "{trace:?}");
+            }
+        }
+    }
+}
