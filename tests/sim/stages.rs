@@ -21,7 +21,7 @@ pub struct Stages {
 
 #[derive(Debug)]
 pub enum Stage {
-    Preparing(StartTrial),
+    Preparing(Box<StartTrial>),
     Publishing(Outcome),
     /// The agent's next message about a trial that was stopped in a stage.
     Aborted(AgentInput),

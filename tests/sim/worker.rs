@@ -220,7 +220,8 @@ impl Worker {
             self.track_residents(&output);
             match output {
                 AgentOutput::Run(start) if self.stages.has_files() => {
-                    self.stages.start(start.fence, Stage::Preparing(start), now);
+                    self.stages
+                        .start(start.fence, Stage::Preparing(Box::new(start)), now);
                 }
                 AgentOutput::Run(start) => self.executor.run(start, now, random),
                 AgentOutput::ExclusiveDeadline(at) => self.executor.extend_deadline(at),
@@ -287,7 +288,7 @@ impl Worker {
                 Stage::Preparing(start) if start.fence.hash().is_multiple_of(12) => {
                     self.fail_staging(start.fence, now);
                 }
-                Stage::Preparing(start) => self.executor.run(start, now, random),
+                Stage::Preparing(start) => self.executor.run(*start, now, random),
                 Stage::Publishing(outcome) => {
                     self.executor.mark_published(&outcome);
                     self.inputs.push(AgentInput::ProcessEnded(outcome));

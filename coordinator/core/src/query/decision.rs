@@ -60,7 +60,7 @@ pub enum DecisionKind {
         /// The directory to which the names of files in the section are relative.
         data_folder: Option<String>,
         executor: Option<Plugin>,
-        cache_defaults: CacheDefaults,
+        cache_defaults: Box<CacheDefaults>,
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
         project_defaults: ProjectDefaults,
@@ -126,7 +126,7 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         secrets: secrets.clone(),
         data_folder: data_folder.clone(),
         executor: executor.clone(),
-        cache_defaults: cache_defaults.clone(),
+        cache_defaults: Box::new(cache_defaults.clone()),
         value_defaults: value_defaults.clone(),
         pass_env: pass_env.clone(),
         project_defaults: project_defaults.clone(),
