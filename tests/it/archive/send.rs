@@ -235,3 +235,25 @@ fn an_imported_run_keeps_the_name_of_its_pipeline() {
     let listed = project.dagmar(&["ls", "--pipeline", "nightly"]);
     assert!(listed.out.contains("✓ done"), "{listed:?}");
 }
+
+#[test]
+fn output_that_stayed_on_the_laptop_is_not_compared() {
+    let project = TestProject::with(
+        "steps:\n  a: {command: echo $DAGMAR_RUN}\n  b: {needs: [a], command: test -e ready}",
+    );
+    let cluster = Cluster::in_project(TestProject::new());
+    for run in ["one", "two"] {
+        let failed = project.dagmar(&["run", "--isolated", "--run-id", run]);
+        assert_eq!(failed.code, Some(1), "{failed:?}");
+    }
+
+    project.write("ready", "");
+    for run in ["one", "two"] {
+        let sent = project.dagmar(&["send", run, &cluster.address]);
+        assert_eq!(sent.code, Some(0), "{sent:?}");
+    }
+
+    let diff = cluster.dagmar(&["diff", "one", "two"]);
+    assert_eq!(diff.code, Some(8), "{diff:?}");
+    assert!(diff.out.contains("a log is missing"), "{diff:?}");
+}

@@ -71,7 +71,11 @@ fn a_run_of_the_root_resumes_there() {
 fn steps_run_in_a_directory_that_is_empty_or_ignored() {
     let project = project();
     assert_success(dagmar_in(&project, "other", "run --isolated -- true"));
-    assert_success(dagmar_in(&project, "other", "run --run-id empty -- true"));
+    assert_success(dagmar_in(
+        &project,
+        "other",
+        "run --trace --run-id empty -- true",
+    ));
     assert_success(project.dagmar(&["reproduce", "empty"]));
 
     project.write(".gitignore", "jobs\n");
