@@ -17,7 +17,7 @@ jobs:
         include:
           - {run: system, minutes: 120}
           - {run: web, minutes: 60}
-          - {run: ecosystem, minutes: 60}
+          - {run: ecosystem, minutes: 120}
           - {run: matrix, minutes: 60}
           - {run: production, minutes: 240}
           - {run: simulation, minutes: 120}

@@ -21,12 +21,12 @@ steps:
   probes: {command: 'if [ -e flag ]; then echo yes; fi >probe'}
 ";
 
-/// Builds images that have only a static program, which copies a character from `in` to `out`. No
-/// dynamic program can start in the second one.
+/// Builds images that have only a static program, which copies a character from `in` to `out`. Its
+/// argument is the mode in which it opens `out`. No dynamic program can start in the second image.
 const STATIC_IMAGES: &str = r#"
 mkdir static; mkdir -m 777 static/volume
 cc -static -include stdio.h -o static/copy -x c - <<END
-int main() { return fputc(fgetc(fopen("in", "r")), fopen("out", "a")) < 0; }
+int main(int n, char **argv) { return fputc(fgetc(fopen("in", "r")), fopen("out", argv[1])) < 0; }
 END
 cc -shared -o static/fail.so -x c - <<END
 __attribute__((constructor)) void fail() { __builtin_exit(1); }
@@ -63,17 +63,14 @@ fn check_rules_of_reuse(host: &Host, image: &str) {
     project.remove("copy");
     project.write("unrelated", "");
     assert_eq!(hits_of("same"), ["copies", "lists", "probes"], "{image}");
-    assert_eq!(files(), ["x\nx\n", "1", "a.csv\n", ""], "{image}");
+    // The step that appends is up to date.
+    assert_eq!(files(), ["x\n", "1", "a.csv\n", ""], "{image}");
 
-    for name in ["data/a.csv", "data/b.csv", "flag"] {
+    for name in ["data/a.csv", "data/b.csv", "flag", "log"] {
         project.write(name, "2");
     }
     assert_eq!(hits_of("changed"), [""; 0], "{image}");
-    assert_eq!(
-        files(),
-        ["x\nx\nx\n", "2", "a.csv b.csv\n", "yes\n"],
-        "{image}"
-    );
+    assert_eq!(files(), ["2x\n", "2", "a.csv b.csv\n", "yes\n"], "{image}");
 }
 
 fn check_other_writer(host: &Host) {
@@ -138,21 +135,21 @@ fn the_tracer_does_not_hang_in_an_image_that_fuse_serves() {
 fn the_tracer_needs_nothing_from_the_image_and_admits_what_it_cannot_see() {
     let host = Host::docker();
     host.sh(STATIC_IMAGES);
-    let project_in = |image: &str| {
-        let step = json!({"container": image, "cache": true, "command": ["/copy"]});
+    let project_in = |image: &str, mode: &str| {
+        let step = json!({"container": image, "cache": true, "command": ["/copy", mode]});
         let project = TestProject::with(&json!({"steps": {"a": step}}).to_string());
         project.write("in", "1");
         project
     };
 
-    let project = project_in("static");
+    let project = project_in("static", "w");
     run(&host, &project, "first");
     project.remove("out");
     run(&host, &project, "second");
     assert!(is_hit(&host, &project, "second/a"));
     assert_eq!(project.read("out"), "1");
 
-    let project = project_in("preloads");
+    let project = project_in("preloads", "a");
     assert_exit(
         host.dagmar(&project, &["run"]).wait(),
         0,
@@ -160,7 +157,7 @@ fn the_tracer_needs_nothing_from_the_image_and_admits_what_it_cannot_see() {
     );
     assert_eq!(project.read("out"), "1", "the command ran once");
 
-    let project = project_in("volume");
+    let project = project_in("volume", "w");
     symlink("/volume/out", project.path("out")).expect("it is writable");
     assert_exit(
         host.dagmar(&project, &["run"]).wait(),
