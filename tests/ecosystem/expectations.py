@@ -21,6 +21,11 @@ GROWS_BY_RANDOM_NAMES = {
     "pyarrow_dataset": "each run adds its rows to the dataset, in files with random names",
 }
 
+#: These reproduce as "not verified", although nothing differs.
+UNVERIFIABLE = {
+    "torchrun": "it uses the network and writes no file, so its results might be on a server",
+}
+
 #: `reproduce` refuses these without `--overwrite`.
 NEEDS_OVERWRITE = {
     "npm_scripts": "it appends to logs in the home directory, which might be results",

@@ -9,7 +9,13 @@ import pytest
 import rates
 from checkout import Checkout, Run
 from edits import DATA_EDITS
-from expectations import ADDS_TO_ORIGINAL, NEEDS_OVERWRITE, SUPPLIED_INPUTS, is_side_file
+from expectations import (
+    ADDS_TO_ORIGINAL,
+    NEEDS_OVERWRITE,
+    SUPPLIED_INPUTS,
+    UNVERIFIABLE,
+    is_side_file,
+)
 from harness import PROBES, PROGRAMS
 
 _EXIT_CODES = {"same": 0, "different": 1, "not_verified": 8}
@@ -70,7 +76,8 @@ def test_export_reproduces(user, program, record_property):
         report = imported.reproduce(flags)
     record_property(rates.SAME_WITH_FLAGS, report["verdict"] == "same")
 
-    assert report["verdict"] == "same"
+    assert report["verdict"] == ("not_verified" if program.stem in UNVERIFIABLE else "same")
+    assert report["different_count"] == 0
     assert report["executed_count"] == 1
     assert imported.dagmar("logs", "--raw", f"{report['run_id']}/step0") == run.printed
     if program.stem in ADDS_TO_ORIGINAL:
