@@ -87,7 +87,7 @@ impl Trial<'_> {
                 ResultCache::next_to(&self.workspaces.blobs).remove(entry)?;
             }
         }
-        let result = result.filter(|_| !is_shared);
+        let result = if is_shared { None } else { result };
         if result.is_some() {
             let entry = execution_entry(self.start);
             updaters.extend(trace.updated_paths().map(|path| (path.clone(), entry)));

@@ -110,10 +110,10 @@ mod tests {
     #[test]
     fn only_a_home_below_the_data_directory_counts_by_its_relative_path() {
         for (name, value, expected) in [
-            ("HOME", "/one/work", "work"),
+            ("HOME", "/one/steps", "steps"),
             ("HOME", "/one", "/one"),
-            ("HOME", "/other/work", "/other/work"),
-            ("PATH", "/one/work", "/one/work"),
+            ("HOME", "/other/steps", "/other/steps"),
+            ("PATH", "/one/steps", "/one/steps"),
         ] {
             let paths = worker("/one", value);
             assert_eq!(paths.value_in_key(name.as_ref(), value.as_ref()), expected);
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn another_worker_checks_the_files_in_its_own_home() {
-        let inputs = ["/one/data", "/one/work", "/one/work/.rc"].map(|path| Input {
+        let inputs = ["/one/data", "/one/steps", "/one/steps/.rc"].map(|path| Input {
             path: TracedPath::new(path),
             observed: Observation::State(FileState::Absent),
         });
@@ -130,11 +130,11 @@ mod tests {
             inputs: inputs.into(),
             ..Trace::default()
         };
-        worker("/one", "/one/work").make_portable(&mut trace);
+        worker("/one", "/one/steps").make_portable(&mut trace);
 
-        let other = worker("/two", "/two/work");
+        let other = worker("/two", "/two/steps");
         let locate = |input: &Input| other.locate(&input.path).to_string();
         let checked: Vec<String> = trace.inputs.iter().map(locate).collect();
-        assert_eq!(checked, ["/two/work", "/two/work/.rc", "/one/data"]);
+        assert_eq!(checked, ["/two/steps", "/two/steps/.rc", "/one/data"]);
     }
 }
