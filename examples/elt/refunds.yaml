@@ -12,5 +12,6 @@ steps:
   load:
     command_type: python
     command: steps.refunds
-    pool: warehouse
+    mutex: warehouse
+    requires: {warehouse: duckdb}
     retry: {max_attempts: 3, backoff: 10s}

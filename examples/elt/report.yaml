@@ -11,4 +11,5 @@ steps:
   report:
     command_type: python
     command: steps.report
-    pool: warehouse
+    mutex: warehouse
+    requires: {warehouse: duckdb}

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import date
 from typing import NamedTuple
 
-#: On this day of the week the source returns negative amounts, which fail the data quality check.
+#: On this day of the week the source returns negative amounts, which fail a test of dbt.
 BAD_WEEKDAY = calendar.TUESDAY
 
 

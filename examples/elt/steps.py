@@ -1,23 +1,26 @@
 """The steps of the nightly ELT. Each is idempotent, so any day can be retried or backfilled."""
 
 import csv
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import date
 from pathlib import Path
 
+import dagmar as dg
 import duckdb
 
 from source import Order, fetch_orders
 
 OUT = Path("out")
 
+#: DuckDB admits one process, and its file is on one machine. A database server would take a `pool`.
+IN_WAREHOUSE = {"mutex": "warehouse", "requires": {"warehouse": "duckdb"}}
+
 
 @contextmanager
-def transaction(warehouse: Path, day: date | None = None) -> Iterator[duckdb.DuckDBPyConnection]:
+def transaction(warehouse: str, day: date | None = None) -> Iterator[duckdb.DuckDBPyConnection]:
     """Commit all statements or none. SQL reads the day with `getvariable('day')`."""
-    if not warehouse.is_absolute():
+    if not Path(warehouse).is_absolute():
         # On a cluster, a relative path would be deleted with the step's workspace.
         raise ValueError(f"the warehouse must be an absolute path, found {warehouse}")
     with duckdb.connect(warehouse) as db:
@@ -31,44 +34,43 @@ def sql(name: str) -> str:
     return Path("sql", f"{name}.sql").read_text()
 
 
-def extract(day: date) -> int:
+@dg.task(retry={"max_attempts": 4, "backoff": "30s"}, timeout="10m")
+def extract(day: date) -> dg.File:
+    """Download the day's orders."""
     orders = list(fetch_orders(day))
-    OUT.mkdir(exist_ok=True)
-    with (OUT / "orders.csv").open("w", newline="") as file:
+    dg.log(orders=len(orders))
+    path = dg.scratch("orders.csv")
+    with path.open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(Order._fields)
         writer.writerows(orders)
-    return len(orders)
+    return dg.File(path)
 
 
-def load(warehouse: Path, day: date) -> None:
+# The retries wait for other programs that have the warehouse open.
+@dg.task(retry={"max_attempts": 3, "backoff": "10s"}, **IN_WAREHOUSE)
+def load(warehouse: str, day: date, orders: dg.File) -> None:
+    """Replace the day's partition of the raw table."""
     with transaction(warehouse, day) as db:
         db.execute(sql("schema"))
-        db.execute(sql("load"))
+        db.execute(sql("load"), [str(orders)])
 
 
-def check(warehouse: Path, day: date) -> None:
-    with transaction(warehouse, day) as db:
-        problems = [problem for (problem,) in db.execute(sql("check")).fetchall()]
-    if problems:
-        sys.exit(f"data quality check failed for {day}: {'; '.join(problems)}")
-
-
-def transform(warehouse: Path, day: date) -> None:
+@dg.task(catalog={"put": ["out/daily_revenue.csv"]}, **IN_WAREHOUSE)
+def export(warehouse: str) -> None:
+    """Save the revenue table as an artifact."""
     OUT.mkdir(exist_ok=True)
-    with transaction(warehouse, day) as db:
-        db.execute(sql("orders"))
-        db.execute(sql("daily_revenue"))
+    with transaction(warehouse) as db:
         db.sql("FROM daily_revenue ORDER BY day, country").write_csv(str(OUT / "daily_revenue.csv"))
 
 
-def report(warehouse: Path, day: date) -> None:
+def report(warehouse: str, day: date) -> None:
     with transaction(warehouse, day) as db:
         for orders, revenue in db.execute(sql("report")).fetchall():
             print(f"{day}: {orders} orders, revenue {revenue}")
 
 
-def refunds(warehouse: Path, object: str) -> None:
+def refunds(warehouse: str, object: str) -> None:
     """Record the refunds in a new file. DuckDB reads `s3://` URLs itself."""
     with transaction(warehouse) as db:
         db.execute(sql("schema"))

@@ -3,4 +3,4 @@ DELETE FROM raw_orders WHERE day = getvariable('day');
 
 INSERT INTO raw_orders BY NAME
 SELECT getvariable('day') AS day, *
-FROM read_csv('out/orders.csv', header = true);
+FROM read_csv(?, header = true);
