@@ -5,6 +5,7 @@
 
 use serde_json::json;
 
+use crate::ids::RunId;
 use crate::lease::{OutputSource, OutputValue};
 use crate::output::OutputKind;
 use crate::record::NodeStatus;
@@ -71,6 +72,17 @@ impl CacheStatus {
             value: Value::from_json(&self.to_json()),
             source: OutputSource::File,
         }
+    }
+
+    /// The run that has computed the result, if this output is the status of a hit. The state machine
+    /// calls this, and must not depend on a JSON parser. A run id never needs escapes.
+    pub fn source_run(output: &OutputValue) -> Option<RunId> {
+        if !OutputKind::CacheStatus.matches(&output.key) {
+            return None;
+        }
+        let from = output.value.raw_json().strip_prefix(r#"{"from":"#)?;
+        let (run, _) = from.trim_start().strip_prefix('"')?.split_once('/')?;
+        Some(RunId::new(run))
     }
 
     pub fn is_hit(&self) -> bool {

@@ -20,7 +20,7 @@ use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::power_loss::ended_runs;
 use crate::run_sinks::LocalSinks;
 use crate::stamp::Stamp;
-use crate::{Project, logs, recorded_code};
+use crate::{Project, logs, recorded_code, result_registry};
 
 /// Archives an ended run durably. The caller delivers it, and then removes the live directory.
 /// `lost_output` is the reason why the worker could not write some output of steps, if any.
@@ -60,6 +60,7 @@ pub fn archive(
     tracing::debug!(run = %live.run(), "archived the run");
     copy_own_stamp(project, live)?;
 
+    result_registry::note_end(project, live.run())?;
     history.add_to_index(&manifest)?;
     ended_runs::start_last_sync(project, &manifest.record);
 
@@ -136,6 +137,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             // Failures stay in the ledger, and must not block other runs.
             LocalSinks::new(project).after_archiving(&run);
         }
+        result_registry::note_end(project, &run)?;
         history.add_to_index(&archive.manifest)?;
         live.remove()?;
     }

@@ -3,6 +3,8 @@
 //! The catalog is the content-addressed store of the files that steps `put` (artifacts). The
 //! lineage of a file is the chain of steps and inputs that produced it, or that used it.
 
+mod results;
+
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -89,6 +91,10 @@ pub enum CatalogAction {
         /// Directory that gets one subdirectory for each value
         to: PathBuf,
     },
+    /// Name a result so that other runs can refer to it, or list the aliases
+    Alias(results::AliasArguments),
+    /// Mark the results of a run as bad, and everything built from them as stale
+    Invalidate(results::InvalidateArguments),
     /// Delete files that no run references
     Gc {
         /// Only delete files older than this duration
@@ -134,6 +140,8 @@ pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult
             print_lineage(session, file, *forward, arguments.output)
         }
         CatalogAction::Path { files } => print_local_paths(session, files, arguments.output),
+        CatalogAction::Alias(alias) => results::alias(session, alias, arguments.output),
+        CatalogAction::Invalidate(run) => results::invalidate(session, run, arguments.output),
         CatalogAction::Gc {
             older_than,
             dry_run,

@@ -54,6 +54,12 @@ pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult 
     } else {
         export.write_remote(&*session.service, session.notices())?;
     }
+    if let Some(recall) = session.service.recall(&run)?.recall {
+        let state = crate::render::results::recall_text(&recall);
+        session
+            .notices()
+            .warn(format!("tell the recipient that {run} is {state}"));
+    }
     print_line(target.display())?;
     Ok(Exit::Success)
 }

@@ -56,6 +56,7 @@ pub(super) fn report_end(
         session.notices().warn(warning);
     }
     warn_about_python(session, run);
+    warn_if_stale(session, run);
 
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
@@ -75,6 +76,15 @@ pub fn warn_about_python(session: &Session, run: &RunId) {
     let lines = python_mismatch::warning(&*session.service, run).unwrap_or_default();
     if !lines.is_empty() {
         session.notices().warn(lines.join("\n"));
+    }
+}
+
+/// A run can succeed although it has used invalidated results. As above, a failure is ignored.
+fn warn_if_stale(session: &Session, run: &RunId) {
+    let response = session.service.recall(run).unwrap_or_default();
+    if let Some(recall) = response.recall.filter(|recall| recall.stale) {
+        let state = render::results::recall_text(&recall);
+        session.notices().warn(format!("{run} is {state}"));
     }
 }
 

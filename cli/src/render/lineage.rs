@@ -45,6 +45,11 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
         }
     }
 
+    if !lineage.run_links.is_empty() {
+        lines.extend([String::new(), "between runs".to_owned()]);
+        lines.extend(lineage.run_links.iter().map(link_line));
+    }
+
     if !lineage.other_producers.is_empty() {
         lines.extend([
             String::new(),
@@ -71,6 +76,14 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
         ]);
     }
     lines.iter().map(|line| escaped(line)).collect()
+}
+
+/// `  score-2 used train-1 (removed)  as parameter model`
+fn link_line(link: &v1::RunLink) -> String {
+    let note = |is_removed| if is_removed { " (removed)" } else { "" };
+    let user = format!("{}{}", link.run_id, note(link.run_removed));
+    let source = format!("{}{}", link.source_run_id, note(link.source_removed));
+    format!("  {user} used {source}  as {}", link.description)
 }
 
 fn heading(step: &v1::LineageStep) -> String {
@@ -197,10 +210,21 @@ fn version_json(version: &v1::FileVersion) -> Json {
     json!({ "run_id": version.run_id, "step": version.step, "sha256": version.sha256 })
 }
 
+fn link_json(link: &v1::RunLink) -> Json {
+    json!({
+        "run_id": link.run_id,
+        "source_run_id": link.source_run_id,
+        "description": link.description,
+        "run_removed": link.run_removed,
+        "source_removed": link.source_removed,
+    })
+}
+
 pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
     json!({
         "artifact": lineage.artifact.as_ref().map(artifact_json),
         "steps": Json::from_iter(lineage.steps.iter().map(step_json)),
+        "run_links": Json::from_iter(lineage.run_links.iter().map(link_json)),
         "other_producers": lineage.other_producers,
         "other_versions": Json::from_iter(lineage.other_versions.iter().map(version_json)),
         "untraced_runs": lineage.untraced_runs,

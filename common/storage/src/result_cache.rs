@@ -199,18 +199,35 @@ impl ResultCache {
             return Ok(());
         }
         let _lock = self.lock()?;
+        for (key, entry) in CacheEntry::prune(self.entries()?, has_trace) {
+            self.write(key, &entry)?;
+        }
+        Ok(())
+    }
+
+    /// Unlike other changes this is durable, because a bad result must not return after a reboot.
+    pub fn drop_results(&self, is_bad: &dyn Fn(&CachedResult) -> bool) -> Result<(), Error> {
+        if !self.exists() {
+            return Ok(());
+        }
+        let _lock = self.lock()?;
+        for (key, mut entry) in self.entries()? {
+            if entry.results.iter().any(is_bad) {
+                entry.results.retain(|result| !is_bad(result));
+                self.write(key, &entry)?;
+            }
+        }
+        // The new files need no sync, since one that has lost its content is a miss.
+        files::sync(&self.directory)
+    }
+
+    fn entries(&self) -> Result<BTreeMap<Digest, CacheEntry>, Error> {
         let listed = fs::read_dir(&self.directory)
             .map_err(|error| Error::storage("read", &self.directory, &error))?;
         let keys = listed
             .flatten()
             .filter_map(|entry| Digest::from_hex(entry.file_name().to_str()?));
-        let entries = keys
-            .map(|key| Ok((key, self.read(key)?)))
-            .collect::<Result<_, Error>>()?;
-        for (key, entry) in CacheEntry::prune(entries, has_trace) {
-            self.write(key, &entry)?;
-        }
-        Ok(())
+        keys.map(|key| Ok((key, self.read(key)?))).collect()
     }
 
     /// The salt of this catalog; None if no step has been traced yet.

@@ -10,6 +10,7 @@ use dagmar_common::value::Value;
 
 use crate::history::parameters::{ParameterFilter, ParameterHashes, for_display};
 use crate::history::query_index;
+use crate::results::marks;
 use crate::{RunBackend, RunHistory, paging};
 
 const PARAMETERS_MAX: usize = 20;
@@ -18,13 +19,22 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     // Live runs first, so that a run that ends in between is found twice instead of missed.
     let live = backend.live()?;
     let history = backend.available_history()?;
+    let registry = backend.registry()?;
     let parameters_of = |run: &RunSummary| parameters(backend, &*history, run);
     let filter = ParameterFilter::new(&query.parameters);
     let matches_parameters =
         |run: &RunSummary| filter.matches(&ParameterHashes::of(&parameters_of(run)));
     let (mut page, unreadable) = query_index(&*history, |indexed| {
+        // The index has the status with which an invalidated run ended. For a filter by status, such
+        // a run must take the place of its row, as a live run does.
+        let mut overriding = Vec::new();
+        if !query.statuses.is_empty() || !query.states.is_empty() {
+            overriding = marks::invalidated_runs(&registry, &indexed.index)?;
+            overriding.retain(|ended| live.iter().all(|run| run.run_id != ended.run_id));
+        }
+        overriding.extend(live.iter().cloned());
         Ok((
-            paging::page(live.clone(), &indexed.index, query, matches_parameters)?,
+            paging::page(overriding, &indexed.index, query, matches_parameters)?,
             indexed.unreadable,
         ))
     })?;
@@ -38,6 +48,9 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
                 .map(|(name, value)| (name, for_display(&value)));
             page.parameters.insert(run.run_id.clone(), values.collect());
         }
+    }
+    for run in &mut page.runs {
+        marks::show_in_summary(&registry, run);
     }
     backend.annotate_list(&mut page.runs, &unreadable);
     Ok(page)

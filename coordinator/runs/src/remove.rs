@@ -20,32 +20,58 @@ use crate::archive::Archive;
 use crate::garbage::{self, Garbage};
 use crate::gc::{oldest_live_submission, unreferenced, without_unlogged_trees};
 use crate::history::index::SortKey;
+use crate::results::{marks, protection, removed_builds};
 use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint, RunHistory, deliveries};
+
+const NAMED_SPARED_RUNS_MAX: usize = 10;
 
 pub(crate) fn remove(
     backend: &impl RunBackend,
     request: &v1::RemoveRunsRequest,
 ) -> Result<v1::RemoveRunsResponse, Error> {
+    if request.dry_run {
+        return select_and_remove(backend, request);
+    }
+    backend.with_removal_lock(|| select_and_remove(backend, request))
+}
+
+/// The runs that a request names or selects. Adds warnings about those that it spares.
+fn requested_runs(
+    backend: &impl RunBackend,
+    request: &v1::RemoveRunsRequest,
+    warnings: &mut Vec<String>,
+) -> Result<BTreeSet<RunId>, Error> {
+    match (&*request.run_ids, &request.policy) {
+        ([], policy) => {
+            let policy = policy.clone().unwrap_or_default();
+            let mut selected = select(backend, &policy)?;
+            warnings.extend(spare_undelivered(backend, &mut selected)?);
+            warnings.extend(spare_protected(backend, &policy, &mut selected)?);
+            Ok(selected)
+        }
+        (ids, None) => {
+            let runs = ids
+                .iter()
+                .map(|id| check_run_id(id))
+                .collect::<Result<_, _>>()?;
+            protection::check_unused(backend, &runs)?;
+            Ok(runs)
+        }
+        (_, Some(_)) => Err(Error::new(
+            Code::Usage,
+            "specify either run ids or a policy, not both",
+        )),
+    }
+}
+
+fn select_and_remove(
+    backend: &impl RunBackend,
+    request: &v1::RemoveRunsRequest,
+) -> Result<v1::RemoveRunsResponse, Error> {
     backend.prepare_deletion()?;
     let mut warnings = Vec::new();
-    let runs: BTreeSet<RunId> = match (&*request.run_ids, &request.policy) {
-        ([], policy) => {
-            let mut selected = select(backend, &policy.clone().unwrap_or_default())?;
-            warnings.extend(spare_undelivered(backend, &mut selected)?);
-            selected
-        }
-        (ids, None) => ids
-            .iter()
-            .map(|id| check_run_id(id))
-            .collect::<Result<_, _>>()?,
-        (_, Some(_)) => {
-            return Err(Error::new(
-                Code::Usage,
-                "specify either run ids or a policy, not both",
-            ));
-        }
-    };
+    let runs = requested_runs(backend, request, &mut warnings)?;
 
     for run in &runs {
         backend.await_archive(run)?;
@@ -75,6 +101,7 @@ pub(crate) fn remove(
         }
     }
 
+    removed_builds::keep_lineage(backend, &runs)?;
     let withdrawn = deliveries::withdraw(backend.ledger_store(), &runs)?;
     response.warnings.extend(withdrawn);
     backend.begin_removal(&runs, &mut footprint)?;
@@ -107,6 +134,7 @@ pub(crate) fn remove(
         }
     }
     finished?;
+    removed_builds::forget_marks(backend, &runs)?;
     tracing::info!(
         runs = runs.len(),
         files = deleted.len(),
@@ -130,6 +158,33 @@ fn spare_undelivered(
     Ok(Some(format!(
         "kept {runs} with a pending delivery; see `dagmar deliver --dry-run`"
     )))
+}
+
+/// Takes the runs that references need out of a selection, and returns warnings about them.
+fn spare_protected(
+    backend: &impl RunBackend,
+    policy: &v1::RetentionPolicy,
+    selected: &mut BTreeSet<RunId>,
+) -> Result<Vec<String>, Error> {
+    // Without a limit, or with `--keep 0`, the user wants all matching runs gone, not only old ones.
+    let keeps_newest = match policy.keep_count {
+        Some(count) => count > 0,
+        None => policy.ended_before.is_some() || policy.keep_bytes.is_some(),
+    };
+    let spared = if keeps_newest {
+        protection::spare(backend, selected)?
+    } else {
+        protection::spare_used(backend, selected)?
+    };
+    let mut warnings = Vec::new();
+    for (run, protection) in spared.iter().take(NAMED_SPARED_RUNS_MAX) {
+        warnings.push(format!("kept {run}: {}", protection.reason()));
+    }
+    if spared.len() > NAMED_SPARED_RUNS_MAX {
+        let others = spared.len() - NAMED_SPARED_RUNS_MAX;
+        warnings.push(format!("kept {others} more for such reasons"));
+    }
+    Ok(warnings)
 }
 
 /// Adds the archived generations and the checkpoints of a run.
@@ -228,8 +283,10 @@ fn candidates(
     let mut ending = live;
     ending.retain(|run| matches(policy, run));
     let mut found = Vec::from_iter(ending.iter().map(Candidate::of));
+    let registry = backend.registry()?;
     for run in backend.history()?.indexed()?.index.all(query) {
-        let run = run?;
+        let mut run = run?;
+        marks::show_in_summary(&registry, &mut run);
         if matches(policy, &run) && !live_ids.contains(&run.run_id) {
             found.push(Candidate::of(&run));
         }

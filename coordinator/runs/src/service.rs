@@ -25,6 +25,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
+use crate::results::{aliases, marks, recall, run_links};
 use crate::{
     RunBackend, blobs, catalog, deliveries, diff, dry_run, gc, lifecycle, listing, remove,
     reproduce, resolve_reference, retry, run_log_json, step_details,
@@ -133,7 +134,9 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        catalog::lineage::search(self, &self.0, &request)
+        let mut lineage = catalog::lineage::search(self, &self.0, &request)?;
+        run_links::add_to(&mut lineage, &self.0, request.forward)?;
+        Ok(lineage)
     }
 
     fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error> {
@@ -149,6 +152,30 @@ impl<B: RunBackend> RunService for Runs<B> {
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
         gc::collect(&self.0, &request)
+    }
+
+    fn set_alias(
+        &self,
+        request: v1::SetAliasRequest,
+        user: &str,
+    ) -> Result<v1::SetAliasResponse, Error> {
+        aliases::set(&self.0, request, user)
+    }
+
+    fn aliases(&self, request: v1::ListAliasesRequest) -> Result<Vec<v1::Alias>, Error> {
+        aliases::list(&self.0, &request.name)
+    }
+
+    fn invalidate(
+        &self,
+        request: v1::InvalidateRunRequest,
+        user: &str,
+    ) -> Result<v1::InvalidateRunResponse, Error> {
+        recall::invalidate(&self.0, &request, user)
+    }
+
+    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
+        recall::describe(&self.0, run)
     }
 
     fn deliveries(
@@ -173,17 +200,23 @@ impl<B: RunBackend> RunService for Runs<B> {
 
 impl<B: RunBackend> RunAccess for Runs<B> {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        let run_log = self.0.with_run(run, |access| access.run_log(run))?;
+        let mut run_log = self.0.with_run(run, |access| access.run_log(run))?;
+        marks::show_in_record(&*self.0.registry()?, &mut run_log.record);
         self.0.annotate(run_log)
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
-        self.0
-            .with_run(run, |access| access.progress(run, max_steps))
+        let mut progress = self
+            .0
+            .with_run(run, |access| access.progress(run, max_steps))?;
+        marks::show_in_summary(&*self.0.registry()?, &mut progress.summary);
+        Ok(progress)
     }
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
-        self.0.with_run(run, |access| access.summary(run))
+        let mut summary = self.0.with_run(run, |access| access.summary(run))?;
+        marks::show_in_summary(&*self.0.registry()?, &mut summary);
+        Ok(summary)
     }
 
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
@@ -195,10 +228,16 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         for explanation in &mut explanations {
             catalog::shown_files::resolve(&self.0, explanation);
         }
+        if path.is_none() {
+            marks::show_in_explanations(&self.0, run, &mut explanations)?;
+        }
         Ok(explanations)
     }
 
     fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
+        if let Some(end) = marks::end_of_marked(&self.0, run)? {
+            return Ok(end);
+        }
         self.0.with_run(run, |access| access.watch(run, detail))
     }
 

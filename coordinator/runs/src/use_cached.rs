@@ -7,7 +7,8 @@ use dagmar_api::{StartMode, StartedRun};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
-use dagmar_coordinator_core::retry::RetryPlanner;
+use dagmar_common::results::BuildId;
+use dagmar_coordinator_core::retry::{PlanReason, RetryPlanner};
 
 use crate::recorded_run::RecordedRun;
 use crate::retry::changes::{self, InvalidationScope};
@@ -54,9 +55,14 @@ pub(crate) fn plan<'a>(
         .archive_if_ended(source)?
         .ok_or_else(|| not_ended_error(source))?;
     crate::check_not_reproduction(&archive.manifest.record)?;
+    let generation = archive.manifest.record.generation;
+    let registry = backend.registry()?;
+    if let Some(invalidation) = registry.invalidation(source, generation) {
+        return Err(invalidation.error());
+    }
     let recorded = RecordedRun::open(backend, &archive)?;
     let graph = submission.decode_graph()?;
-    let (changes, findings) = changes::find(
+    let (mut changes, findings) = changes::find(
         backend,
         &recorded,
         submission,
@@ -64,6 +70,9 @@ pub(crate) fn plan<'a>(
         InvalidationScope::NewRun,
         secrets,
     )?;
+    if let Some(cause) = registry.cause_of(&BuildId::new(source, generation)) {
+        changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
+    }
     let steps = plan::build(
         &archive,
         RetryPlanner::reusing(&graph, source.clone(), changes),

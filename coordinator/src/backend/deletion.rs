@@ -13,7 +13,6 @@ use std::time::{Duration, Instant, SystemTime};
 use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::limits::LISTED_DELIVERIES_MAX;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::alerts::Recipient;
@@ -21,6 +20,7 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::not_ended_error;
+use dagmar_runs::results::{RegistryStore, protection, removed_builds};
 use dagmar_runs::{Retention, RunBackend, RunFootprint, Sweep, UnloggedTree, deliveries, gc};
 use dagmar_storage::references::References;
 use dagmar_storage::transfer::ChunkList;
@@ -259,23 +259,13 @@ impl ClusterBackend {
     /// to garbage collection.
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
         let mut count = 0;
+        let mut spared = BTreeSet::new();
         while self.history.is_leader() {
-            // Runs with a pending delivery stay, so they must not be able to fill the batch.
-            let limit = BATCH_RUNS + LISTED_DELIVERIES_MAX;
-            let expired = self.history.index().runs().ended_before(horizon, limit)?;
-
-            // Keep the runs that are live again: while a run is retried, the index still lists the
-            // archive of its previous generation.
-            let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
-                let undelivered = state.deliveries().pending_runs();
-                expired
-                    .into_iter()
-                    .filter(|run| state.find_run(run).is_none())
-                    .filter(|run| !undelivered.contains(run))
-                    .take(BATCH_RUNS as usize)
-                    .collect()
-            })?;
-            if runs.is_empty() {
+            // The runs that stay must not be able to fill the batch.
+            let limit = BATCH_RUNS.saturating_add(spared.len() as u32);
+            let mut expired = self.history.index().runs().ended_before(horizon, limit)?;
+            expired.retain(|run| !spared.contains(run));
+            if expired.is_empty() {
                 // The record of a removal keeps an older backup file from reviving the run.
                 let oldest_backup = self
                     .backup_files
@@ -285,16 +275,46 @@ impl ClusterBackend {
                 break;
             }
 
-            for warning in deliveries::withdraw(self.ledger_store(), &runs)? {
-                tracing::warn!("{warning}");
-            }
-            self.blobs.forget_unlogged_trees(&runs)?;
-            let no_tombstone = &[];
-            self.history.remove(&runs, no_tombstone)?;
-            count += runs.len();
+            let removed = self.with_removal_lock(|| self.remove_unless_needed(expired.clone()))?;
+            spared.extend(expired.into_iter().filter(|run| !removed.contains(run)));
+            count += removed.len();
         }
         self.apply_removals()?;
         Ok(count)
+    }
+
+    /// Returns the runs that it has removed.
+    fn remove_unless_needed(&self, expired: Vec<RunId>) -> Result<BTreeSet<RunId>, Error> {
+        let mut runs = BTreeSet::from_iter(expired);
+        protection::spare(self, &mut runs)?;
+        runs = self.without_unfinished(runs)?;
+        removed_builds::keep_lineage(self, &runs)?;
+        // Reading the archives takes a while, during which somebody may have retried a run.
+        runs = self.without_unfinished(runs)?;
+        if runs.is_empty() {
+            return Ok(runs);
+        }
+
+        for warning in deliveries::withdraw(self.ledger_store(), &runs)? {
+            tracing::warn!("{warning}");
+        }
+        self.blobs.forget_unlogged_trees(&runs)?;
+        let no_tombstone = &[];
+        self.history.remove(&runs, no_tombstone)?;
+        removed_builds::forget_marks(self, &runs)?;
+        Ok(runs)
+    }
+
+    /// Leaves out the runs with a pending delivery, and those that are live again: while a run is
+    /// retried, the index still lists the archive of its previous generation.
+    fn without_unfinished(&self, runs: BTreeSet<RunId>) -> Result<BTreeSet<RunId>, Error> {
+        Ok(self.live.scoped().read(move |state| {
+            let undelivered = state.deliveries().pending_runs();
+            runs.into_iter()
+                .filter(|run| state.find_run(run).is_none())
+                .filter(|run| !undelivered.contains(run))
+                .collect()
+        })?)
     }
 
     /// Deletes the files that were pinned when their runs were removed.

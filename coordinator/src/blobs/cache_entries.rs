@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Term};
 use dagmar_storage::trace::Salt;
-use dagmar_storage::{CacheEntry, ResultCache, SharedStore};
+use dagmar_storage::{CacheEntry, CachedResult, ResultCache, SharedStore};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
@@ -75,6 +75,35 @@ impl ClusterBlobs {
         let pruned = self.runtime.block_on(prune_entries(store));
         self.entries.slots().by_key.clear();
         pruned
+    }
+
+    /// Takes results out of their entries. Call it on the leader, outside the async runtime.
+    pub(crate) fn drop_cached_results(
+        &self,
+        is_bad: &dyn Fn(&CachedResult) -> bool,
+    ) -> Result<(), Error> {
+        let Some(store) = self.durable_shared_store() else {
+            return self.result_cache().drop_results(is_bad);
+        };
+        let mut keys = Vec::new();
+        self.runtime
+            .block_on(store.read_by_digest(RESULTS_DIR, |key, bytes| {
+                let entry = CacheEntry::from_bytes(&bytes).unwrap_or_default();
+                if entry.results.iter().any(is_bad) {
+                    keys.push(key);
+                }
+            }))?;
+
+        // Each entry is read again under its lock, or a concurrent addition could restore the result.
+        let rewrites = stream::iter(keys).map(|key| async move {
+            let slot = self.entry_slot(key).await?;
+            let mut known = slot.lock().await;
+            let mut entry = read_entry(store, key, known.take()).await?;
+            entry.results.retain(|result| !is_bad(result));
+            write_entry(store, key, &entry).await
+        });
+        self.runtime
+            .block_on(rewrites.buffer_unordered(CONCURRENT_WRITES).try_collect())
     }
 
     pub(crate) async fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {

@@ -14,6 +14,7 @@ mod cache;
 mod compaction;
 mod damage;
 pub(crate) mod output;
+mod result_files;
 pub mod store;
 mod sync;
 
@@ -134,6 +135,10 @@ impl ClusterHistory {
         &self.0.data_dir
     }
 
+    pub fn store(&self) -> &SegmentStore {
+        &self.0.store
+    }
+
     pub fn index(&self) -> &SegmentIndex {
         &self.0.index
     }
@@ -209,15 +214,14 @@ impl ClusterHistory {
         let run = &submission.run;
         let is_generated = submission.is_id_generated;
         if is_generated && let Some(error) = self.rebuild_error() {
-            // A scheduled time or a partition counts as done if the id of its run is taken. A guess
+            // A scheduled time counts as done if the id of its run is taken. A guess
             // would skip that run or repeat it, so it stays due until the rebuild has ended.
             let context = &submission.context;
             let ticket = context
                 .deployment
                 .as_ref()
                 .and_then(|deployment| deployment.ticket);
-            if ticket.is_some() && (context.scheduled_time.is_some() || context.partition.is_some())
-            {
+            if ticket.is_some() && context.scheduled_time.is_some() {
                 return Err(error);
             }
 
@@ -370,10 +374,6 @@ impl ClusterHistory {
             self.0.damaged.suspect(segment);
         }
         error
-    }
-
-    fn store(&self) -> &SegmentStore {
-        &self.0.store
     }
 
     fn logs(&self) -> &WorkerLogs {

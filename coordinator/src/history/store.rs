@@ -29,8 +29,8 @@ const READ_AHEAD_BYTES: u64 = 8 << 20;
 /// All methods block; call them outside the async runtime.
 #[derive(Clone)]
 pub struct SegmentStore {
-    store: SharedStore,
-    runtime: Handle,
+    pub(super) store: SharedStore,
+    pub(super) runtime: Handle,
 }
 
 impl SegmentStore {

@@ -1,5 +1,5 @@
 //! The retention thread: applies removals, and periodically removes expired runs, the output of
-//! lost runs and unreferenced blobs.
+//! lost runs and unreferenced blobs. It also finishes invalidations that were interrupted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,6 +14,7 @@ use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 
 use super::NamespaceRegistry;
+use crate::backend::ClusterBackend;
 use crate::history::ClusterHistory;
 use crate::history::output::OUTPUT_GRACE_PERIOD;
 use crate::raft::peers::Roster;
@@ -21,6 +22,8 @@ use crate::raft::peers::Roster;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a coordinator checks for runs that another one has removed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// An attempt to finish an invalidation may read much of the history before it fails.
+const REGISTRY_ERROR_INTERVAL: Duration = Duration::from_secs(60);
 /// Garbage collection reads every archive, so it is part of only some sweeps.
 const SWEEPS_PER_COLLECTION: u32 = 24;
 
@@ -52,6 +55,7 @@ struct SweepSchedule {
     sweeps: u32,
     was_collection_put_off: bool,
     last_sweep: Option<Instant>,
+    last_registry_error: Option<Instant>,
 }
 
 impl SweepSchedule {
@@ -98,6 +102,7 @@ fn serve(
             if let Err(error) = isolated(|| backend.delete_deferred()) {
                 tracing::warn!("cannot delete the files of removed runs; will retry: {error}");
             }
+            maintain_registry(backend, schedule);
 
             if let Some(now) = now
                 && schedule.is_due()
@@ -122,6 +127,17 @@ fn serve(
         if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return;
         }
+    }
+}
+
+fn maintain_registry(backend: &ClusterBackend, schedule: &mut SweepSchedule) {
+    let last_error = schedule.last_registry_error;
+    if last_error.is_some_and(|at| at.elapsed() < REGISTRY_ERROR_INTERVAL) {
+        return;
+    }
+    if let Err(error) = isolated(|| backend.maintain_registry()) {
+        tracing::warn!("cannot save the aliases or finish an invalidation; will retry: {error}");
+        schedule.last_registry_error = Some(Instant::now());
     }
 }
 

@@ -12,7 +12,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{RunChange, StepChange, WatchDetail};
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::step_path::format_step_path;
-use dagmar_proto::v1::GetRunLogRequest;
+use dagmar_proto::v1::{GetRunLogRequest, InvalidateRunRequest, SetAliasRequest};
 use dagmar_submission::{ProjectDir, SubmissionBuilder};
 
 use crate::{Error, Pipeline, Run, ServiceError};
@@ -40,6 +40,39 @@ impl Cluster {
         Ok(Cluster {
             client: self.client.in_namespace(name.parse()?),
         })
+    }
+
+    /// Points an alias such as `churn@prod` at the result of a run, or of one of its steps.
+    pub fn set_alias(&self, name: &str, run: &str, step: Option<&str>) -> Result<(), Error> {
+        let request = SetAliasRequest {
+            name: name.to_owned(),
+            run_id: run.to_owned(),
+            step: step.unwrap_or_default().to_owned(),
+            ..Default::default()
+        };
+        self.client
+            .set_alias(request, &self.client.caller()?.name)?;
+        Ok(())
+    }
+
+    /// Marks the results of a run as bad. Returns the IDs of the runs that this makes stale.
+    pub fn invalidate(&self, run: &str, reason: &str) -> Result<Vec<String>, Error> {
+        let request = InvalidateRunRequest {
+            run_id: run.to_owned(),
+            reason: reason.to_owned(),
+            dry_run: false,
+        };
+        let response = self
+            .client
+            .invalidate(request, &self.client.caller()?.name)?;
+        for warning in &response.warnings {
+            stderr_notices().warn(warning);
+        }
+        Ok(response
+            .stale_runs
+            .into_iter()
+            .map(|stale| stale.run_id)
+            .collect())
     }
 
     /// Waits for the end of a run, and reports the steps that fail.

@@ -473,8 +473,9 @@ fn a_coordinator_removes_old_unreferenced_files() {
 
 #[test]
 fn output_of_expired_runs_is_deleted_from_workers() {
-    let mut cluster = Cluster::with(FILES);
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    // The run fails, because the latest success of a pipeline never expires.
+    let mut cluster = Cluster::with("steps: {write: {command: 'echo said; false'}}");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));
 
     // Only archived runs expire, and the second sweep comes an hour after the first.

@@ -55,7 +55,8 @@ fn a_policy_selects_the_runs_to_remove() {
                 keep_count: Some(1),
                 ..any()
             }),
-            ["a", "b"]
+            // The latest success stays too.
+            ["a"]
         );
         assert_eq!(
             selected(RetentionPolicy {

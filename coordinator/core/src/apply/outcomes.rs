@@ -103,6 +103,7 @@ impl State {
             _ => None,
         };
 
+        self.inherit_from_cache(entry, lease.slot, &outcome);
         self.record_outputs(worker, &outcome.outputs);
         self.runs
             .get_mut(lease.slot)

@@ -17,6 +17,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, ArchiveManifest};
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::results::BuildId;
 use dagmar_common::time::WallTime;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension, Params, Row, named_params, params};
@@ -379,6 +380,17 @@ impl RunIndex {
         let values = named_params! {":failed": failed, ":cancelled": cancelled, ":since": since.0};
         self.database
             .read(|connection| query(connection, &sql, values, summary))
+    }
+
+    /// The last generations of the runs that ended at or after a time: up to `limit`, latest first.
+    pub fn ended_since(&self, time: WallTime, limit: u32) -> Result<Vec<BuildId>, Error> {
+        let sql = "SELECT id, generation FROM runs INDEXED BY by_end
+            WHERE status IN (?, ?, ?) AND ended >= ? ORDER BY ended DESC LIMIT ?";
+        let [first, second, third] = ENDED_STATUSES.map(|status| status as u8);
+        let values = params![first, second, third, time.0, limit];
+        let build = |row: &Row<'_>| Ok(BuildId::new(&run_id(row, 0)?, row.get(1)?));
+        self.database
+            .read(|connection| query(connection, sql, values, build))
     }
 
     /// Up to `limit` of the runs that ended before a time.

@@ -1,28 +1,30 @@
 import { Files, Layers, LogIn, type LucideIcon, SquareTerminal, Zap } from "lucide-preact";
-import { useId, useMemo } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 import type { LineageStep } from "@/api/schema";
+import { GraphEdges } from "@/components/GraphEdges";
 import { Card } from "@/components/Page";
 import { PanZoom } from "@/components/PanZoom";
 import { TableFooter } from "@/components/Table";
 import { classes } from "@/lib/classes";
 import { capitalize, formatCount, plural, shortHash } from "@/lib/format";
+import type { Layout } from "@/lib/graph-layout";
 import { nodeIdOf } from "@/lib/paths";
 import { urls } from "@/lib/router";
 import styles from "./Diagram.module.css";
 import { buildGraph, type FileNode, type GraphNode, type StepNode } from "./graph";
 import { describeSize, kindOf, lineageUrl } from "./items";
-import { type Layout, layOut } from "./layout";
+import { layOutLineage } from "./layout";
 
 const isSubject = (node: GraphNode) => node.kind === "file" && node.isSubject;
 
 export function Diagram({ steps, subject }: { steps: LineageStep[]; subject: string }) {
   const graph = useMemo(() => buildGraph(steps, subject), [steps, subject]);
-  const layout = useMemo(() => layOut(graph), [graph]);
+  const layout = useMemo(() => layOutLineage(graph), [graph]);
   const start = layout.nodes.find(({ node }) => isSubject(node))?.box;
   return (
     <Card flush>
       <PanZoom label="Lineage graph" width={layout.width} height={layout.height} start={start}>
-        <Edges {...layout} />
+        <GraphEdges {...layout} />
         {layout.nodes.map((placed) => (
           <Node key={placed.node.id} {...placed} />
         ))}
@@ -46,25 +48,6 @@ export function Diagram({ steps, subject }: { steps: LineageStep[]; subject: str
         )}
       </TableFooter>
     </Card>
-  );
-}
-
-function Edges({ width, height, edges }: Layout) {
-  const arrow = useId();
-  return (
-    <svg class={styles.edges} width={width} height={height} aria-hidden="true">
-      <marker id={arrow} viewBox="0 0 8 8" refX="8" refY="4" markerWidth="4.5" markerHeight="4.5">
-        <path d="M0,0 L8,4 L0,8 Z" fill="currentcolor" stroke="none" />
-      </marker>
-      {edges.map(({ from, to, isValue, path }) => (
-        <path
-          key={`${from}\n${to}`}
-          class={classes(isValue && styles.value)}
-          d={path}
-          marker-end={`url(#${arrow})`}
-        />
-      ))}
-    </svg>
   );
 }
 
@@ -101,7 +84,7 @@ function describeFile({ label, items, runId, isSubject }: FileNode): NodeContent
   return { ...names, icon, detail, href: isSubject ? undefined : lineageUrl(items[0], runId) };
 }
 
-function Node({ node, box: { x, y, width, height } }: Layout["nodes"][number]) {
+function Node({ node, box: { x, y, width, height } }: Layout<GraphNode>["nodes"][number]) {
   const content = node.kind === "step" ? describeStep(node) : describeFile(node);
   const { icon: Icon, title, fullTitle = title, detail, commit, href } = content;
   const Element = href ? "a" : "div";

@@ -10,7 +10,7 @@ import { plural, shortHash } from "@/lib/format";
 import { navigate, urls, useRoute, withQuery } from "@/lib/router";
 import { Diagram } from "./Diagram";
 import { describeSize } from "./items";
-import { OtherProducers, OtherVersions } from "./Related";
+import { OtherProducers, OtherVersions, RunLinks } from "./Related";
 import { StepTable } from "./StepTable";
 
 const DIRECTIONS = [
@@ -63,7 +63,7 @@ export function Lineage({ sha256 }: { sha256: string }) {
       }
     >
       <Loaded query={lineage}>
-        {({ steps, otherProducers, otherVersions, ...limits }) => (
+        {({ steps, otherProducers, otherVersions, runLinks, ...limits }) => (
           <>
             <Limits {...limits} page={page} />
             {steps ? (
@@ -74,6 +74,7 @@ export function Lineage({ sha256 }: { sha256: string }) {
             ) : (
               <NoSteps forward={forward} />
             )}
+            {runLinks && <RunLinks links={runLinks} />}
             {otherProducers && <OtherProducers references={otherProducers} />}
             {otherVersions && <OtherVersions versions={otherVersions} path={path} />}
           </>

@@ -1,6 +1,6 @@
 // What a search has found besides the lineage itself.
 
-import type { FileVersion } from "@/api/schema";
+import type { FileVersion, RunLink } from "@/api/schema";
 import { Card } from "@/components/Page";
 import { Pager, Table } from "@/components/Table";
 import { formatCount, shortHash } from "@/lib/format";
@@ -67,6 +67,40 @@ export function OtherVersions({ versions, path }: { versions: FileVersion[]; pat
     </Card>
   );
 }
+
+export function RunLinks({ links }: { links: RunLink[] }) {
+  const { rows, pager } = usePage("links", links, PAGE_SIZE);
+  return (
+    <Card title="Between runs" note={formatCount(links.length)} flush>
+      <Table label="Runs that were built from other runs">
+        <thead>
+          <tr>
+            <th scope="col">Run</th>
+            <th scope="col">Used</th>
+            <th scope="col">As</th>
+          </tr>
+        </thead>
+        <tbody>
+          {rows.map(({ runId, runRemoved, sourceRunId, sourceRemoved, description }) => (
+            <tr key={`${runId} ${sourceRunId} ${description}`}>
+              <th scope="row">
+                <LinkedRun runId={runId} isRemoved={runRemoved} />
+              </th>
+              <td>
+                <LinkedRun runId={sourceRunId} isRemoved={sourceRemoved} />
+              </td>
+              <td>{description}</td>
+            </tr>
+          ))}
+        </tbody>
+      </Table>
+      <Pager {...pager} />
+    </Card>
+  );
+}
+
+const LinkedRun = ({ runId, isRemoved }: { runId?: string; isRemoved?: boolean }) =>
+  isRemoved ? <span>{runId} (removed)</span> : <a href={urls.run(runId)}>{runId}</a>;
 
 const RunAndStep = ({ runId, step }: { runId?: string; step?: string }) => (
   <>

@@ -11,16 +11,18 @@ use std::path::PathBuf;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeRecord;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
 
+use super::references::ReferencedResult;
 use super::step_io::{
     Data, Inputs, Origin, Parameter, hash_of, is_empty, step_reference, tasks_behind, value_item,
 };
 use super::{STEPS_MAX, Search, add_producer};
-use crate::recorded_run::RecordedRun;
+use crate::recorded_run::{RecordedRun, Steps};
 
 const WANTED_MAX: usize = 500_000;
 
@@ -44,6 +46,11 @@ struct WantedFile {
 struct WantedValue {
     input: InputIndex,
     name: String,
+}
+
+struct WantedResult {
+    input: InputIndex,
+    result: ReferencedResult,
 }
 
 /// A step whose outputs are compared with the wanted files.
@@ -81,6 +88,8 @@ struct Backward<'s, 'a> {
     wanted_count: usize,
     /// By the index of the step in the current run that has returned them.
     wanted_values: HashMap<usize, Vec<WantedValue>>,
+    /// The targets of references, by the uid of their run.
+    wanted_results: HashMap<String, Vec<WantedResult>>,
     /// Several runs may have produced the searched content. Only the first one found is followed
     /// further; the others are just named in the response.
     followed_run: Option<RunId>,
@@ -103,6 +112,7 @@ pub(super) fn search(
         wanted_files: HashMap::new(),
         wanted_count: 0,
         wanted_values: HashMap::new(),
+        wanted_results: HashMap::new(),
         followed_run: None,
     };
     for run in start_and_older {
@@ -128,6 +138,7 @@ impl Backward<'_, '_> {
         };
 
         self.wanted_values.clear();
+        self.want_referenced_values(&run)?;
         let steps = run.steps()?;
         for (index, step) in steps.iter().enumerate().rev() {
             // A composite only repeats the outputs of its steps.
@@ -321,22 +332,70 @@ impl Backward<'_, '_> {
                     name,
                     provider: Some(provider),
                     ..
-                }) => {
-                    let tasks = tasks_behind(run.steps()?, provider, &name);
-                    for task in tasks.into_iter().take(STEPS_MAX) {
-                        self.wanted_values
-                            .entry(task)
-                            .or_default()
-                            .push(WantedValue {
-                                input,
-                                name: name.to_string(),
-                            });
-                    }
-                }
-                Origin::Parameter(_) | Origin::Outside => {}
+                }) => self.want_value(run.steps()?, provider, input, &name),
+                Origin::Parameter(parameter) => self.want_results(run, input, &parameter.name),
+                Origin::Outside => {}
             }
         }
         Ok(items)
+    }
+
+    /// If a parameter of a run is a reference, makes the results of its targets wanted.
+    fn want_results(&mut self, run: &RecordedRun<'_>, input: InputIndex, parameter: &str) {
+        for result in ReferencedResult::of_parameter(&run.record, parameter) {
+            self.wanted_count += 1;
+            if self.wanted_count > WANTED_MAX {
+                self.search.response.truncated = true;
+                return;
+            }
+            let wanted = self
+                .wanted_results
+                .entry(result.target.uid.clone())
+                .or_default();
+            wanted.push(WantedResult { input, result });
+        }
+    }
+
+    /// Finds the tasks of a run that have returned what later runs have referred to.
+    fn want_referenced_values(&mut self, run: &RecordedRun<'_>) -> Result<(), Error> {
+        let mut wanted = self
+            .wanted_results
+            .remove(&run.record.uid())
+            .unwrap_or_default();
+        // The search sees only the latest generation, whose values may differ from an earlier one's.
+        wanted.retain(|wanted| wanted.result.target.generation == run.record.generation);
+        let steps = run.steps()?;
+        for WantedResult { input, result } in wanted {
+            self.search.reader.charge(steps.len());
+            if self.search.stop_if_over_limit() {
+                break;
+            }
+            for (index, step) in steps.iter().enumerate() {
+                let names = step
+                    .outputs
+                    .iter()
+                    .filter_map(|(key, _)| OutputKind::Parameter.name_in(key))
+                    .filter(|name| result.includes(&step.path, name, run.graph.result.as_ref()));
+                for name in names {
+                    self.want_value(steps, index, input, name);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `provider` is the index of the step that has returned the value. It may be a composite.
+    fn want_value(&mut self, steps: &Steps, provider: usize, input: InputIndex, name: &str) {
+        for task in tasks_behind(steps, provider, name)
+            .into_iter()
+            .take(STEPS_MAX)
+        {
+            let name = name.to_owned();
+            self.wanted_values
+                .entry(task)
+                .or_default()
+                .push(WantedValue { input, name });
+        }
     }
 
     fn want_file(&mut self, run: &RecordedRun<'_>, input: InputIndex, data: &Data) {

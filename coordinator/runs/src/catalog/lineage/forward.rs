@@ -14,10 +14,12 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::NodeRecord;
 use dagmar_common::step_path::format_step_path;
+use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Layer, LayerContent};
 
+use super::references::ReferencedResult;
 use super::step_io::{
     Data, Parameter, hash_of, is_empty, returned_items, step_reference, value_item,
 };
@@ -53,6 +55,14 @@ struct ReturnedValue {
     name: Arc<str>,
 }
 
+/// The derived values of a run that has been visited. Later runs can refer to them.
+struct DerivedResults {
+    generation: u32,
+    /// The `result` of its pipeline.
+    result: Option<Value>,
+    values: HashMap<ReturnedValue, Rc<str>>,
+}
+
 struct Forward<'s, 'a> {
     search: &'s mut Search<'a>,
     /// The path of the searched file. It is empty if the request has only a hash.
@@ -60,6 +70,8 @@ struct Forward<'s, 'a> {
     derived: HashMap<Digest, Derived>,
     /// The derived values of the current run, each with its producer as `RUN/STEP`.
     derived_values: HashMap<ReturnedValue, Rc<str>>,
+    /// By the uid of their run.
+    derived_results: HashMap<String, DerivedResults>,
     /// The results of `files_of_interest`. They are valid until more content is derived.
     cached_matches: HashMap<Digest, Rc<[Layer]>>,
     /// The hashes of the other versions of `path` that the current run has read.
@@ -73,6 +85,7 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Re
         path,
         derived: HashMap::new(),
         derived_values: HashMap::new(),
+        derived_results: HashMap::new(),
         cached_matches: HashMap::new(),
         other_versions: HashSet::new(),
     };
@@ -107,6 +120,15 @@ impl Forward<'_, '_> {
             self.visit_step(&run, index, trace.as_ref())?;
         }
 
+        if !self.derived_values.is_empty() {
+            let results = DerivedResults {
+                generation: run.record.generation,
+                result: run.graph.result.clone(),
+                values: std::mem::take(&mut self.derived_values),
+            };
+            self.derived_results.insert(run.record.uid(), results);
+        }
+
         // A step without a complete trace may have read any project file unobserved, so report the
         // run as a possible user.
         if has_untraced_step && self.is_in_snapshot(&run)? {
@@ -139,6 +161,9 @@ impl Forward<'_, '_> {
         }
 
         let mut items = self.describe_derived_files(run, step, &read);
+        for parameter in &inputs.parameters {
+            items.extend(self.describe_derived_reference(run, parameter));
+        }
         items.extend(self.describe_derived_values(run.steps()?, inputs.parameters));
         if items.is_empty() {
             return Ok(());
@@ -223,6 +248,33 @@ impl Forward<'_, '_> {
             }
         }
         items
+    }
+
+    /// Describes a parameter if it is a reference to derived values of earlier runs.
+    fn describe_derived_reference(
+        &self,
+        run: &RecordedRun<'_>,
+        parameter: &Parameter,
+    ) -> Option<v1::LineageItem> {
+        if parameter.provider.is_some() || self.derived_results.is_empty() {
+            return None;
+        }
+        let mut item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
+        for referenced in ReferencedResult::of_parameter(&run.record, &parameter.name) {
+            let derived = self.derived_results.get(&referenced.target.uid);
+            let Some(derived) =
+                derived.filter(|derived| derived.generation == referenced.target.generation)
+            else {
+                continue;
+            };
+            for (value, producer) in &derived.values {
+                if referenced.includes(&value.step_path, &value.name, derived.result.as_ref()) {
+                    add_producer(&mut item, producer);
+                }
+            }
+        }
+        item.producers.sort();
+        (!item.producers.is_empty()).then_some(item)
     }
 
     /// Returns the inputs, with each directory followed by the files of interest in it.

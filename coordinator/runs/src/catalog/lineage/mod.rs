@@ -5,6 +5,7 @@
 
 mod backward;
 mod forward;
+mod references;
 mod step_io;
 
 use std::fs::File;

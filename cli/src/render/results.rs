@@ -1,0 +1,186 @@
+//! Aliases, and the runs that are invalidated or were built from an invalidated one.
+
+use dagmar_common::ids::RunId;
+use dagmar_common::record::display::format_count;
+use dagmar_common::time::WallTime;
+use dagmar_proto::convert::wall_time;
+use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
+
+use super::fields::{non_empty, time_json};
+use super::screen::Screen;
+use super::table::{Cell, Table};
+use super::text::escaped;
+
+/// `train-7/fit:model`
+fn target(alias: &v1::Alias) -> String {
+    let mut text = non_empty(&alias.run_id).unwrap_or("-").to_owned();
+    for (separator, part) in [('/', &alias.step), (':', &alias.output)] {
+        if !part.is_empty() {
+            text.push(separator);
+            text.push_str(part);
+        }
+    }
+    escaped(&text)
+}
+
+fn alias_status(alias: &v1::Alias) -> &'static str {
+    match &alias.recall {
+        Some(recall) if recall.stale => "stale",
+        Some(_) => "invalidated",
+        None if alias.run_id.is_empty() => "deleted",
+        None => "ok",
+    }
+}
+
+pub fn recall_text(recall: &v1::Recall) -> String {
+    let v1::Recall {
+        invalidated_run_id,
+        user,
+        reason,
+        ..
+    } = recall;
+    // The reason is gone once the invalidated run has been removed.
+    let invalidation = match non_empty(reason) {
+        Some(reason) => escaped(&format!("invalidated by {user}: {reason}")),
+        None => "invalidated".to_owned(),
+    };
+    if recall.stale {
+        format!("stale: built from {invalidated_run_id}, which was {invalidation}")
+    } else {
+        invalidation
+    }
+}
+
+pub fn alias_change(alias: &v1::Alias, previous: Option<&v1::Alias>) -> String {
+    let change = match non_empty(&alias.run_id) {
+        Some(_) => format!("{} points to {}", alias.name, target(alias)),
+        None => format!("deleted {}", alias.name),
+    };
+    match previous {
+        Some(previous) => format!("{change} (was {})", target(previous)),
+        None => change,
+    }
+}
+
+pub fn alias_table(aliases: &[v1::Alias], screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["ALIAS", "TARGET", "STATUS", "SET", "BY", "NOTE"], &[]);
+    for alias in aliases {
+        let time = alias.set_time.as_ref().map(wall_time);
+        let cells = [
+            escaped(&alias.name),
+            target(alias),
+            alias_status(alias).to_owned(),
+            time.map(WallTime::rfc3339_seconds).unwrap_or_default(),
+            escaped(&alias.user),
+            escaped(&alias.comment),
+        ];
+        table.row(cells.iter().map(|text| Cell::plain(text)).collect());
+    }
+    table.lines(screen)
+}
+
+pub fn alias_json(alias: &v1::Alias) -> Json {
+    let recall = alias.recall.as_ref();
+    json!({
+        "name": alias.name,
+        "run_id": non_empty(&alias.run_id),
+        "generation": alias.generation,
+        "step": non_empty(&alias.step),
+        "output": non_empty(&alias.output),
+        "status": alias_status(alias),
+        "reason": recall.map(recall_text),
+        "user": alias.user,
+        "message": alias.comment,
+        "time": time_json(alias.set_time.as_ref().map(wall_time)),
+    })
+}
+
+fn stale_table(runs: &[v1::StaleRun], total: u64, screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["STALE RUN", "PIPELINE", "PARTITION"], &[]);
+    for run in runs {
+        let name = match run.generation {
+            0 => run.run_id.clone(),
+            retry => format!("{} (retry {retry})", run.run_id),
+        };
+        let cells = [&name, &run.pipeline, &run.partition];
+        table.row(
+            cells
+                .iter()
+                .map(|text| Cell::plain(&escaped(text)))
+                .collect(),
+        );
+    }
+    let mut lines = table.lines(screen);
+    let omitted = total.saturating_sub(runs.len() as u64);
+    if omitted > 0 {
+        lines.push(format!("and {omitted} more"));
+    }
+    lines
+}
+
+pub fn invalidation_lines(
+    run: &RunId,
+    response: &v1::InvalidateRunResponse,
+    is_dry_run: bool,
+    screen: &Screen,
+) -> Vec<String> {
+    let verb = if is_dry_run {
+        "would invalidate"
+    } else {
+        "invalidated"
+    };
+    let count = response.stale_run_count;
+    let mut lines = vec![format!(
+        "{verb} {run}; {} built from it",
+        format_count(count, "run")
+    )];
+    if count > 0 {
+        lines.push(String::new());
+        lines.extend(stale_table(&response.stale_runs, count, screen));
+    }
+    if !response.aliases.is_empty() {
+        lines.push(String::new());
+        lines.extend(alias_table(&response.aliases, screen));
+    }
+    lines
+}
+
+pub fn invalidation_json(run: &RunId, response: &v1::InvalidateRunResponse) -> Json {
+    let stale = response.stale_runs.iter().map(|stale| {
+        json!({
+            "run_id": stale.run_id,
+            "generation": stale.generation,
+            "pipeline": stale.pipeline,
+            "partition": non_empty(&stale.partition),
+        })
+    });
+    json!({
+        "run_id": run.as_str(),
+        "stale_runs": Json::from_iter(stale),
+        "stale_run_count": response.stale_run_count,
+        "aliases": Json::from_iter(response.aliases.iter().map(alias_json)),
+    })
+}
+
+/// The paragraphs of `dagmar show` about a run's aliases and its recall.
+pub fn run_lines(response: &v1::GetRecallResponse, screen: &Screen) -> Vec<String> {
+    let mut lines = Vec::new();
+    // The header has the reason of the run's own invalidation already.
+    if let Some(recall) = response.recall.as_ref().filter(|recall| recall.stale) {
+        lines.extend([String::new(), recall_text(recall)]);
+    }
+    if !response.aliases.is_empty() {
+        lines.push(String::new());
+        lines.extend(alias_table(&response.aliases, screen));
+    }
+    if response.recall.is_some() && response.stale_run_count > 0 {
+        lines.push(String::new());
+        lines.extend(stale_table(
+            &response.stale_runs,
+            response.stale_run_count,
+            screen,
+        ));
+    }
+    lines
+}

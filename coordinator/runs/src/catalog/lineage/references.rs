@@ -1,0 +1,52 @@
+//! Connects a parameter that is a reference with the values that another run has returned. Files
+//! need no such help, because the search follows them by their content.
+
+use dagmar_common::context::ReferenceTarget;
+use dagmar_common::record::RunRecord;
+use dagmar_common::reference::ResultReference;
+use dagmar_common::value::Value;
+
+/// The part of one run's results that a parameter has got.
+pub(super) struct ReferencedResult {
+    pub target: ReferenceTarget,
+    output: Option<String>,
+}
+
+impl ReferencedResult {
+    /// Empty unless the parameter is a reference.
+    pub fn of_parameter(record: &RunRecord, parameter: &str) -> Vec<ReferencedResult> {
+        let Some(reference) = record.context.reference_in(parameter) else {
+            return Vec::new();
+        };
+        let definition = ResultReference::from_value(&Value::infer(&reference.definition));
+        let output = definition.ok().and_then(|definition| definition.output);
+        let targets = reference.targets.iter().cloned();
+        targets
+            .map(|target| ReferencedResult {
+                target,
+                output: output.clone(),
+            })
+            .collect()
+    }
+
+    /// Whether it includes a value that a step of the target has returned. `result` is the `result`
+    /// of the target's pipeline.
+    pub fn includes(&self, step_path: &str, name: &str, result: Option<&Value>) -> bool {
+        let is_whole_run = self.target.step.is_empty();
+        // Only the steps at the top level give their values to the run.
+        let has_step = if is_whole_run {
+            !step_path.contains('.')
+        } else {
+            self.target.step == step_path
+        };
+        let has_name = match (&self.output, result) {
+            (Some(output), _) => output == name,
+            // A result is an expression in JSON, which has the names of its values as strings.
+            (None, Some(result)) if is_whole_run => {
+                result.raw_json().contains(Value::text(name).raw_json())
+            }
+            (None, _) => true,
+        };
+        has_step && has_name
+    }
+}

@@ -1,0 +1,52 @@
+//! What aliases, invalidations and the lineage of removed runs need from a backend. The `results`
+//! module has the operations.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::results::{RegistryChange, ResultRegistry};
+use dagmar_coordinator_core::deployment::DeployedPipeline;
+use dagmar_storage::CachedResult;
+
+pub trait RegistryStore {
+    fn registry(&self) -> Result<Arc<ResultRegistry>, Error>;
+
+    /// Returns when the change is durable.
+    fn change_registry(&self, change: RegistryChange) -> Result<(), Error>;
+
+    /// Runs `work` while no other such work runs. Removals and changes of aliases use this, so that
+    /// no alias is moved to a run that is about to be removed.
+    fn with_removal_lock<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error>;
+
+    fn drop_cached_results(&self, is_bad: &dyn Fn(&CachedResult) -> bool) -> Result<(), Error>;
+
+    /// The runs whose results live runs refer to.
+    fn live_references(&self) -> Result<Vec<LiveReference>, Error>;
+
+    /// All deployed pipelines by name. A directory has none.
+    fn deployed_pipelines(&self) -> Result<BTreeMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
+        Ok(BTreeMap::new())
+    }
+
+    fn lineage_files(&self) -> &dyn LineageFiles;
+}
+
+pub struct LiveReference {
+    pub live_run: RunId,
+    pub target: RunId,
+}
+
+/// A directory of immutable files, which say what removed runs were built from.
+pub trait LineageFiles {
+    fn lineage_file_names(&self) -> Result<Vec<String>, Error>;
+
+    /// None if the file does not exist.
+    fn read_lineage_file(&self, name: &str) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Returns when the file is durable.
+    fn write_lineage_file(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error>;
+
+    fn remove_lineage_file(&self, name: &str) -> Result<(), Error>;
+}

@@ -1,0 +1,108 @@
+//! `dagmar catalog alias`: gives a result a name such as `churn@prod`, which references can use.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::check_run_id;
+use dagmar_common::record::RunStatus;
+use dagmar_common::results::{
+    AliasTarget, AliasVersion, BuildId, RegistryChange, check_alias_name,
+};
+use dagmar_common::step_path::parse_step_path;
+use dagmar_daemon::clock;
+use dagmar_proto::v1;
+
+use super::{marks, recall};
+use crate::retry::not_ended_error;
+use crate::{RunBackend, references};
+
+pub(crate) fn set(
+    backend: &impl RunBackend,
+    request: v1::SetAliasRequest,
+    user: &str,
+) -> Result<v1::SetAliasResponse, Error> {
+    check_alias_name(&request.name)?;
+    marks::check_note("comment", &request.comment)?;
+    marks::check_note("step", &request.step)?;
+    marks::check_note("output", &request.output)?;
+    if request.delete != request.run_id.is_empty() {
+        return Err(Error::new(Code::Usage, "specify either a run or `delete`"));
+    }
+
+    backend.with_removal_lock(|| {
+        let name = &request.name;
+        let before = backend.registry()?;
+        let target = if !request.delete {
+            Some(find_target(backend, &request)?)
+        } else if before.alias_history(name).is_empty() {
+            return Err(not_found_error(name));
+        } else {
+            None
+        };
+        let previous = match before.alias(name) {
+            Some(old) if Some(old) != target.as_ref() => marks::current_alias(&before, name),
+            _ => None,
+        };
+
+        let version = AliasVersion {
+            target,
+            user: user.to_owned(),
+            comment: request.comment,
+            at: clock::wall(),
+        };
+        backend.change_registry(RegistryChange::SetAlias {
+            name: name.clone(),
+            version,
+        })?;
+        let alias = marks::current_alias(&*backend.registry()?, name);
+        Ok(v1::SetAliasResponse { alias, previous })
+    })
+}
+
+fn find_target(
+    backend: &impl RunBackend,
+    request: &v1::SetAliasRequest,
+) -> Result<AliasTarget, Error> {
+    let run = check_run_id(&request.run_id)?;
+    let archive = backend
+        .archive_if_ended(&run)?
+        .ok_or_else(|| not_ended_error(&run))?;
+    let step = Some(parse_step_path(&request.step)?).filter(|step| !step.is_empty());
+    let output = Some(request.output.clone()).filter(|output| !output.is_empty());
+    // Refuse now what would make every reference to the alias fail later.
+    references::value_of(&archive, step.as_deref(), output.as_deref())?;
+
+    let record = &archive.manifest.record;
+    if step.is_none() && record.status != RunStatus::Succeeded {
+        return Err(Error::new(Code::Usage, format!("{run} has not succeeded"))
+            .with_help("name one of its successful steps: RUN/STEP"));
+    }
+    Ok(AliasTarget {
+        build: BuildId::new(&run, record.generation),
+        uid: record.uid(),
+        step,
+        output,
+    })
+}
+
+/// The versions of one alias, newest first. Without a name, the current version of each alias.
+pub(crate) fn list(backend: &impl RunBackend, name: &str) -> Result<Vec<v1::Alias>, Error> {
+    recall::finish_local_searches(backend)?;
+    let registry = backend.registry()?;
+    if name.is_empty() {
+        return Ok(marks::current_aliases(&registry, |_| true));
+    }
+
+    check_alias_name(name)?;
+    let versions = registry.alias_history(name);
+    if versions.is_empty() {
+        return Err(not_found_error(name));
+    }
+    let newest_first = versions.iter().rev();
+    Ok(newest_first
+        .map(|version| marks::describe_alias(&registry, name, version))
+        .collect())
+}
+
+fn not_found_error(name: &str) -> Error {
+    Error::new(Code::NotFound, format!("alias {name} not found"))
+        .with_help("dagmar catalog alias    lists the aliases")
+}

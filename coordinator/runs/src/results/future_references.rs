@@ -1,0 +1,76 @@
+//! The runs whose results a deployed pipeline will refer to when it builds further partitions, such
+//! as the last 30 days of an upstream, or its own watermark. Retention keeps them, so that a window
+//! may be longer than the retention period, and a pipeline may be paused for longer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::partition::{Mapping, PartitionId, PartitionNo};
+use dagmar_coordinator_core::deployment::{Build, DeployedPipeline};
+
+/// Those of the candidates that are needed, each with the name of a pipeline that needs it.
+pub(super) fn needed_runs(
+    pipelines: &BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
+    candidates: &BTreeSet<RunId>,
+) -> Result<BTreeMap<RunId, Arc<str>>, Error> {
+    let mut needed = BTreeMap::new();
+    for (name, dependant) in pipelines {
+        for dependency in &dependant.settings.referenced {
+            let Some(upstream) = pipelines.get(dependency.pipeline.as_str()) else {
+                continue;
+            };
+            for run in needed_by(dependant, upstream, dependency.mapping, candidates)? {
+                needed.insert(run, name.clone());
+            }
+        }
+    }
+    Ok(needed)
+}
+
+fn needed_by(
+    dependant: &DeployedPipeline,
+    upstream: &DeployedPipeline,
+    mapping: Mapping,
+    candidates: &BTreeSet<RunId>,
+) -> Result<Vec<RunId>, Error> {
+    let calendars = dependant
+        .settings
+        .calendar()?
+        .zip(upstream.settings.calendar()?);
+    let Some((calendar, upstream_calendar)) = calendars else {
+        return Ok(Vec::new());
+    };
+    // Nobody has asked for the periods before the dependant's first one, so they hold nothing back.
+    let first = dependant.partitions.iter().map(|(id, _)| id.number).min();
+    let is_to_be_built = |id: &PartitionId| {
+        first.is_none_or(|first| id.number >= first)
+            && !dependant
+                .partitions
+                .build(id)
+                .is_some_and(Build::has_succeeded)
+    };
+
+    let mut needed = Vec::new();
+    for (id, row) in upstream.partitions.iter() {
+        let Some(build) = row
+            .build
+            .as_ref()
+            .filter(|build| candidates.contains(&build.run))
+        else {
+            continue;
+        };
+        let periods = mapping.dependant_periods(&calendar, &upstream_calendar, id.number);
+        let keys = calendar.partitioning().keys_that_need(id.key.as_ref());
+        let mut users = PartitionNo::each(periods).flat_map(|number| {
+            keys.iter()
+                .cloned()
+                .map(move |key| PartitionId { number, key })
+        });
+        if users.any(|user| is_to_be_built(&user)) {
+            needed.push(build.run.clone());
+        }
+    }
+    Ok(needed)
+}

@@ -1,0 +1,18 @@
+//! The operations that treat the results of ended runs as data that other runs depend on: aliases,
+//! the recall of bad results, and the lineage between runs (decision 0148).
+//!
+//! A *build* is one generation of a run. Its record names its *sources*, which are the builds that
+//! it has used. `provenance` reads them, and `build_graph` follows them across the history.
+//! `recall` uses that graph to find what is stale, and `protection` says what must not be removed.
+
+pub(crate) mod aliases;
+mod build_graph;
+mod future_references;
+pub(crate) mod marks;
+pub mod protection;
+mod provenance;
+pub mod recall;
+pub mod removed_builds;
+pub(crate) mod run_links;
+
+pub use crate::registry_store::{LineageFiles, LiveReference, RegistryStore};

@@ -1,0 +1,125 @@
+//! The runs that are not removed, because references need their results.
+//!
+//! Retention and `dagmar rm` of old runs spare all of them. `dagmar rm RUN` refuses a run that has
+//! an alias or a live user, but does remove the latest success of a pipeline, since a user must be
+//! able to erase any run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+
+use super::future_references;
+use crate::{RunBackend, references};
+
+pub enum Protection {
+    Alias(String),
+    /// This live run refers to one of its results.
+    LiveRun(RunId),
+    LatestSuccess,
+    /// A partition of this deployed pipeline will refer to it.
+    FuturePartition(Arc<str>),
+}
+
+impl Protection {
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            Protection::Alias(name) => format!("the alias {name} points to it"),
+            Protection::LiveRun(user) => format!("the live run {user} refers to it"),
+            Protection::LatestSuccess => "it is the latest success of its pipeline".to_owned(),
+            Protection::FuturePartition(name) => {
+                format!("an unbuilt partition of {name} refers to it")
+            }
+        }
+    }
+}
+
+/// Takes the protected runs out of a selection, and returns them.
+pub fn spare(
+    backend: &impl RunBackend,
+    selected: &mut BTreeSet<RunId>,
+) -> Result<BTreeMap<RunId, Protection>, Error> {
+    // The latest successes come first. A run that stops being one meanwhile may have got a live user
+    // just before, which the second step then finds.
+    let latest = latest_successes(backend, selected)?;
+    let mut protected = runs_in_use(backend)?;
+    for run in latest {
+        protected.entry(run).or_insert(Protection::LatestSuccess);
+    }
+    for (run, pipeline) in future_references::needed_runs(&backend.deployed_pipelines()?, selected)?
+    {
+        protected
+            .entry(run)
+            .or_insert(Protection::FuturePartition(pipeline));
+    }
+    protected.retain(|run, _| selected.remove(run));
+    Ok(protected)
+}
+
+/// Like [`spare`], but only for the runs that have an alias or a live user.
+pub(crate) fn spare_used(
+    backend: &impl RunBackend,
+    selected: &mut BTreeSet<RunId>,
+) -> Result<BTreeMap<RunId, Protection>, Error> {
+    let mut used = runs_in_use(backend)?;
+    used.retain(|run, _| selected.remove(run));
+    Ok(used)
+}
+
+/// Fails if one of the runs has an alias or a live user.
+pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    for (run, protection) in runs_in_use(backend)? {
+        if !runs.contains(&run) {
+            continue;
+        }
+        let help = match &protection {
+            Protection::Alias(name) => format!("dagmar catalog alias {name} --delete"),
+            Protection::LiveRun(user) => format!("dagmar wait {user}    or cancel that run"),
+            Protection::LatestSuccess | Protection::FuturePartition(_) => continue,
+        };
+        let message = format!("cannot remove {run}: {}", protection.reason());
+        return Err(Error::new(Code::Usage, message).with_help(help));
+    }
+    Ok(())
+}
+
+fn runs_in_use(backend: &impl RunBackend) -> Result<BTreeMap<RunId, Protection>, Error> {
+    let mut used = BTreeMap::new();
+    for reference in backend.live_references()? {
+        used.insert(reference.target, Protection::LiveRun(reference.live_run));
+    }
+    for (name, target) in backend.registry()?.aliases() {
+        used.insert(target.build.run.clone(), Protection::Alias(name.to_owned()));
+    }
+    Ok(used)
+}
+
+/// The latest successes of the pipelines to which these runs belong.
+fn latest_successes(
+    backend: &impl RunBackend,
+    runs: &BTreeSet<RunId>,
+) -> Result<Vec<RunId>, Error> {
+    let index = backend.history()?.indexed()?.index;
+    let mut pipelines = BTreeSet::new();
+    for run in runs {
+        pipelines.extend(index.get(run)?.map(|summary| summary.pipeline));
+    }
+    // Runs that have just ended are not in the index yet.
+    for run in backend.live_outlines()? {
+        if runs.contains(&run.run_id) {
+            pipelines.insert(run.pipeline);
+        }
+    }
+
+    let mut latest = Vec::new();
+    for pipeline in &pipelines {
+        match references::latest_success(backend, pipeline) {
+            Ok(run) => latest.extend(run),
+            // A damaged run has no usable result, and must not block all removals.
+            Err(error) if error.code == Code::Damaged => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(latest)
+}

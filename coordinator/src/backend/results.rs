@@ -1,0 +1,108 @@
+//! Aliases and invalidations on a cluster. They are in the replicated state, and the leader keeps a
+//! copy in the store for a restore.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::RunStatus;
+use dagmar_common::results::{RegistryChange, ResultRegistry};
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::deployment::DeployedPipeline;
+use dagmar_runs::results::{LineageFiles, LiveReference, RegistryStore, recall};
+use dagmar_storage::CachedResult;
+
+use super::ClusterBackend;
+
+/// What the clones of a backend share.
+#[derive(Default)]
+pub(super) struct RegistryAccess {
+    removal_lock: Mutex<()>,
+    /// The latest revision that this coordinator has copied to the store.
+    saved_revision: AtomicU64,
+}
+
+impl ClusterBackend {
+    /// On the leader, completes what a failed call or an earlier leader has left undone.
+    pub(crate) fn maintain_registry(&self) -> Result<(), Error> {
+        if !self.history.is_leader() {
+            return Ok(());
+        }
+        self.save_registry()?;
+        recall::finish_searches(self)
+    }
+
+    fn save_registry(&self) -> Result<(), Error> {
+        let registry = self.registry()?;
+        let saved = &self.registry_access.saved_revision;
+        if registry.revision() > saved.load(Ordering::Relaxed) {
+            self.history.store().save_registry(&registry)?;
+            saved.fetch_max(registry.revision(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+impl RegistryStore for ClusterBackend {
+    fn registry(&self) -> Result<Arc<ResultRegistry>, Error> {
+        Ok(self.live.scoped().read(|state| state.results().clone())?)
+    }
+
+    fn change_registry(&self, change: RegistryChange) -> Result<(), Error> {
+        self.history
+            .driver()
+            .cluster()
+            .propose_durably(&Command::Results {
+                namespace: self.live.namespace.clone(),
+                change: Box::new(change),
+            })?;
+        // The change has taken effect, so the call must not fail. The sweeper tries again.
+        if let Err(error) = self.save_registry() {
+            tracing::warn!("cannot copy the aliases to the store; will retry: {error}");
+        }
+        Ok(())
+    }
+
+    fn with_removal_lock<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        let lock = &self.registry_access.removal_lock;
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        work()
+    }
+
+    fn drop_cached_results(&self, is_bad: &dyn Fn(&CachedResult) -> bool) -> Result<(), Error> {
+        self.blobs.drop_cached_results(is_bad)
+    }
+
+    fn live_references(&self) -> Result<Vec<LiveReference>, Error> {
+        Ok(self.live.scoped().read(|state| {
+            let mut references = Vec::new();
+            for run in state
+                .runs()
+                .filter(|run| run.status() == RunStatus::Running)
+            {
+                for target in run.context().reference_targets() {
+                    references.push(LiveReference {
+                        live_run: run.run_id().clone(),
+                        target: RunId::new(&target.run_id),
+                    });
+                }
+            }
+            references
+        })?)
+    }
+
+    fn deployed_pipelines(&self) -> Result<BTreeMap<Arc<str>, Arc<DeployedPipeline>>, Error> {
+        Ok(self.live.scoped().read(|state| {
+            let pipelines = state.deployments().iter();
+            pipelines
+                .map(|(name, pipeline)| (name.clone(), pipeline.clone()))
+                .collect()
+        })?)
+    }
+
+    fn lineage_files(&self) -> &dyn LineageFiles {
+        self.history.store()
+    }
+}

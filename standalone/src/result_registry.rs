@@ -1,0 +1,123 @@
+//! The aliases and invalidations of a project, in `.dagmar/registry`, and the lineage of its removed
+//! runs, in `.dagmar/lineage`.
+//!
+//! The registry is one file that is replaced atomically, so only writers need the lock on its
+//! directory.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::{Error, shell_quote};
+use dagmar_common::ids::RunId;
+use dagmar_common::results::{RegistryChange, ResultRegistry};
+use dagmar_runs::archive::Archive;
+use dagmar_runs::results::{LineageFiles, recall};
+use dagmar_storage::files;
+
+use crate::{Project, private_files};
+
+const REGISTRY_DIR: &str = "registry";
+const REGISTRY_FILE: &str = "current";
+const LINEAGE_DIR: &str = "lineage";
+
+pub(crate) fn read(project: &Project) -> Result<ResultRegistry, Error> {
+    let path = project.state_dir().join(REGISTRY_DIR).join(REGISTRY_FILE);
+    let Some(bytes) = files::read_if_exists(&path)? else {
+        return Ok(ResultRegistry::default());
+    };
+    let name = shell_quote(&path.to_string_lossy());
+    ResultRegistry::from_bytes(&bytes, &name).map_err(|error| {
+        error.with_help(format!(
+            "rm {name}    forgets all aliases and invalidations"
+        ))
+    })
+}
+
+pub(crate) fn change(
+    project: &Project,
+    changes: impl IntoIterator<Item = RegistryChange>,
+) -> Result<(), Error> {
+    let directory = create_directory(project, REGISTRY_DIR)?;
+    let _lock = lock(&directory)?;
+    let mut registry = read(project)?;
+    for change in changes {
+        registry.apply(change)?;
+    }
+    files::replace_durably(&directory.join(REGISTRY_FILE), &registry.to_bytes())
+}
+
+/// Marks a run that has just been archived as stale, if it has used an invalidated or stale run.
+pub(crate) fn note_end(project: &Project, run: &RunId) -> Result<(), Error> {
+    let registry = read(project)?;
+    if !registry.has_recalls() {
+        return Ok(());
+    }
+    let Some(archive) = Archive::newest(&project.history(), run)? else {
+        return Ok(());
+    };
+    let changes = recall::changes_for_ended_run(&registry, archive.run_log()?)?;
+    if changes.is_empty() {
+        return Ok(());
+    }
+    change(project, changes)
+}
+
+/// Keeps other processes from removing runs or moving aliases, until the result is dropped.
+pub(crate) fn lock_removals(project: &Project) -> Result<Option<File>, Error> {
+    // A directory without runs has nothing to protect, and should not become a project.
+    if !project.history().runs_dir().is_dir() {
+        return Ok(None);
+    }
+    lock(&create_directory(project, LINEAGE_DIR)?).map(Some)
+}
+
+fn create_directory(project: &Project, name: &str) -> Result<PathBuf, Error> {
+    let directory = project.state_dir().join(name);
+    if !directory.exists() {
+        private_files::make_directory(&directory)?;
+        files::sync(project.state_dir())?;
+    }
+    Ok(directory)
+}
+
+fn lock(directory: &Path) -> Result<File, Error> {
+    let to_error = |error| Error::storage("lock", directory, &error);
+    let file = File::open(directory).map_err(to_error)?;
+    file.lock().map_err(to_error)?;
+    Ok(file)
+}
+
+impl LineageFiles for Project {
+    fn lineage_file_names(&self) -> Result<Vec<String>, Error> {
+        let directory = self.state_dir().join(LINEAGE_DIR);
+        let to_error = |error| Error::storage("read", &directory, &error);
+        let entries = match fs::read_dir(&directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(to_error)?,
+        };
+        let mut names = Vec::new();
+        for entry in entries {
+            names.push(
+                entry
+                    .map_err(to_error)?
+                    .file_name()
+                    .to_string_lossy()
+                    .into_owned(),
+            );
+        }
+        Ok(names)
+    }
+
+    fn read_lineage_file(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        files::read_if_exists(&self.state_dir().join(LINEAGE_DIR).join(name))
+    }
+
+    fn write_lineage_file(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+        files::replace_durably(&create_directory(self, LINEAGE_DIR)?.join(name), &bytes)
+    }
+
+    fn remove_lineage_file(&self, name: &str) -> Result<(), Error> {
+        files::remove_if_exists(&self.state_dir().join(LINEAGE_DIR).join(name))
+    }
+}

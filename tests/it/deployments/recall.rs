@@ -1,0 +1,166 @@
+//! Invalidations across partitions, references and child runs, and after a restore.
+
+use serde_json::Value as Json;
+
+use super::{DAILY, Deployer};
+use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::cluster::{Cluster, ClusterSettings, copy_authority};
+use crate::support::project::{TestProject, wait_until};
+
+const DAY: &str = "2026-01-02";
+const STEPS: &str =
+    "steps: {work: {command: 'echo n=1 >> $DAGMAR_OUTPUT', returns: [n]}}\nresult: $n";
+
+fn partition(deployer: &Deployer, name: &str, day: &str) -> Json {
+    deployer.json(&format!("pipeline show {name} --partitions {day}"))["partitions"][0].clone()
+}
+
+fn run_of(deployer: &Deployer, name: &str) -> String {
+    partition(deployer, name, DAY)["run"]["run_id"]
+        .as_str()
+        .unwrap()
+        .to_owned()
+}
+
+/// Builds `DAY` of `raw`, of its dependant `train`, and of `score`, which uses an alias of `train`.
+fn build_chain(deployer: &Deployer) {
+    let score = "parameters: {model: {ref: churn@prod}}";
+    for (name, settings) in [
+        ("raw", ""),
+        ("train", "on: {success: [raw]}"),
+        ("score", score),
+    ] {
+        deployer.deploy(name, &format!("{DAILY}{settings}\n{STEPS}"), &[]);
+    }
+    assert_success(deployer.dagmar(&format!("backfill raw {DAY} --downstream --wait")));
+    deployer.json(&format!(
+        "catalog alias churn@prod {}",
+        run_of(deployer, "train")
+    ));
+    assert_success(deployer.dagmar(&format!("backfill score {DAY} --wait")));
+}
+
+fn states(deployer: &Deployer) -> [Json; 3] {
+    ["raw", "train", "score"].map(|name| partition(deployer, name, DAY)["state"].clone())
+}
+
+#[test]
+fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
+    let deployer = Deployer::new();
+    build_chain(&deployer);
+    let raw = run_of(&deployer, "raw");
+    let report = deployer.json(&format!("catalog invalidate {raw} -m duplicates"));
+    assert_eq!(report["stale_run_count"], 2);
+    assert_eq!(states(&deployer), ["failed", "stale", "stale"]);
+    deployer.json("run score -p day=2026-01-03");
+    assert_eq!(
+        partition(&deployer, "score", "2026-01-03")["state"],
+        "stale"
+    );
+
+    assert_success(deployer.dagmar(&format!("retry {raw} --downstream")));
+    wait_until("the dependant is rebuilt", || {
+        (states(&deployer) == ["succeeded", "succeeded", "stale"]).then_some(())
+    });
+    deployer.json(&format!(
+        "catalog alias churn@prod {}",
+        run_of(&deployer, "train")
+    ));
+    assert_success(deployer.dagmar("backfill score --stale --wait"));
+    assert_eq!(states(&deployer), ["succeeded"; 3]);
+}
+
+#[test]
+fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
+    let deployer = Deployer::new();
+    for name in ["one", "two", "three"] {
+        deployer.deploy(name, STEPS, &[]);
+    }
+    let parent = "steps:
+      a: {type: run, pipeline: one}
+      b: {type: run, pipeline: two, needs: [a]}
+      c: {type: run, pipeline: three, needs: [b]}";
+    deployer.deploy("parent", parent, &[]);
+    deployer.json("run parent");
+
+    let listed = deployer.json("ls --pipeline two");
+    let child = listed[0]["run_id"].as_str().unwrap();
+    let report = deployer.json(&format!("catalog invalidate {child} -m wrong"));
+    let stale = report["stale_runs"].as_array().unwrap();
+    assert_eq!(
+        Vec::from_iter(stale.iter().map(|run| &run["pipeline"])),
+        ["parent", "three"]
+    );
+    assert!(deployer.dagmar("pipeline ls").out.contains("stale"));
+    assert!(deployer.dagmar("pipeline show two").out.contains("failed"));
+    assert!(
+        deployer
+            .dagmar("cluster audit")
+            .out
+            .contains("InvalidateRun")
+    );
+}
+
+#[test]
+fn retention_keeps_the_watermark_for_the_next_partition() {
+    let deployer = Deployer::new();
+    let watermark = "name: load\nparameters: {since: {ref: load, offset: -1, default: 0}}";
+    deployer.deploy("load", &format!("{DAILY}{watermark}\n{STEPS}"), &[]);
+    for day in ["01", "02", "03", "01"] {
+        deployer.json(&format!("run load -p day=2026-01-{day}"));
+    }
+    assert_exit(
+        deployer.dagmar("rm --before 0s"),
+        0,
+        &["an unbuilt partition of load"],
+    );
+    deployer.json("run load -p day=2026-01-04");
+}
+
+#[test]
+fn an_older_backup_undoes_no_alias_and_no_invalidation() {
+    let project = TestProject::new();
+    std::fs::create_dir(project.path("store")).unwrap();
+    let url = format!("file://{}", project.path("store").display());
+    let settings = ClusterSettings {
+        store: Some(url.clone()),
+        ..Default::default()
+    };
+    let mut deployer = Deployer {
+        cluster: Cluster::with_settings(project, settings),
+        checkout: TestProject::new(),
+    };
+    build_chain(&deployer);
+    assert_success(deployer.dagmar("cluster backup old"));
+    deployer.json(&format!(
+        "catalog alias scores@new {}",
+        run_of(&deployer, "score")
+    ));
+    deployer.json(&format!(
+        "catalog invalidate {} -m duplicates",
+        run_of(&deployer, "raw")
+    ));
+
+    let cluster = &mut deployer.cluster;
+    Cluster::kill(&mut cluster.coordinator);
+    std::fs::rename(cluster.project.path("c"), cluster.project.path("lost")).unwrap();
+    copy_authority(&cluster.project, "lost", "c");
+    let restore = [
+        "coordinator",
+        "--data",
+        "c",
+        "--store",
+        &url,
+        "restore",
+        "--take-over",
+        "old",
+    ];
+    assert_success(cluster.project.dagmar(&restore));
+    cluster.start_coordinator();
+
+    assert_eq!(states(&deployer), ["failed", "stale", "stale"]);
+    assert_eq!(
+        deployer.json("catalog alias scores@new")[0]["status"],
+        "stale"
+    );
+}
