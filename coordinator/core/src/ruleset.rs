@@ -165,6 +165,8 @@ constants! {
     45 namespace_classes: u32 = limits::NAMESPACE_CLASSES_MAX, baseline 10_000;
     46 staged_ttl: Span = limits::STAGED_TTL, baseline Span::from_secs(600);
     47 listed_deliveries: u32 = limits::LISTED_DELIVERIES_MAX, baseline 10_000;
+    48 backfills: u32 = limits::NAMESPACE_BACKFILLS_MAX, baseline 1_000;
+    49 backfill_targets: u32 = limits::NAMESPACE_BACKFILL_PARTITIONS_MAX, baseline 500_000;
 }
 
 impl Ruleset {
