@@ -1,35 +1,34 @@
-//! Deployed pipelines and their partitions as messages.
+//! Deployed pipelines as messages.
 //!
-//! These are the read-only methods of `PipelineService`, for the CLI and the web UI. A *partition*
-//! is one period of a pipeline's data, such as a day. The state numbers them, and a [`Calendar`]
-//! converts between numbers and keys such as `2026-10-01`.
+//! These are the read-only methods of `PipelineService`, for the CLI and the web UI. The status of
+//! single partitions is in `partitions.rs`.
 
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::limits::BACKFILL_PARTITIONS_MAX;
 use dagmar_common::parameter;
-use dagmar_common::partition::{Calendar, PartitionNo};
-use dagmar_common::record::{RunStatus, Submission};
+use dagmar_common::record::Submission;
+use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::deployment::{
-    Condition, DeployedPipeline, MetConditions, PipelineRefusal, PipelineRun, PipelineVersion,
+    DeployedPipeline, PipelineRefusal, PipelineRun, PipelineVersion,
 };
 use dagmar_coordinator_core::query::NamespaceView;
+use dagmar_coordinator_core::status::Reconciler;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{duration, named_value, run_status_to_wire, timestamp};
 use dagmar_proto::v1;
 use dagmar_runs::overview::DeployedPipelines;
 use prost::Message as _;
 
-use super::{Pipelines, backfills, template, version_diff};
+use super::partitions::{self, PartitionPage};
+use super::{Pipelines, template, version_diff};
 use crate::refusals::pipeline_error;
 
 const PAGE_SIZE_MAX: usize = 1_000;
-const RECENT_PARTITIONS: i32 = 31;
 
 impl Pipelines {
     pub fn list(
@@ -57,10 +56,7 @@ impl Pipelines {
         };
         Ok(v1::ListPipelinesResponse {
             next_page_token,
-            pipelines: page
-                .iter()
-                .map(|(name, pipeline)| self.summary(name, pipeline))
-                .collect(),
+            pipelines: self.summarize_all(&page)?,
         })
     }
 
@@ -68,14 +64,11 @@ impl Pipelines {
         let name = &request.name;
         let pipeline = self.find(&request.name)?;
         let mut summary = self.summary(name, &pipeline);
-        let page = if request.partitions.is_empty() && pipeline.settings.partition.is_none() {
-            PartitionPage::default()
+        let names_partitions = !request.partitions.is_empty() || !request.dimension_keys.is_empty();
+        let page = if names_partitions || pipeline.settings.partition.is_some() {
+            self.with_local_status(|reconciler| partitions::page(reconciler, request))??
         } else {
-            partition_page(
-                &pipeline,
-                &calendar_of(name, &pipeline)?,
-                &request.partitions,
-            )?
+            PartitionPage::default()
         };
 
         // Only the parameters need the store. If it is unavailable, describe everything else.
@@ -103,12 +96,7 @@ impl Pipelines {
             partitions: page.partitions,
             older_partitions: page.older,
             newer_partitions: page.newer,
-            backfills: pipeline
-                .backfills
-                .values()
-                .rev()
-                .map(|backfill| backfills::describe(name, &pipeline, backfill))
-                .collect(),
+            backfills: self.list_backfills(name)?,
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
             waiting_for: awaited_upstream(&pipeline),
@@ -140,9 +128,41 @@ impl Pipelines {
     }
 
     pub(super) fn summary(&self, name: &str, pipeline: &DeployedPipeline) -> v1::PipelineSummary {
+        let mut summary = self.summary_without_status(name, pipeline);
+        // The caller may have just changed the pipeline, and must not report that as failed.
+        if let Err(error) =
+            self.with_local_status(|reconciler| add_status(reconciler, &mut summary))
+        {
+            summary.errors.push(error.message);
+        }
+        summary
+    }
+
+    fn summarize_all(
+        &self,
+        pipelines: &[(impl AsRef<str>, Arc<DeployedPipeline>)],
+    ) -> Result<Vec<v1::PipelineSummary>, Error> {
+        let mut summaries: Vec<v1::PipelineSummary> = pipelines
+            .iter()
+            .map(|(name, pipeline)| self.summary_without_status(name.as_ref(), pipeline))
+            .collect();
+        self.with_local_status(|reconciler| {
+            for summary in &mut summaries {
+                add_status(reconciler, summary);
+            }
+        })?;
+        Ok(summaries)
+    }
+
+    fn summary_without_status(
+        &self,
+        name: &str,
+        pipeline: &DeployedPipeline,
+    ) -> v1::PipelineSummary {
         let settings = &pipeline.settings;
         let triggers = &settings.triggers;
         let partition = settings.partition.as_ref();
+        let dimension = partition.and_then(|partitioning| partitioning.dimension.as_ref());
         let schedule = settings.cluster_schedule().ok().flatten();
         let time_zone = schedule
             .and_then(|schedule| schedule.time_zone)
@@ -158,12 +178,8 @@ impl Pipelines {
                 .map(|schedule| schedule.cron.clone())
                 .unwrap_or_default(),
             time_zone: time_zone.unwrap_or_default(),
-            next_run_time: if pipeline.paused_by.is_none() {
-                pipeline.next_time.map(timestamp)
-            } else {
-                None
-            },
-            upstream: triggers.success.clone(),
+            next_run_time: next_run_time(pipeline).map(timestamp),
+            upstream: upstream_names(name, settings),
             objects: triggers
                 .objects
                 .as_ref()
@@ -173,21 +189,32 @@ impl Pipelines {
                 .map(|partitioning| partitioning.name.clone())
                 .unwrap_or_default(),
             partition_period: partition
-                .map_or("", |partitioning| partitioning.period.as_str())
-                .to_owned(),
+                .map(|partitioning| partitioning.period.to_string())
+                .unwrap_or_default(),
             first_partition: settings
                 .calendar()
                 .ok()
                 .flatten()
-                .map(|calendar| calendar.key(calendar.partitioning().first))
+                .map(|calendar| calendar.label(calendar.partitioning().first))
                 .unwrap_or_default(),
             partition_time_zone: partition
                 .map(|partitioning| partitioning.time_zone.clone())
                 .unwrap_or_default(),
+            partition_counts: None,
+            dimension_name: dimension
+                .map(|dimension| dimension.name.clone())
+                .unwrap_or_default(),
+            dimension_keys: dimension
+                .iter()
+                .flat_map(|dimension| &dimension.keys)
+                .map(ToString::to_string)
+                .collect(),
+            refresh: settings.refresh.map(duration),
             max_runs: settings.max_runs,
             deadline: settings.deadline.map(duration),
             active_runs: pipeline.active_runs().len() as u32,
             queued_runs: (pipeline.queued_runs().len() + pipeline.due.len()) as u32,
+            result_state: partitions::result_state(pipeline.last_build.as_ref()).into(),
             last_run: pipeline.last_run.as_ref().map(run_to_wire),
             errors: [
                 self.launch_errors.message(name),
@@ -228,10 +255,22 @@ impl DeployedPipelines for Pipelines {
                 })
                 .collect()
         })?;
-        Ok(found
-            .iter()
-            .map(|(name, pipeline)| self.summary(name, pipeline))
-            .collect())
+        self.summarize_all(&found)
+    }
+
+    fn partition_counts(&self) -> Result<BTreeMap<String, v1::PartitionCounts>, Error> {
+        self.with_status(|reconciler| {
+            let is_wanted = |name: &str| {
+                reconciler
+                    .pipeline(name)
+                    .is_some_and(|pipeline| !pipeline.rollout.is_withdrawn())
+            };
+            reconciler
+                .all_counts()
+                .filter(|(name, _)| is_wanted(name))
+                .map(|(name, counts)| (name.to_string(), partitions::counts_to_wire(counts)))
+                .collect()
+        })
     }
 
     fn start_error(&self, name: &str) -> Option<String> {
@@ -240,14 +279,46 @@ impl DeployedPipelines for Pipelines {
     }
 }
 
+fn add_status(reconciler: &Reconciler, summary: &mut v1::PipelineSummary) {
+    if !summary.partition_name.is_empty() {
+        summary.partition_counts =
+            Some(partitions::counts_to_wire(reconciler.counts(&summary.name)));
+    }
+}
+
+fn next_run_time(pipeline: &DeployedPipeline) -> Option<WallTime> {
+    if pipeline.paused_by.is_some() {
+        return None;
+    }
+    if pipeline.settings.partition.is_none() {
+        return pipeline.next_time;
+    }
+    // With partitions, the state keeps no position in the schedule.
+    let schedule = pipeline.settings.cluster_schedule().ok()??;
+    schedule.next_time(clock::wall())
+}
+
+/// The other pipelines on which the pipeline `name` depends, each of them once.
+fn upstream_names(name: &str, settings: &PipelineSettings) -> Vec<String> {
+    let mut listed = BTreeSet::from([name]);
+    let mut names = Vec::new();
+    for dependency in settings.dependencies() {
+        if listed.insert(&dependency.pipeline) {
+            names.push(dependency.pipeline.clone());
+        }
+    }
+    names
+}
+
 /// The upstream pipelines that have yet to succeed before the next run. Empty for a pipeline with
 /// partitions, each of which waits on its own.
 fn awaited_upstream(pipeline: &DeployedPipeline) -> Vec<String> {
     if pipeline.settings.partition.is_some() {
         return Vec::new();
     }
-    let upstream = pipeline.settings.triggers.success.iter();
+    let upstream = pipeline.settings.dependencies();
     upstream
+        .map(|dependency| &dependency.pipeline)
         .filter(|name| !pipeline.successes.contains_key(*name))
         .cloned()
         .collect()
@@ -281,188 +352,6 @@ fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Ve
         !parameter::is_hidden(&declaration.name) && !derived.contains(&declaration.name)
     });
     declared
-}
-
-/// One page of partitions. `older` and `newer` are the ranges that a client requests to get the
-/// adjacent pages, and are empty if there is no such page.
-#[derive(Default)]
-struct PartitionPage {
-    partitions: Vec<v1::PartitionStatus>,
-    older: String,
-    newer: String,
-}
-
-/// An empty `range` selects the recent partitions.
-fn partition_page(
-    pipeline: &DeployedPipeline,
-    calendar: &Calendar<'_>,
-    range: &str,
-) -> Result<PartitionPage, Error> {
-    let oldest = calendar.partitioning().first;
-    let complete = calendar.last_complete(clock::wall());
-    // A user can start a run for a partition that has not ended yet.
-    let newest = pipeline
-        .partitions
-        .keys()
-        .next_back()
-        .map_or(complete, |latest| complete.max(*latest));
-    let existing = oldest..=newest;
-
-    let listed: Vec<PartitionNo>;
-    let older;
-    let newer;
-    if range.is_empty() {
-        let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
-        listed = recent_partitions(pipeline, calendar, first..=complete);
-        older = format_range(
-            calendar,
-            first.0 - RECENT_PARTITIONS..=first.0 - 1,
-            &existing,
-        );
-        newer = String::new();
-    } else {
-        listed = parse_range(calendar, range)?.collect();
-        let first = listed.first().unwrap_or(&oldest).0;
-        let last = listed.last().unwrap_or(&oldest).0;
-        let count = last - first + 1;
-        older = format_range(calendar, first - count..=first - 1, &existing);
-        newer = format_range(calendar, last + 1..=last + count, &existing);
-    }
-
-    Ok(PartitionPage {
-        partitions: listed
-            .into_iter()
-            .map(|number| partition_status(pipeline, calendar, number))
-            .collect(),
-        older,
-        newer,
-    })
-}
-
-/// The existing partitions among `numbers`, such as `2026-10-01..2026-10-31`. Empty if none exists.
-fn format_range(
-    calendar: &Calendar<'_>,
-    numbers: RangeInclusive<i32>,
-    existing: &RangeInclusive<PartitionNo>,
-) -> String {
-    let first = PartitionNo(*numbers.start()).max(*existing.start());
-    let last = PartitionNo(*numbers.end()).min(*existing.end());
-    if first > last {
-        return String::new();
-    }
-    format!("{}..{}", calendar.key(first), calendar.key(last))
-}
-
-pub(super) fn calendar_of<'a>(
-    name: &str,
-    pipeline: &'a DeployedPipeline,
-) -> Result<Calendar<'a>, Error> {
-    pipeline.settings.calendar()?.ok_or_else(|| {
-        Error::new(Code::Usage, format!("{name} has no partitions"))
-            .with_help("partition: {day: {every: day, from: 2026-10-01}}    in the pipeline")
-    })
-}
-
-pub(super) fn parse_range(
-    calendar: &Calendar<'_>,
-    text: &str,
-) -> Result<impl DoubleEndedIterator<Item = PartitionNo> + Clone + use<>, Error> {
-    let range = calendar.parse_range(text)?;
-    let count = range.end().0.abs_diff(range.start().0) + 1;
-    if count > BACKFILL_PARTITIONS_MAX {
-        let message =
-            format!("the range has {count} partitions; the limit is {BACKFILL_PARTITIONS_MAX}");
-        return Err(Error::new(Code::Usage, message).with_help("split it into shorter ranges"));
-    }
-    Ok(numbers(range))
-}
-
-fn numbers(
-    range: RangeInclusive<PartitionNo>,
-) -> impl DoubleEndedIterator<Item = PartitionNo> + Clone {
-    (range.start().0..=range.end().0).map(PartitionNo)
-}
-
-/// All partitions in `window`, plus the newest ones outside it that have a run or wait for one.
-fn recent_partitions(
-    pipeline: &DeployedPipeline,
-    calendar: &Calendar<'_>,
-    window: RangeInclusive<PartitionNo>,
-) -> Vec<PartitionNo> {
-    let others = pipeline
-        .partitions
-        .iter()
-        .rev()
-        .filter(|(number, row)| {
-            !window.contains(number)
-                && (row.latest.is_some()
-                    || !awaited_conditions(pipeline, calendar, **number).is_empty())
-        })
-        .map(|(number, _)| *number)
-        .take(RECENT_PARTITIONS as usize);
-    let mut recent: Vec<PartitionNo> = numbers(window.clone()).chain(others).collect();
-    recent.sort_unstable();
-    recent
-}
-
-/// The conditions that a partition waits for before its first run. A partition counts as waiting
-/// only once at least one of its conditions is met.
-fn awaited_conditions<'a>(
-    pipeline: &'a DeployedPipeline,
-    calendar: &Calendar<'_>,
-    number: PartitionNo,
-) -> Vec<Condition<'a>> {
-    let Some(row) = pipeline.partitions.get(&number) else {
-        return Vec::new();
-    };
-    if row.latest.is_some() || row.met == MetConditions::default() {
-        return Vec::new();
-    }
-
-    let unmet = row.met.unmet(&pipeline.settings);
-    // The schedule never returns to a partition that it has passed. Only a backfill starts that.
-    let has_schedule_passed = pipeline
-        .next_time
-        .is_none_or(|next| calendar.last_complete(next) > number);
-    if has_schedule_passed && unmet.contains(&Condition::Schedule) {
-        Vec::new()
-    } else {
-        unmet
-    }
-}
-
-pub(super) fn partition_status(
-    pipeline: &DeployedPipeline,
-    calendar: &Calendar<'_>,
-    number: PartitionNo,
-) -> v1::PartitionStatus {
-    let waiting_for: Vec<String> = (awaited_conditions(pipeline, calendar, number).into_iter())
-        .map(|condition| match condition {
-            Condition::Schedule => "schedule".to_owned(),
-            Condition::Success(name) => format!("success of {name}"),
-            Condition::Objects => "objects".to_owned(),
-        })
-        .collect();
-    let latest = pipeline.latest_run(number);
-    let is_due = pipeline.due.iter().any(|due| due.partition == Some(number));
-    let is_queued = |run: &PipelineRun| pipeline.queued_runs().any(|queued| *queued == run.id);
-    let state = match latest.map(|run| run.status) {
-        Some(RunStatus::Running) if latest.is_some_and(is_queued) => v1::PartitionState::Queued,
-        Some(RunStatus::Running) => v1::PartitionState::Running,
-        _ if is_due => v1::PartitionState::Queued,
-        Some(RunStatus::Succeeded) => v1::PartitionState::Succeeded,
-        Some(RunStatus::Failed) => v1::PartitionState::Failed,
-        Some(RunStatus::Cancelled) => v1::PartitionState::Cancelled,
-        None if waiting_for.is_empty() => v1::PartitionState::Missing,
-        None => v1::PartitionState::Waiting,
-    };
-
-    v1::PartitionStatus {
-        key: calendar.key(number),
-        state: state.into(),
-        run: latest.map(run_to_wire),
-        waiting_for,
-    }
 }
 
 fn run_to_wire(run: &PipelineRun) -> v1::PipelineRun {
