@@ -46,7 +46,9 @@ GENERATED_OPTIONS = ("TaskKeys", "PythonKeys")
 #: Classes whose instances come from Dagmar.
 NOT_CONSTRUCTED = (
     "Backfill",
+    "PartitionStatus",
     "PipelineFunction",
+    "Release",
     "RunFailed",
     "RunList",
     "RunStep",

@@ -88,6 +88,27 @@ def test_an_argument_must_fit_its_partition() -> None:
         dg.pipeline(with_default, partition=DAILY).define({})
 
 
+def test_a_partition_can_be_some_hours_of_one_customer() -> None:
+    @dg.task
+    def describe(slot: datetime, customer: str) -> str:
+        return f"{customer} until {slot.hour + 4}"
+
+    @dg.pipeline(
+        partition={
+            "slot": {"every": timedelta(hours=4), "from": "2020-01-01"},
+            "customer": ["acme", "007"],
+        },
+        on={"success": [{"pipeline": "events", "window": "1d", "offset": timedelta(hours=-4)}]},
+        refresh=timedelta(days=7),
+    )
+    def usage(slot: datetime, customer: str) -> str:
+        return describe(slot, customer)
+
+    assert usage.run(slot=datetime(2021, 1, 1, 8), customer="007").result == "007 until 12"
+    with pytest.raises(dg.PipelineError, match="needs a value for `customer`"):
+        usage.run()
+
+
 def test_waits_and_child_runs_are_steps_of_the_engine() -> None:
     @dg.pipeline(partition=DAILY, max_runs=2, deadline=timedelta(seconds=1), pool="db", retry=3)
     def flow(day: date, day_end: datetime) -> None:
@@ -161,5 +182,19 @@ def test_a_deployed_pipeline_is_started_and_backfilled(daily: Any, cluster: str)
     assert first.result == "02 January has 24 hours in PROD"
     backfill = dg.backfill("nightly", date(2026, 1, 1), "2026-01-02", only="missing", on=cluster)
     assert (backfill.partitions, backfill.wait().status) == (["2026-01-01"], "finished")
+    built, unbuilt = dg.partition_status("nightly", "2026-01-02", date(2026, 1, 3), on=cluster)
+    assert (built.state, built.run_id) == ("succeeded", first.id)
+    assert (unbuilt.state, unbuilt.run_id) == ("missing", None)
+    preview = dg.backfill("nightly", "2026-01-02", downstream=True, dry_run=True, on=cluster)
+    assert preview.plan == [built]
+    assert dg.backfill(only="stale", on=cluster).id is None
     assert daily.parent.run(on=cluster).status == "succeeded"
     assert dg.Run("nightly-2026-01-05", on=cluster).result == "05 January has 24 hours in PROD"
+
+
+def test_a_directory_is_deployed_as_a_release(project: Project, cluster: str) -> None:
+    for name in ("first", "second"):
+        (project.root / f"{name}.yaml").write_text("steps: {a: {type: stub}}")
+    assert dg.deploy_directory(".", on=cluster).versions == {"first": 1, "second": 1}
+    release = dg.deploy_directory(".", exclude=["second.yaml"], on=cluster)
+    assert (release.versions, release.withdrawn) == ({"first": 1}, ["second"])

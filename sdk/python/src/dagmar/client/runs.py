@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -177,16 +178,25 @@ class Run:
         flags = [] if timeout is None else [f"--timeout={round(timeout * 1000)}ms"]
         return self._finish(self._target.follow(["wait", self.id, *flags], logs=logs))
 
-    def retry(self, *steps: str, keep_successful: bool = False, logs: bool = True) -> Run:
+    def retry(
+        self,
+        *steps: str,
+        keep_successful: bool = False,
+        downstream: bool = False,
+        logs: bool = True,
+    ) -> Run:
         """Retries the failed and the changed steps, or the named ones, and everything downstream.
 
         It uses the current code: that of the files, or in a notebook that of the cells. A run of a
         notebook that was found by a name or an ID uses its recorded cells, and says so. With
-        `keep_successful`, changed inputs do not make a successful step run again.
+        `keep_successful`, changed inputs do not make a successful step run again. `downstream`
+        then rebuilds all that depends on the run's partition in deployed pipelines, and waits.
         """
         args = ["retry", self.id, *(f"--step={step}" for step in steps)]
         if keep_successful:
             args.append("--keep-successful")
+        if downstream:
+            args.append("--downstream")
         try:
             if self._retry is None:
                 response = self._target.follow(args, logs=logs)
@@ -194,11 +204,34 @@ class Run:
                 response = self._retry(self, args, logs)
         finally:
             self._final.clear()
+        if downstream and response.code != 0 and response.body.get("state") == "succeeded":
+            raise Error(
+                f"{self.id} has succeeded, but not all that depends on it was rebuilt;"
+                " see `dagmar backfill ls`"
+            )
         return self._finish(response)
 
     def cancel(self) -> None:
         """Cancels the run."""
         self._target.query("cancel", self.id)
+
+    def alias(self, name: str, step: str = "", *, output: str = "", message: str = "") -> None:
+        """Points an alias such as `churn@prod` at the result of the run, or of one step.
+
+        `output` selects one of several values or files. `dg.ref(name)` uses the alias.
+        """
+        target = f"{self.id}/{step}" if step else self.id
+        if output:
+            target += f":{output}"
+        self._target.query("catalog", "alias", name, target, f"--message={message}")
+
+    def invalidate(self, reason: str) -> list[str]:
+        """Marks the run's results as bad. Returns the IDs of the runs that this makes stale."""
+        # The command takes only a full ID.
+        run = self._summary()["run_id"]
+        report = self._target.query_json("catalog", "invalidate", run, f"--message={reason}")
+        self._final.clear()
+        return list(dict.fromkeys(stale["run_id"] for stale in report["stale_runs"]))
 
     def why(self) -> str:
         """Summarizes the status of the run, with the steps that failed."""
@@ -360,8 +393,16 @@ def runs(
     """Returns the runs of this directory or of a cluster, newest first.
 
     `pipeline` is a pipeline or its name. `status` is one or several of `queued`, `running`,
-    `succeeded`, `failed`, `cancelled` and `interrupted`.
+    `succeeded`, `failed`, `cancelled` and `interrupted`. A step on a cluster cannot list that
+    cluster's runs; it gets their results through `ref`.
     """
+    has_target = on or local or os.environ.get("DAGMAR_ADDR")
+    if os.environ.get("DAGMAR_ON_CLUSTER") and not has_target:
+        raise Error(
+            "`dg.runs()` cannot see the runs of the cluster from inside a step; to use the result"
+            ' of another run, give the pipeline a reference, such as `model=dg.ref("train@latest")`'
+            " (see `dagmar help references`)"
+        )
     if pipeline is None or isinstance(pipeline, str):
         name, retry = pipeline, None
     else:
