@@ -1,4 +1,4 @@
-//! Schedules, triggers and a backfill while the leader is killed again and again.
+//! Schedules, triggers, a backfill and a repair while the leader is killed again and again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -132,8 +132,37 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
     }
 
     check_pool(&project.read("marks"), 2 * day_count);
+    check_repair(&cluster, &on, &days);
     let minutes = check_schedule(&cluster, deployed_at);
     println!("{day_count} days and {minutes} scheduled times outlived {kills} leaders");
+}
+
+/// Repairs the first day and what depends on it, and kills the leader in the middle of that.
+fn check_repair(cluster: &DevCluster, on: &str, days: &[String]) {
+    let day = &days[0];
+    let wait_for_report = |state: &str| {
+        let request = json!({"name": "report", "partitions": day});
+        wait_until(state, || {
+            let pipeline = post(cluster, "PipelineService/GetPipeline", &request)?;
+            (pipeline["partitions"][0]["state"] == state).then_some(())
+        });
+    };
+
+    let release = format!("released/{day}");
+    std::fs::remove_file(cluster.project.path(&release)).expect("the day was released");
+    let output = cluster.dagmar(&["backfill", "ingest", day, "--downstream"], on);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    wait_for_report("PARTITION_STATE_STALE");
+
+    kill_and_restart_leader(cluster);
+    cluster.wait_for_voters(on);
+    wait_for_report("PARTITION_STATE_STALE");
+    cluster.project.write(&release, "");
+    wait_for_report("PARTITION_STATE_SUCCEEDED");
+    for name in ["ingest", "report"] {
+        let runs = wait_until("the runs are listed", || list_runs(cluster, name));
+        assert_eq!(runs.len(), days.len() + 1, "the runs of {name}");
+    }
 }
 
 fn now() -> WallTime {

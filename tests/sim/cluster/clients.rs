@@ -159,7 +159,7 @@ impl Client {
                 };
 
                 // The history that must be linearizable has only the runs of clients.
-                if env.event_checker.is_deployed(run.number()) {
+                if run.context().deployment.is_some() {
                     return;
                 }
                 let run_id = run.run_id().clone();

@@ -64,6 +64,11 @@ impl Clock {
         self.wall_offset += random.below(2 * hour as usize) as i64 - hour as i64;
     }
 
+    /// Sets the wall clock forward.
+    pub fn advance(&mut self, micros: i64) {
+        self.wall_offset += micros;
+    }
+
     fn rate(&self) -> u64 {
         MILLION.saturating_add_signed(self.drift_ppm)
     }

@@ -1,24 +1,20 @@
-//! Deployed pipelines: what their users do, and a model of the leader's launcher.
+//! Pipelines without partitions: what their users do, and a model of the leader's launcher.
 //!
 //! The launcher runs the real planner on a leader's state. It forgets what it has proposed, and its
 //! proposals reach any leader after a delay, so many of them are stale or duplicates.
 
 use std::collections::BTreeMap;
-use std::panic;
 
 use dagmar_common::context::{RunContext, TriggerKind};
-use dagmar_common::graph::{
-    self, Graph, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
-};
+use dagmar_common::graph::{self, Dependency, Graph, PipelineSettings, ScheduleTrigger};
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::Submission;
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_coordinator_core::command::{Command, Payload, SubmitRun};
 use dagmar_coordinator_core::deployment::{
-    Activation, BackfillFilter, BackfillPlan, BackfillState, DueRun, Launch, MetConditions,
-    NewVersion, PipelineChange, PipelineVersion,
+    Activation, DueEvent, DueRun, Launch, LaunchTarget, NewVersion, PipelineChange,
+    PipelineVersion, parameters_digest,
 };
 use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_coordinator_core::{State, stored};
@@ -26,8 +22,8 @@ use dagmar_coordinator_core::{State, stored};
 use super::deliveries::DestinationModel;
 use super::node::Node;
 use super::simulation::Simulation;
-use super::{env_number, seed_count};
 use crate::random::Random;
+use crate::seeds::{check_seeds, seed_count};
 
 const POLL_INTERVAL: Span = Span::from_millis(500);
 const PROPOSAL_DELAYS_MILLIS: [u64; 6] = [0, 0, 0, 20, 700, 5_000];
@@ -35,9 +31,6 @@ const PROPOSAL_DELAYS_MILLIS: [u64; 6] = [0, 0, 0, 20, 700, 5_000];
 const SETTLE_TIME: Span = Span::from_secs(60);
 /// Longer than most outages, and shorter than most jumps of a clock.
 const CATCH_UP: Span = Span::from_secs(600);
-/// A day long before the simulated time.
-const FIRST_DAY: i32 = 19_000;
-const BACKFILLED: [&str; 2] = ["left", "right"];
 const POOL: &str = "database";
 /// `State::check` verifies that the pool is not exceeded.
 const POOLED: &str = "steps:
@@ -67,56 +60,25 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
             .expect("it is valid")
     };
 
-    let plain = compile("steps: {work: {command: [work]}}");
-    let pooled = compile(POOLED);
-    let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
-        let partition = period.map(|period| Partitioning {
-            name: "part".into(),
-            period,
-            first: PartitionNo(0),
-            time_zone: "UTC".into(),
-        });
-        let cron = "* * * * *".into();
-        let catch_up = Some(CATCH_UP);
-        let triggers = Triggers {
-            schedule: is_scheduled.then_some(ScheduleTrigger {
-                cron,
-                time_zone: None,
-                catch_up,
-            }),
-            success: upstream.iter().map(|name| (*name).to_owned()).collect(),
-            objects: None,
-        };
-        let mut graph = if period == Some(Period::Day) {
-            &pooled
-        } else {
-            &plain
-        }
-        .clone();
-        let deadline = Some(Span::from_secs(20));
-        graph.settings = PipelineSettings {
-            partition,
-            triggers,
-            max_runs,
-            deadline,
-            notify: Vec::new(),
-        };
+    let mut clock = compile("steps: {work: {command: [work]}}");
+    clock.settings.triggers.schedule = Some(ScheduleTrigger {
+        cron: "* * * * *".into(),
+        time_zone: None,
+    });
+    clock.settings.triggers.catch_up = Some(CATCH_UP);
+    clock.settings.max_runs = Some(2);
+    clock.settings.deadline = Some(Span::from_secs(20));
+
+    let follower = |max_runs| {
+        let mut graph = compile(POOLED);
+        graph.settings.triggers.success = vec![Dependency::on("clock")];
+        graph.settings.max_runs = max_runs;
         graph
     };
-
     BTreeMap::from([
-        ("clock", pipeline(None, true, &[], Some(2))),
-        ("follower", pipeline(None, false, &["clock"], Some(1))),
-        (
-            "hourly",
-            pipeline(Some(Period::Hour), true, &["clock"], None),
-        ),
-        ("left", pipeline(Some(Period::Day), false, &[], Some(2))),
-        ("right", pipeline(Some(Period::Day), false, &[], None)),
-        (
-            "joined",
-            pipeline(Some(Period::Day), false, &BACKFILLED, Some(2)),
-        ),
+        ("clock", clock),
+        ("serial", follower(Some(1))),
+        ("parallel", follower(None)),
     ])
 }
 
@@ -252,7 +214,7 @@ impl DeployedWorkload {
         RequestId(self.last_request)
     }
 
-    /// Deploys the pipelines that are missing, and then creates the first backfills.
+    /// Deploys the pipelines that are missing.
     fn set_up(&mut self, state: &State, clock: WallTime) -> Vec<Command> {
         let all = state.within_default().deployments();
         let missing: Vec<_> = self
@@ -261,22 +223,9 @@ impl DeployedWorkload {
             .copied()
             .filter(|name| all.get(name).is_none())
             .collect();
-        if !missing.is_empty() {
-            return missing
-                .into_iter()
-                .map(|name| self.deploy(name, None, clock))
-                .collect();
-        }
-
-        let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
-        (BACKFILLED.into_iter().zip(requests))
-            .filter(|(name, _)| {
-                all.get(name)
-                    .is_some_and(|pipeline| pipeline.backfills.is_empty())
-            })
-            .map(|(name, request)| {
-                backfill(request, FIRST_DAY, 3).into_command(Namespace::DEFAULT, name)
-            })
+        missing
+            .into_iter()
+            .map(|name| self.deploy(name, None, clock))
             .collect()
     }
 
@@ -285,9 +234,14 @@ impl DeployedWorkload {
         let schedule = settings.cluster_schedule().expect("the schedule is valid");
         let activation = Activation {
             objects: None,
+            reset: false,
+            first_expected: None,
             request: self.request(),
             replaces,
-            version: NewVersion::Deployed(PipelineVersion::default()),
+            version: NewVersion::Deployed(PipelineVersion {
+                parameters: Some(parameters_digest(&settings, &[])),
+                ..PipelineVersion::default()
+            }),
             description: String::new(),
             settings,
             children: Vec::new(),
@@ -304,8 +258,6 @@ impl DeployedWorkload {
             .deployments()
             .iter()
             .nth(self.random.below(self.graphs.len()))?;
-        let day = FIRST_DAY + self.random.below(30) as i32;
-        let is_backfilled = BACKFILLED.contains(&&**name);
         let change = match self.random.below(8) {
             0 => return Some(self.deploy(name, Some(pipeline.current), clock)),
             1 => PipelineChange::Pause {
@@ -324,37 +276,17 @@ impl DeployedWorkload {
                     reason: "no".into(),
                 });
             }
-            3 | 4 if is_backfilled => backfill(self.request(), day, self.random.pick(&[1, 3])),
-            5 => {
-                let id = *pipeline.backfills.keys().next_back()?;
-                let states = [
-                    BackfillState::Running,
-                    BackfillState::Paused,
-                    BackfillState::Cancelled,
-                ];
-                PipelineChange::UpdateBackfill {
-                    id,
-                    state: self.random.pick(&states),
-                }
-            }
-            // A manual run would fill a partition of the other pipelines in place of their triggers.
-            _ if is_backfilled || pipeline.period.is_none() => {
+            3..6 => {
                 let due = DueRun {
                     ticket: 0,
                     trigger: TriggerKind::Manual,
-                    partition: is_backfilled.then_some(PartitionNo(day)),
-                    met: MetConditions::default(),
-                    backfill: None,
+                    event: DueEvent::Successes(Vec::new()),
                 };
-                let version = pipeline.current;
-                let template = pipeline.current_version().template;
                 let launch = Launch {
                     name: name.clone(),
-                    version,
-                    template,
-                    due,
-                    retry: None,
-                    backfill_author: None,
+                    version: pipeline.current,
+                    template: pipeline.current_version().template,
+                    target: LaunchTarget::Due(due),
                 };
                 return Some(self.submit(&launch, clock));
             }
@@ -450,83 +382,32 @@ impl DeployedWorkload {
     }
 }
 
-fn backfill(request: RequestId, first_day: i32, max_runs: u32) -> PipelineChange {
-    let plan = BackfillPlan {
-        version: 1,
-        first: PartitionNo(first_day),
-        last: PartitionNo(first_day + 11),
-        keys: Default::default(),
-        filter: BackfillFilter::All,
-        steps: Vec::new(),
-        max_runs,
-        author: "anna".into(),
-    };
-    PipelineChange::CreateBackfill { request, plan }
-}
-
 fn resume_all(state: &State) -> Vec<Command> {
     let mut commands = Vec::new();
     for (name, pipeline) in state.within_default().deployments().iter() {
-        let paused = pipeline
-            .backfills
-            .values()
-            .filter(|backfill| backfill.state == BackfillState::Paused);
-        let changes = paused
-            .map(|backfill| PipelineChange::UpdateBackfill {
-                id: backfill.id,
-                state: BackfillState::Running,
-            })
-            .chain(
-                pipeline
-                    .paused_by
-                    .as_ref()
-                    .map(|_| PipelineChange::Pause { by: None }),
-            );
-        commands
-            .extend(changes.map(|change| change.into_command(Namespace::DEFAULT, name.clone())));
+        if pipeline.paused_by.is_some() {
+            let resume = PipelineChange::Pause { by: None };
+            commands.push(resume.into_command(Namespace::DEFAULT, name.clone()));
+        }
     }
     commands
 }
 
 #[test]
 fn each_event_starts_one_run() {
-    let replayed = env_number("DAGMAR_SEED");
-    let first = env_number("DAGMAR_FIRST_SEED");
-    let first = first.unwrap_or(0);
-    let seeds = replayed.map_or(first..first + (seed_count() / 3).max(3), |seed| {
-        seed..seed + 1
+    let cases = [
+        "scheduled times",
+        "successes",
+        "stale launches",
+        "stale ticks",
+    ];
+    check_seeds((seed_count() / 3).max(2), &cases, |seed, is_verbose| {
+        let sim = Simulation::new(seed);
+        let mut sim = if is_verbose { sim.verbose() } else { sim };
+        sim.deployed = Some(DeployedWorkload::new(seed));
+        sim.run(Span::from_secs(if seed % 4 == 3 { 480 } else { 120 }));
+        sim.env.event_checker.counts
     });
-    let mut total: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in seeds {
-        let result = panic::catch_unwind(|| {
-            let sim = Simulation::new(seed);
-            let mut sim = if replayed.is_some() {
-                sim.verbose()
-            } else {
-                sim
-            };
-            sim.deployed = Some(DeployedWorkload::new(seed));
-            sim.run(Span::from_secs(if seed % 4 == 3 { 480 } else { 120 }));
-            sim.env.event_checker.counts
-        });
-        let counts = result.unwrap_or_else(|payload| {
-            println!(
-                "seed {seed} fails; `DAGMAR_SEED={seed} cargo test -p dagmar-sim \
-                 each_event_starts_one_run -- --nocapture` prints its trace"
-            );
-            panic::resume_unwind(payload)
-        });
-        for (kind, count) in counts {
-            *total.entry(kind).or_default() += count;
-        }
-    }
-
-    println!("{total:?}");
-    // Four kinds of events, and two of stale proposals.
-    assert!(
-        total.len() == 6 || replayed.is_some(),
-        "some cases never occurred: {total:?}"
-    );
 }
 
 /// Makes every fourth lease save a checkpoint. The lease may have ended when its command is applied.

@@ -13,6 +13,7 @@ use super::network::{Endpoint, Network, NetworkMessage};
 use super::replication_checker::ReplicationChecker;
 use crate::lease_checker::LeaseChecker;
 use crate::linearizability;
+use crate::partitions::judge::Judge;
 use crate::random::Random;
 use crate::streams::{Stream, Streams};
 use crate::trace::Trace;
@@ -61,6 +62,8 @@ pub struct SimEnvironment {
     pub guarantee_checker: GuaranteeChecker,
     pub lease_checker: LeaseChecker,
     pub event_checker: EventChecker,
+    /// Takes the place of the event checker in a simulation with partitions.
+    pub partition_judge: Option<Judge>,
     /// Only in simulations with an intruder.
     pub intrusion_checker: Option<IntrusionChecker>,
     pub history: linearizability::History,
@@ -82,6 +85,7 @@ impl SimEnvironment {
             guarantee_checker: GuaranteeChecker::default(),
             lease_checker: LeaseChecker::default(),
             event_checker: EventChecker::default(),
+            partition_judge: None,
             intrusion_checker: None,
             history: linearizability::History::default(),
             counters: SimCounters::default(),

@@ -1,18 +1,17 @@
 //! Checks that each event starts exactly one run of a deployed pipeline, within its limits.
 //!
-//! It sees only commands, replies and effects, and derives the events itself. It knows schedules
-//! that fire every minute, partitions in UTC, and backfills without a filter.
+//! It sees only commands, replies and effects, and derives the events itself. It knows only
+//! pipelines without partitions, and schedules that fire every minute.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::context::{RunContext, TriggerKind};
-use dagmar_common::graph::PipelineSettings;
+use dagmar_common::graph::{Dependency, PipelineSettings};
 use dagmar_common::ids::{RunId, RunNo};
-use dagmar_common::partition::Period;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::{Command, CommandBatch};
-use dagmar_coordinator_core::deployment::{BackfillState, PipelineChange};
+use dagmar_coordinator_core::deployment::PipelineChange;
 use dagmar_coordinator_core::effect::{Effect, Refusal, Reply, RunEvent};
 
 const MINUTE: i64 = 60_000_000;
@@ -23,12 +22,6 @@ enum Event {
     Time(WallTime),
     /// The success of the upstream run with this id.
     Success(String),
-    /// All conditions hold for this partition.
-    Partition(i32),
-    Backfill {
-        id: u64,
-        partition: i32,
-    },
 }
 
 #[derive(Debug, Default)]
@@ -36,8 +29,6 @@ struct Pipeline {
     settings: PipelineSettings,
     /// The first scheduled time that no leader has handled.
     next_time: Option<WallTime>,
-    /// The conditions that hold for each partition: upstream pipelines, or None for the schedule.
-    conditions: BTreeMap<i32, BTreeSet<Option<String>>>,
     /// Whether each event has had its run.
     events: BTreeMap<Event, bool>,
     active: BTreeSet<RunNo>,
@@ -47,17 +38,12 @@ struct Pipeline {
 struct Run {
     id: RunId,
     pipeline: String,
-    partition: Option<i32>,
-    backfill: Option<u64>,
-    /// Its scheduled time, or else the time of its submission.
-    time: WallTime,
 }
 
 #[derive(Debug, Default)]
 pub struct EventChecker {
     pipelines: BTreeMap<String, Pipeline>,
     runs: BTreeMap<RunNo, Run>,
-    backfill_limits: BTreeMap<u64, u32>,
     /// How often each kind of event has started a run, and each kind of proposal was stale.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -67,52 +53,23 @@ impl Event {
         match self {
             Event::Time(_) => "scheduled times",
             Event::Success(_) => "successes",
-            Event::Partition(_) => "triggered partitions",
-            Event::Backfill { .. } => "backfilled partitions",
         }
     }
 }
 
 impl Pipeline {
-    /// Records that the schedule has fired, or that the run of an upstream pipeline has succeeded.
-    fn on_condition(&mut self, time: WallTime, upstream: Option<&Run>) {
-        let Some(period) = self.settings.period() else {
-            let event =
-                upstream.map_or(Event::Time(time), |run| Event::Success(run.id.to_string()));
-            self.events.entry(event).or_default();
-            return;
-        };
-
-        let length = if period == Period::Hour {
-            60 * MINUTE
-        } else {
-            24 * 60 * MINUTE
-        };
-
-        let partition = upstream
-            .and_then(|run| run.partition)
-            .unwrap_or((time.0 / length - 1) as i32);
-        let met = self.conditions.entry(partition).or_default();
-        met.insert(upstream.map(|run| run.pipeline.clone()));
-        let triggers = &self.settings.triggers;
-        if met.len() == triggers.success.len() + usize::from(triggers.schedule.is_some()) {
-            self.events.entry(Event::Partition(partition)).or_default();
-        }
+    fn on_event(&mut self, event: Event) {
+        self.events.entry(event).or_default();
     }
 
     /// A leader's clock has shown `now`, which may be earlier than the previous time.
     fn on_clock(&mut self, now: WallTime) {
-        let catch_up = self
-            .settings
-            .triggers
-            .schedule
-            .as_ref()
-            .and_then(|schedule| schedule.catch_up);
+        let catch_up = self.settings.triggers.catch_up;
         let oldest = now.minus(catch_up.expect("simulated schedules catch up"));
         let first = self.next_time.expect("the pipeline has a schedule");
         for minute in first.0 / MINUTE..=now.0 / MINUTE {
             if minute * MINUTE >= oldest.0 {
-                self.on_condition(WallTime(minute * MINUTE), None);
+                self.on_event(Event::Time(WallTime(minute * MINUTE)));
             }
         }
         self.next_time = Some(WallTime((now.0 / MINUTE + 1) * MINUTE));
@@ -128,10 +85,6 @@ impl Pipeline {
 }
 
 impl EventChecker {
-    pub fn is_deployed(&self, run: RunNo) -> bool {
-        self.runs.contains_key(&run)
-    }
-
     /// Takes each committed entry once, in order.
     pub fn on_applied(&mut self, batch: &CommandBatch, replies: &[Reply], effects: &[Effect]) {
         for (command, reply) in batch.commands.iter().zip(replies) {
@@ -139,7 +92,7 @@ impl EventChecker {
                 (Command::Pipeline { name, change, .. }, _) => self.on_change(name, change, reply),
                 (Command::Submit(submit), Reply::Submitted { run, number }) => {
                     let context = RunContext::from_bytes(&submit.context).expect("it was accepted");
-                    self.on_submitted((run, *number), &context, batch.wall);
+                    self.on_submitted(run, *number, &context);
                 }
                 (Command::Submit(_), Reply::Refused(Refusal::Pipeline(_))) => {
                     *self.counts.entry("stale launches").or_default() += 1;
@@ -184,32 +137,13 @@ impl EventChecker {
             }
             (PipelineChange::Tick(tick), Reply::Done) => self.pipeline(name).on_clock(tick.until),
             (PipelineChange::Tick(_), _) => *self.counts.entry("stale ticks").or_default() += 1,
-            (PipelineChange::CreateBackfill { plan, .. }, &Reply::Created(id))
-                if !self.backfill_limits.contains_key(&id) =>
-            {
-                self.backfill_limits.insert(id, plan.max_runs);
-                let events = (plan.first.0..=plan.last.0)
-                    .map(|partition| (Event::Backfill { id, partition }, false));
-                self.pipeline(name).events.extend(events);
-            }
-            (
-                PipelineChange::UpdateBackfill {
-                    id,
-                    state: BackfillState::Cancelled,
-                },
-                Reply::Done,
-            ) => {
-                self.pipeline(name).events.retain(
-                    |event, _| !matches!(event, Event::Backfill { id: other, .. } if other == id),
-                );
-            }
             _ => {}
         }
     }
 
-    fn on_submitted(&mut self, (id, number): (&RunId, RunNo), context: &RunContext, now: WallTime) {
+    fn on_submitted(&mut self, id: &RunId, number: RunNo, context: &RunContext) {
         // A repeated request gets the reply of the first.
-        if self.is_deployed(number) {
+        if self.runs.contains_key(&number) {
             return;
         }
         let Some(deployment) = &context.deployment else {
@@ -218,15 +152,12 @@ impl EventChecker {
         let run = Run {
             id: id.clone(),
             pipeline: deployment.pipeline.clone(),
-            partition: context.partition.as_ref().map(|partition| partition.number),
-            backfill: deployment.backfill,
-            time: context.scheduled_time.unwrap_or(now),
         };
-        let event = match (deployment.trigger(), run.partition, run.backfill) {
-            (TriggerKind::Manual, ..) => None,
-            (_, Some(partition), Some(id)) => Some(Event::Backfill { id, partition }),
-            (_, Some(partition), None) => Some(Event::Partition(partition)),
-            (TriggerKind::Schedule, ..) => Some(Event::Time(run.time)),
+        let event = match deployment.trigger() {
+            TriggerKind::Manual => None,
+            TriggerKind::Schedule => Some(Event::Time(
+                context.scheduled_time.expect("it was scheduled"),
+            )),
             _ => Some(Event::Success(deployment.upstream_runs.concat())),
         };
 
@@ -248,31 +179,12 @@ impl EventChecker {
             .get_mut(&run.pipeline)
             .expect("it is deployed");
         pipeline.active.insert(number);
-        let active = || pipeline.active.iter().map(|number| &self.runs[number]);
         let limit = pipeline.settings.max_runs.unwrap_or(u32::MAX);
         assert!(
-            active().count() as u32 <= limit,
+            pipeline.active.len() as u32 <= limit,
             "{} exceeds max_runs",
             run.id
         );
-
-        if run.partition.is_some() {
-            let count = active()
-                .filter(|other| other.partition == run.partition)
-                .count();
-            assert_eq!(count, 1, "{} overlaps another run of its partition", run.id);
-        }
-
-        if let Some(id) = run.backfill {
-            let count = active()
-                .filter(|other| other.backfill == run.backfill)
-                .count() as u32;
-            assert!(
-                count <= self.backfill_limits[&id],
-                "{} exceeds its backfill's limit",
-                run.id
-            );
-        }
     }
 
     fn on_ended(&mut self, number: RunNo, status: RunStatus) {
@@ -281,9 +193,13 @@ impl EventChecker {
         };
         for pipeline in self.pipelines.values_mut() {
             pipeline.active.remove(&number);
-            let is_downstream = pipeline.settings.triggers.success.contains(&run.pipeline);
+            let is_downstream = pipeline
+                .settings
+                .triggers
+                .success
+                .contains(&Dependency::on(&run.pipeline));
             if is_downstream && status == RunStatus::Succeeded {
-                pipeline.on_condition(run.time, Some(run));
+                pipeline.on_event(Event::Success(run.id.to_string()));
             }
         }
     }
@@ -313,8 +229,8 @@ mod tests {
         let mut checker = EventChecker::default();
         let pipeline = checker.pipelines.entry("p".into()).or_default();
         pipeline.settings.max_runs = Some(1);
-        pipeline.on_condition(WallTime(1), None);
-        pipeline.on_condition(WallTime(2), None);
+        pipeline.on_event(Event::Time(WallTime(1)));
+        pipeline.on_event(Event::Time(WallTime(2)));
         for (number, time) in (1..).zip(times) {
             let pipeline = "p".into();
             let trigger = TriggerKind::Schedule.into();
@@ -327,7 +243,7 @@ mod tests {
                 scheduled_time: Some(WallTime(*time)),
                 ..RunContext::default()
             };
-            checker.on_submitted((&RunId::new("run"), RunNo(number)), &context, WallTime(3));
+            checker.on_submitted(&RunId::new("run"), RunNo(number), &context);
         }
         checker.finish(WallTime(3));
     }

@@ -18,6 +18,7 @@ mod machine;
 mod network;
 mod node;
 mod operator;
+mod partitions;
 mod process;
 mod replication_checker;
 mod simulation;
@@ -37,9 +38,8 @@ use self::crash_points::CRASH_POINTS;
 use self::simulation::Simulation;
 use crate::random::Random;
 use crate::regression_seeds;
+use crate::seeds::{DEFAULT_SEEDS, env_number, seed_count};
 
-/// A simulation is about ten times slower without optimisation, so only `.ci/extended` runs more.
-const DEFAULT_SEEDS: u64 = 1;
 /// With this many seeds, every common event occurs.
 const ALL_COMMON_SEEDS: u64 = 24;
 /// With this many seeds, even the rarest events occur, such as a crash at each crash point.
@@ -327,14 +327,6 @@ impl Statistics {
             assert!(count > 0 || seeds < ALL_RARE_SEEDS, "no crash at {point:?}");
         }
     }
-}
-
-fn seed_count() -> u64 {
-    env_number("DAGMAR_SEEDS").unwrap_or(DEFAULT_SEEDS)
-}
-
-fn env_number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
 }
 
 /// CPU time of this thread, so that other processes do not count.

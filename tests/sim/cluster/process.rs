@@ -347,6 +347,7 @@ impl ReplicaProcess {
                 let duration = Span::from_millis(env.random.pick(&[1, 5, 50, 2_000]));
                 self.archiving.push((env.now + duration, run));
             }
+            MemberOutput::ResolveReferences { .. } => unreachable!("no workload has references"),
             MemberOutput::Decide(question) => {
                 // No simulated step writes large values or directories.
                 let response = condition_evaluator::evaluate(
@@ -558,7 +559,10 @@ impl ReplicaProcess {
                 });
             }
 
-            env.event_checker.on_applied(&batch, replies, effects);
+            match &mut env.partition_judge {
+                Some(judge) => judge.on_applied(&batch, replies, &env.replication_checker.state),
+                None => env.event_checker.on_applied(&batch, replies, effects),
+            }
             for effect in effects {
                 if let Effect::Start { worker, fence } = effect
                     && let Some(start) = self.member.state().start_message(*worker, *fence)

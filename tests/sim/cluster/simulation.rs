@@ -14,6 +14,7 @@ use super::intrusion_checker::IntrusionChecker;
 use super::network::{Endpoint, InFlightMessage, NetworkMessage};
 use super::node::Node;
 use super::operator::Operator;
+use super::partitions::PartitionWorkload;
 use super::worker_machine::WorkerMachine;
 use crate::executor::ProcessProfile;
 use crate::pipelines::{GraphPool, OUTPUT_NAMES};
@@ -46,6 +47,7 @@ pub struct Simulation {
     pub operator: Operator,
     /// Only some simulations have deployed pipelines.
     pub deployed: Option<DeployedWorkload>,
+    pub partitioned: Option<PartitionWorkload>,
     pub fault_profile: FaultProfile,
     pub next_fault: BootTime,
     /// The time at which some simulations cut off all workers and clients.
@@ -112,6 +114,7 @@ impl Simulation {
             graphs: GraphPool::default(),
             operator: Operator::new(replicas),
             deployed: None,
+            partitioned: None,
             fault_profile,
             next_fault: BootTime(0),
             site_outage_at: (seed % SITE_OUTAGE_ONE_IN == 4)
@@ -296,6 +299,9 @@ impl Simulation {
             .flat_map(|machine| machine.worker.executor.exclusive_trials());
         self.env.lease_checker.check_exclusive(exclusive_processes);
         self.operator.step(&mut self.nodes, &mut self.env);
+        if let Some(partitioned) = &mut self.partitioned {
+            partitioned.step(&mut self.nodes, &mut self.env, self.faults_stopped);
+        }
         if let Some(deployed) = &mut self.deployed {
             deployed.step(&mut self.nodes, now, self.faults_stopped);
         }
@@ -323,6 +329,7 @@ impl Simulation {
         let wakes = wakes.chain(self.intruder.as_ref().map(|intruder| intruder.next_wake));
         let wakes = wakes.chain(self.clients.iter().map(Client::wakes_at));
         let wakes = wakes.chain(self.deployed.as_ref().map(DeployedWorkload::wakes_at));
+        let wakes = wakes.chain(self.partitioned.as_ref().map(PartitionWorkload::wakes_at));
         wakes.fold(BootTime(u64::MAX), BootTime::min)
     }
 
@@ -490,6 +497,10 @@ impl Simulation {
                 .deployed
                 .as_ref()
                 .is_none_or(|deployed| deployed.is_idle(self.env.now))
+            && self
+                .partitioned
+                .as_ref()
+                .is_none_or(|partitioned| partitioned.is_idle(self.env.now))
             && self.workers.iter().all(WorkerMachine::is_quiescent)
             && self
                 .nodes

@@ -1,0 +1,205 @@
+//! Compares what the engine's reconciler reports and proposes with the verdicts of the model.
+//!
+//! The reconciler and the judge must have seen the same entries of the log.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::deployment::{Finding, PipelineChange};
+use dagmar_coordinator_core::status::{PartitionCounts, Reconciler};
+
+use super::calendar::Time;
+use super::definition::{Definition, Name, Partition};
+use super::judge::Judge;
+use super::model::{Model, Status, Verdict};
+use super::translation::{self, model_time, partition_id};
+
+struct Comparison<'a> {
+    model: &'a Model,
+    reconciler: &'a Reconciler,
+    verdicts: BTreeMap<Partition, Verdict>,
+    now: Time,
+}
+
+impl Judge {
+    /// Asserts that every status is right, and that all that the leader would propose is called for.
+    pub fn compare(&mut self, reconciler: &Reconciler) {
+        let now = model_time(reconciler.now());
+        let comparison = Comparison {
+            model: &self.model,
+            reconciler,
+            verdicts: self.model.verdicts(now),
+            now,
+        };
+        comparison.check_statuses();
+        comparison.check_counts();
+        comparison.check_launches();
+        comparison.check_findings();
+
+        for verdict in comparison.verdicts.into_values() {
+            match verdict.status {
+                Status::Stale => self.cover("stale partitions"),
+                Status::Missing => self.cover("missing partitions"),
+                _ => {}
+            }
+        }
+    }
+
+    /// Asserts that a leader with nothing to propose has left no build or alert out.
+    pub fn check_at_rest(&self, reconciler: &Reconciler) {
+        let now = model_time(reconciler.now());
+        for (partition, verdict) in self.model.verdicts(now) {
+            if verdict.should_start && !self.is_held_back(partition) {
+                assert!(
+                    is_left_to_backfill(reconciler, partition),
+                    "{partition:?} does not start: {verdict:?}"
+                );
+            } else if let Status::Ready(_) = verdict.status {
+                assert!(
+                    self.model.was_noticed_ready(partition),
+                    "catch_up has not begun for {partition:?}"
+                );
+            }
+            for alert in self.model.alerts(partition, verdict, now) {
+                assert!(
+                    self.model.was_alerted(partition, alert),
+                    "{partition:?} is not alerted as {alert:?}"
+                );
+            }
+        }
+    }
+}
+
+/// Call this when nothing is paused or running any more.
+pub fn assert_backfills_have_ended(state: &State) {
+    for backfill in state.within_default().deployments().backfills().iter() {
+        assert!(
+            backfill.state.has_ended(),
+            "a backfill never ends: {backfill:?}"
+        );
+    }
+}
+
+fn is_left_to_backfill(reconciler: &Reconciler, partition: Partition) -> bool {
+    let rules = reconciler
+        .rules(partition.pipeline)
+        .expect("the zones exist");
+    let id = partition_id(rules.expect("it has partitions").calendar(), partition);
+    reconciler.backfills().will_build(partition.pipeline, &id)
+}
+
+impl Comparison<'_> {
+    fn definition(&self, name: &str) -> &Definition {
+        self.model.definition(name).expect("it is deployed")
+    }
+
+    fn check_statuses(&self) {
+        let mut all_rules = BTreeMap::new();
+        for (partition, expected) in &self.verdicts {
+            let rules = all_rules.entry(partition.pipeline).or_insert_with(|| {
+                let rules = self
+                    .reconciler
+                    .rules(partition.pipeline)
+                    .expect("the zones exist");
+                rules.expect("it has partitions")
+            });
+            let id = partition_id(rules.calendar(), *partition);
+            let status = rules.status(&id);
+            assert_eq!(
+                translation::verdict(&status),
+                *expected,
+                "the engine (left) and the model differ on {partition:?}: {status:?}\n{:?}\n{:?}",
+                self.definition(partition.pipeline),
+                rules.pipeline().partitions.get(&id),
+            );
+            if !matches!(expected.status, Status::Done | Status::Running) {
+                assert!(
+                    !rules.reason(&id, &status).is_empty(),
+                    "{partition:?} has no reason"
+                );
+            }
+        }
+    }
+
+    /// The engine adjusts its counts change by change, so they show any change that it overlooks.
+    fn check_counts(&self) {
+        let mut expected: BTreeMap<Name, PartitionCounts> = BTreeMap::new();
+        for (partition, verdict) in &self.verdicts {
+            let counts = expected.entry(partition.pipeline).or_default();
+            if self.now < partition.period.end {
+                continue;
+            }
+            counts.late += u32::from(verdict.is_late);
+            match verdict.status {
+                Status::Waiting | Status::Ready(_) => counts.waiting += 1,
+                Status::Running => counts.running += 1,
+                Status::Done => counts.done += 1,
+                Status::Stale => counts.stale += 1,
+                Status::Failed => counts.failed += 1,
+                Status::History => counts.history += 1,
+                Status::Missing | Status::Manual => counts.missing += 1,
+            }
+        }
+        for (name, counts) in expected {
+            assert_eq!(self.reconciler.counts(name), counts, "the counts of {name}");
+        }
+    }
+
+    fn check_launches(&self) {
+        for launch in self.reconciler.launches() {
+            if launch.backfill().is_none() {
+                let id = launch.partition().expect("it has partitions");
+                let partition = translation::partition(self.definition(&launch.name), id);
+                assert!(
+                    self.verdicts[&partition].should_start,
+                    "{partition:?} is launched for no reason"
+                );
+            }
+        }
+    }
+
+    fn check_findings(&self) {
+        for command in self.reconciler.commands(&Namespace::DEFAULT) {
+            if let Command::Pipeline { name, change, .. } = command
+                && let PipelineChange::Observe(observation) = *change
+            {
+                self.check_finding(self.definition(&name), observation.finding);
+            }
+        }
+    }
+
+    fn check_finding(&self, definition: &Definition, finding: Finding) {
+        match finding {
+            Finding::Ready(times) => {
+                for (id, time) in times {
+                    let partition = translation::partition(definition, &id);
+                    assert_eq!(
+                        self.verdicts[&partition].status,
+                        Status::Ready(model_time(time))
+                    );
+                }
+            }
+            Finding::Problem { partitions, alert } => {
+                for id in partitions {
+                    let partition = translation::partition(definition, &id);
+                    let expected =
+                        self.model
+                            .alerts(partition, self.verdicts[&partition], self.now);
+                    assert!(
+                        expected.contains(&translation::alert(alert.problem)),
+                        "a false alarm for {partition:?}: {alert:?}"
+                    );
+                }
+            }
+            Finding::Premature(number) => {
+                let first = translation::partition(definition, &number.into());
+                assert!(
+                    self.now < first.period.end,
+                    "the alerts of {first:?} are taken back after its end"
+                );
+            }
+        }
+    }
+}

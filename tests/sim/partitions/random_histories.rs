@@ -1,0 +1,174 @@
+//! Random histories of about two weeks, in which the engine must agree with the model throughout.
+
+use dagmar_common::lease::TrialStatus;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::results::BuildId;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
+
+use super::calendar::{DAY, HOUR, MINUTE, Time};
+use super::comparison::assert_backfills_have_ended;
+use super::users::{Users, resume_all};
+use super::world::{FAILURE, World};
+use crate::random::Random;
+use crate::seeds::{Coverage, check_seeds, seed_count};
+
+const STEPS: usize = 400;
+const CLOCK_STEPS: [Time; 10] = [
+    5 * MINUTE,
+    30 * MINUTE,
+    HOUR,
+    HOUR,
+    6 * HOUR,
+    6 * HOUR,
+    DAY,
+    2 * DAY,
+    -HOUR,
+    -DAY,
+];
+
+struct History {
+    world: World,
+    users: Users,
+    random: Random,
+    /// Proposals that are applied later, when they may be outdated.
+    delayed: Vec<Command>,
+    latest_time: Time,
+}
+
+impl History {
+    fn step(&mut self) {
+        let world = &mut self.world;
+        match self.random.below(100) {
+            0..32 => self.user_acts(),
+            32..52 => world.lead(),
+            52..70 => self.end_some_steps(),
+            70..80 => {
+                world.now += self.random.pick(&CLOCK_STEPS);
+                self.latest_time = self.latest_time.max(world.now);
+            }
+            80..85 => self.delayed.extend(world.proposals()),
+            85..90 => {
+                for command in self.delayed.extract_if(.., |_| self.random.chance(2, 3)) {
+                    world.apply(command);
+                }
+            }
+            90..93 => world.settle(),
+            93..95 => world.fail_over(),
+            95..97 => self.retry(),
+            97..99 => {
+                if let Some(build) = self.draw_archived_run() {
+                    self.world.invalidate(build);
+                }
+            }
+            _ => self.change_quota(),
+        }
+    }
+
+    fn user_acts(&mut self) {
+        let world = &mut self.world;
+        // Otherwise the reconciler would never have to catch up with several changes at once.
+        if self.random.chance(1, 2) {
+            world.reconcile();
+        }
+        let requests = &mut world.judge.requests;
+        if let Some(command) = self
+            .users
+            .act(requests, &world.state, &world.reconciler, world.now)
+        {
+            world.apply(command);
+        }
+    }
+
+    fn end_some_steps(&mut self) {
+        for fence in self.world.leases.clone() {
+            match self.random.below(12) {
+                0 => self.world.end_step(fence, FAILURE),
+                1..9 => self.world.end_step(fence, TrialStatus::Succeeded),
+                _ => {}
+            }
+        }
+    }
+
+    fn retry(&mut self) {
+        if let Some(build) = self.draw_archived_run()
+            && self.world.history[&build].partition.is_some()
+        {
+            let world = &mut self.world;
+            let command =
+                world
+                    .judge
+                    .requests
+                    .retry(&world.state, &build.run, build.generation + 1);
+            world.apply(command);
+            if world.state.within_default().find_run(&build.run).is_some() {
+                world.judge.cover("retries");
+            }
+        }
+    }
+
+    /// The latest generation of a run that is not live.
+    fn draw_archived_run(&mut self) -> Option<BuildId> {
+        let history = &self.world.history;
+        let run = &history.keys().nth(self.random.below(history.len()))?.run;
+        if self.world.state.within_default().find_run(run).is_some() {
+            return None;
+        }
+        history.keys().rfind(|build| build.run == *run).cloned()
+    }
+
+    /// With a quota, even the leader's runs wait between their submission and their start.
+    fn change_quota(&mut self) {
+        let quota = NamespaceSetting::LiveRuns(self.random.pick(&[None, None, Some(2)]));
+        self.world.apply(Command::Namespace {
+            namespace: Namespace::DEFAULT,
+            change: NamespaceChange::Update(vec![quota]),
+        });
+    }
+
+    fn finish(mut self) -> Coverage {
+        let world = &mut self.world;
+        world.now = self.latest_time;
+        for command in resume_all(&world.state) {
+            world.apply(command);
+        }
+        world.settle();
+        world.rebuild_stale();
+        assert_backfills_have_ended(&world.state);
+
+        world.fail_over();
+        assert_eq!(world.proposals(), [], "a new leader finds more to do");
+        self.world.judge.coverage
+    }
+}
+
+#[test]
+fn random_histories_agree_with_the_model() {
+    let cases = [
+        "alerts",
+        "automatic builds",
+        "automatic rebuilds",
+        "backfilled builds",
+        "invalidations",
+        "missing partitions",
+        "refused launches",
+        "retries",
+        "runs that do not count",
+        "stale partitions",
+    ];
+    check_seeds(seed_count().max(8), &cases, |seed, is_verbose| {
+        let users = Users::new(seed);
+        let mut history = History {
+            world: World::new(users.start),
+            latest_time: users.start,
+            users,
+            random: Random::new(seed),
+            delayed: Vec::new(),
+        };
+        history.world.is_verbose = is_verbose;
+        for _ in 0..STEPS {
+            history.step();
+        }
+        history.finish()
+    });
+}

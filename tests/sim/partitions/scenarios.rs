@@ -1,0 +1,380 @@
+//! Ordinary actions that once left data missing, or green and wrong, with no alert.
+//!
+//! Random histories show that the engine and the model agree. These show that both are right: they
+//! state what a user expects, while the judge compares the two as always.
+
+use dagmar_common::lease::TrialStatus;
+use dagmar_coordinator_core::deployment::PipelineChange;
+use dagmar_coordinator_core::effect::Reply;
+
+use super::calendar::{
+    Cron, DAY, FRIDAY, HOUR, MINUTE, MONDAY, Periods, SATURDAY, SUNDAY, THURSDAY, TUESDAY, Time,
+    Zone,
+};
+use super::definition::{Definition, Name, Partition, Upstream};
+use super::model::{Alert, Data, Status};
+use super::requests::{change, set_paused};
+use super::world::{FAILURE, World};
+
+const NOON: Time = 12 * HOUR;
+const AT_SIX: Cron = Cron {
+    time_of_day: 6 * HOUR,
+    skips_weekends: false,
+    zone: Zone::Utc,
+};
+
+fn load() -> Definition {
+    load_on(AT_SIX)
+}
+
+fn load_on(cron: Cron) -> Definition {
+    Definition {
+        schedule: Some(cron),
+        ..Definition::daily("load")
+    }
+}
+
+fn after(upstream: Name, name: Name) -> Definition {
+    Definition {
+        upstream: vec![Upstream::on(upstream)],
+        ..Definition::daily(name)
+    }
+}
+
+fn refreshed(definition: Definition) -> Definition {
+    Definition {
+        refresh: Some(7 * DAY),
+        ..definition
+    }
+}
+
+impl World {
+    /// Deploys these pipelines at noon on Thursday, which is their first day unless they say otherwise.
+    fn with(definitions: impl IntoIterator<Item = Definition>) -> Self {
+        let mut world = World::new(THURSDAY + NOON);
+        for definition in definitions {
+            world.deploy(definition);
+        }
+        world
+    }
+
+    fn deploy(&mut self, definition: Definition) {
+        let command = self
+            .judge
+            .requests
+            .deploy(&self.state, definition, self.now);
+        let reply = self.apply(command);
+        assert!(matches!(reply, Reply::Created(_)), "{reply:?}");
+    }
+
+    fn settle_at(&mut self, time: Time) {
+        self.now = time;
+        self.settle();
+    }
+
+    /// The partition that contains `time`, with the first key if it has keys.
+    fn partition(&self, name: Name, time: Time) -> Partition {
+        let definition = self.judge.model.definition(name).expect("it is deployed");
+        definition.partitions_in(time, time + 1)[0]
+    }
+
+    fn submit(&mut self, data: Data, target: Name) {
+        let command = self
+            .judge
+            .requests
+            .manual_run(&self.state, data, target, self.now);
+        let reply = self.apply(command);
+        assert!(matches!(reply, Reply::Submitted { .. }), "{reply:?}");
+    }
+
+    fn start(&mut self, name: Name, time: Time) {
+        self.submit(Data::Partition(self.partition(name, time)), "prod");
+    }
+
+    fn run(&mut self, name: Name, time: Time) {
+        self.start(name, time);
+        self.settle();
+    }
+
+    fn deliver_file(&mut self, name: Name, time: Time) {
+        let partition = self.partition(name, time);
+        let command = self.judge.requests.object(&self.state, partition);
+        assert_eq!(self.apply(command), Reply::Done);
+        self.settle();
+    }
+
+    fn status(&mut self, name: Name, time: Time) -> Status {
+        self.reconcile();
+        self.judge.model.verdicts(self.now)[&self.partition(name, time)].status
+    }
+
+    fn was_alerted(&self, name: Name, time: Time, alert: Alert) -> bool {
+        self.judge
+            .model
+            .was_alerted(self.partition(name, time), alert)
+    }
+
+    /// The starts of the periods that were built automatically, in the order of the builds.
+    fn built(&self, name: Name) -> Vec<Time> {
+        let starts = self.judge.automatic_starts.iter();
+        starts
+            .filter(|partition| partition.pipeline == name)
+            .map(|partition| partition.period.start)
+            .collect()
+    }
+}
+
+#[test]
+fn a_run_with_other_parameters_completes_nothing() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.now = FRIDAY + HOUR;
+    world.submit(Data::Partition(world.partition("load", THURSDAY)), "dev");
+    world.settle();
+    assert_eq!(world.status("report", THURSDAY), Status::Waiting);
+
+    world.settle_at(FRIDAY + NOON);
+    assert_eq!(world.built("load"), [THURSDAY]);
+    assert_eq!(world.built("report"), [THURSDAY]);
+}
+
+#[test]
+fn an_early_run_does_not_use_up_the_downstream_run() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.run("load", THURSDAY);
+    world.settle_at(FRIDAY + HOUR);
+    assert_eq!(world.status("report", THURSDAY), Status::Waiting);
+
+    world.settle_at(FRIDAY + NOON);
+    assert_eq!(world.built("load"), [THURSDAY]);
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
+fn a_repair_makes_all_that_depends_on_it_stale_until_it_is_rebuilt() {
+    let mut world = World::with([load(), after("load", "sum"), after("sum", "report")]);
+    world.settle_at(SATURDAY + NOON);
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("sum", THURSDAY), Status::Stale);
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+    assert_eq!(world.status("report", FRIDAY), Status::Done);
+
+    world.rebuild_stale();
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
+fn an_upstream_whose_rerun_has_failed_no_longer_counts() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.apply(set_paused("report", true));
+    world.settle_at(FRIDAY + NOON);
+    world.start("load", THURSDAY);
+    world.end_steps(&FAILURE);
+    world.apply(set_paused("report", false));
+    world.settle();
+    assert_eq!(world.status("report", THURSDAY), Status::Waiting);
+
+    world.run("load", THURSDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Done);
+}
+
+#[test]
+fn moving_the_schedule_during_a_pause_loses_no_day() {
+    let mut world = World::with([load()]);
+    world.apply(set_paused("load", true));
+    world.settle_at(SUNDAY + NOON);
+    world.deploy(load_on(Cron {
+        time_of_day: 6 * HOUR + 5 * MINUTE,
+        ..AT_SIX
+    }));
+    world.apply(set_paused("load", false));
+    world.settle();
+    assert_eq!(world.built("load"), [THURSDAY, FRIDAY, SATURDAY]);
+}
+
+#[test]
+fn removing_a_condition_frees_a_day_of_any_age() {
+    let mut world = World::with([Definition {
+        needs_object: true,
+        ..load()
+    }]);
+    world.settle_at(FRIDAY + 10 * DAY);
+    world.deploy(load());
+    world.settle();
+    assert_eq!(world.status("load", THURSDAY), Status::Done);
+}
+
+#[test]
+fn utc_days_with_an_oslo_schedule_lose_none_when_the_clocks_change() {
+    // This time is before midnight in UTC during the summer, and after it during the winter.
+    let cron = Cron {
+        time_of_day: HOUR + 30 * MINUTE,
+        zone: Zone::Oslo,
+        ..AT_SIX
+    };
+    let mut world = World::with([load_on(cron)]);
+    while world.now < TUESDAY + HOUR {
+        world.settle_at(world.now + HOUR);
+    }
+    assert_eq!(
+        world.built("load"),
+        [THURSDAY, FRIDAY, SATURDAY, SUNDAY, MONDAY]
+    );
+}
+
+#[test]
+fn a_file_that_does_not_arrive_is_late_and_one_that_is_replaced_makes_stale() {
+    let mut world = World::with([Definition {
+        needs_object: true,
+        deadline: Some(HOUR),
+        ..Definition::daily("load")
+    }]);
+    world.settle_at(FRIDAY + HOUR - 1);
+    assert!(!world.was_alerted("load", THURSDAY, Alert::Late));
+    world.settle_at(FRIDAY + HOUR);
+    assert!(world.was_alerted("load", THURSDAY, Alert::Late));
+
+    world.settle_at(THURSDAY + 26 * DAY + NOON);
+    assert_eq!(world.reconciler.counts("load").late, 26);
+    world.deliver_file("load", THURSDAY);
+    assert_eq!(world.status("load", THURSDAY), Status::Done);
+    world.deliver_file("load", THURSDAY);
+    assert_eq!(world.status("load", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn what_catch_up_leaves_out_is_counted_and_alerted_once() {
+    let mut world = World::with([load()]);
+    world.now = THURSDAY + 33 * DAY + NOON;
+    let proposals_of_deposed_leader = world.proposals();
+    world.fail_over();
+    world.settle();
+    for command in proposals_of_deposed_leader {
+        world.apply(command);
+    }
+
+    assert_eq!(world.built("load").len(), 7);
+    assert_eq!(world.reconciler.counts("load").missing, 26);
+    assert!(world.was_alerted("load", THURSDAY, Alert::Missing));
+}
+
+#[test]
+fn a_weekday_schedule_builds_the_weekend_on_monday() {
+    let mut world = World::with([load_on(Cron {
+        skips_weekends: true,
+        ..AT_SIX
+    })]);
+    world.settle_at(MONDAY);
+    assert_eq!(world.built("load"), [THURSDAY]);
+    world.settle_at(MONDAY + NOON);
+    assert_eq!(world.built("load"), [THURSDAY, FRIDAY, SATURDAY, SUNDAY]);
+}
+
+#[test]
+fn a_launch_is_refused_if_its_input_is_being_rebuilt_by_then() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.now = FRIDAY + NOON;
+    world.lead();
+    world.end_steps(&TrialStatus::Succeeded);
+    let launch = world.proposals().pop().expect("the report is ready");
+
+    world.start("load", THURSDAY);
+    assert!(matches!(world.apply(launch), Reply::Refused(_)));
+}
+
+#[test]
+fn refresh_rebuilds_a_diamond_once_and_does_not_repeat_a_failure() {
+    let mut report = refreshed(after("load", "report"));
+    report.upstream.push(Upstream::on("sum"));
+    let mut world = World::with([load(), refreshed(after("load", "sum")), report]);
+    world.settle_at(FRIDAY + NOON);
+    world.run("load", THURSDAY);
+    assert_eq!(world.built("report"), [THURSDAY, THURSDAY]);
+
+    world.start("sum", THURSDAY);
+    world.lead();
+    world.end_steps(&TrialStatus::Succeeded);
+    world.lead();
+    world.end_steps(&FAILURE);
+    world.settle();
+    assert_eq!(world.status("report", THURSDAY), Status::Failed);
+}
+
+#[test]
+fn a_build_that_was_forced_without_its_input_is_stale() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.now = FRIDAY + HOUR;
+    world.run("report", THURSDAY);
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+}
+
+#[test]
+fn removing_an_upstream_changes_no_status() {
+    let mut world = World::with([load(), after("load", "report")]);
+    world.settle_at(SATURDAY + NOON);
+    world.run("load", THURSDAY);
+    world.apply(change("load", PipelineChange::Remove));
+    assert_eq!(world.status("report", THURSDAY), Status::Stale);
+    assert_eq!(world.status("report", FRIDAY), Status::Done);
+}
+
+#[test]
+fn a_first_deploy_starts_no_history_and_alerts_what_waits_for_it() {
+    let wednesday = THURSDAY - DAY;
+    let mut sum = Definition {
+        from: wednesday,
+        ..after("rates", "sum")
+    };
+    sum.upstream.push(Upstream {
+        offset: -1,
+        ..Upstream::on("sum")
+    });
+    let mut world = World::with([Definition::unpartitioned("rates"), sum]);
+    world.now = FRIDAY + NOON;
+    world.submit(Data::Whole("rates"), "prod");
+    world.settle();
+    assert_eq!(world.status("sum", wednesday), Status::History);
+    assert!(world.was_alerted("sum", THURSDAY, Alert::WaitsForHistory));
+
+    world.run("sum", wednesday);
+    assert_eq!(world.built("sum"), [THURSDAY]);
+}
+
+#[test]
+fn a_day_of_25_hours_needs_each_hour_of_each_key() {
+    let hourly = Definition {
+        periods: Some(Periods {
+            length: HOUR,
+            zone: Zone::Utc,
+        }),
+        from: SATURDAY + NOON,
+        keys: vec!["acme", "bolt"],
+        ..load()
+    };
+    let daily = Definition {
+        periods: Some(Periods {
+            length: DAY,
+            zone: Zone::Oslo,
+        }),
+        ..refreshed(after("load", "sum"))
+    };
+    let mut world = World::with([hourly, daily]);
+    world.settle_at(MONDAY + NOON);
+
+    let first_hour = SUNDAY - 2 * HOUR;
+    let before = world.built("sum").len();
+    for hours in [0, 24, 25] {
+        world.run("load", first_hour + hours * HOUR);
+    }
+    assert_eq!(world.built("sum")[before..], [first_hour, first_hour]);
+}
+
+#[test]
+fn a_clock_that_was_weeks_ahead_does_not_stop_the_pipeline() {
+    let mut world = World::with([load()]);
+    world.settle_at(THURSDAY + 30 * DAY);
+    assert_eq!(world.status("load", THURSDAY), Status::Missing);
+
+    world.settle_at(THURSDAY + NOON);
+    world.settle_at(FRIDAY + NOON);
+    assert_eq!(world.status("load", THURSDAY), Status::Done);
+}

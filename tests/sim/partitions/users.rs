@@ -1,0 +1,265 @@
+//! What a data team does, at random: deploys, pauses, manual runs, repairs, late files and backfills.
+
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::deployment::{
+    BackfillChange, BackfillFilter, BackfillRequest, BackfillScope, BackfillState, PipelineChange,
+};
+use dagmar_coordinator_core::status::Reconciler;
+
+use super::calendar::{Cron, DAY, HOUR, MINUTE, Periods, THURSDAY, Time, UNTIL_SPRING, Zone};
+use super::definition::{Definition, Name, Partition, Upstream};
+use super::model::Data;
+use super::requests::{Deploy, Requests, change, set_paused};
+use crate::random::Random;
+
+/// The only pipeline without partitions.
+const RATES: Name = "rates";
+/// Each pipeline may depend on those before it, and on itself.
+const PIPELINES: [Name; 5] = [RATES, "load", "clean", "sum", "report"];
+const ZONES: [Zone; 2] = [Zone::Utc, Zone::Oslo];
+
+#[derive(Clone, Copy)]
+enum Setting {
+    Periods,
+    Keys,
+    Schedule,
+    Upstream,
+    Objects,
+    CatchUp,
+    Refresh,
+    Deadline,
+    MaxRuns,
+    Target,
+}
+
+const SETTINGS: [Setting; 10] = [
+    Setting::Periods,
+    Setting::Keys,
+    Setting::Schedule,
+    Setting::Upstream,
+    Setting::Objects,
+    Setting::CatchUp,
+    Setting::Refresh,
+    Setting::Deadline,
+    Setting::MaxRuns,
+    Setting::Target,
+];
+
+pub struct Users {
+    random: Random,
+    /// Three days before the clocks change in Oslo.
+    pub start: Time,
+}
+
+impl Users {
+    pub fn new(seed: u64) -> Self {
+        let mut random = Random::new(seed.rotate_left(24) ^ 3);
+        let start = THURSDAY + random.pick(&[0, UNTIL_SPRING]);
+        Users { random, start }
+    }
+
+    /// None if the action that was drawn is not possible in this state.
+    pub fn act(
+        &mut self,
+        requests: &mut Requests,
+        state: &State,
+        reconciler: &Reconciler,
+        now: Time,
+    ) -> Option<Command> {
+        let name = self.random.pick(&PIPELINES);
+        let Some(deploy) = requests.current(state, name) else {
+            return Some(requests.deploy(state, self.draw_definition(name), now));
+        };
+        let definition = &deploy.definition;
+
+        match self.random.below(100) {
+            0 => Some(change(name, PipelineChange::Remove)),
+            1..6 => self.cancel(requests, state),
+            _ if name == RATES => {
+                Some(requests.manual_run(state, Data::Whole(name), self.draw_target(), now))
+            }
+            6..22 => {
+                let mut edited = definition.clone();
+                let setting = self.random.pick(&SETTINGS);
+                self.edit(&mut edited, setting);
+                Some(requests.deploy(state, edited, now))
+            }
+            22..34 => Some(set_paused(name, self.random.chance(1, 4))),
+            34..44 => requests.backfill(reconciler, self.draw_backfill(&deploy, now)?),
+            44..48 => self.steer_backfill(state),
+            48..85 if definition.needs_object => {
+                Some(requests.object(state, self.draw_partition(definition, now)?))
+            }
+            _ => {
+                let data = Data::Partition(self.draw_partition(definition, now)?);
+                Some(requests.manual_run(state, data, self.draw_target(), now))
+            }
+        }
+    }
+
+    fn cancel(&mut self, requests: &mut Requests, state: &State) -> Option<Command> {
+        let mut runs: Vec<_> = state.runs().map(|run| run.run_id()).collect();
+        runs.retain(|run| requests.runs.contains_key(*run));
+        let run = *runs.get(self.random.below(runs.len()))?;
+        Some(Command::Cancel {
+            namespace: Namespace::DEFAULT,
+            request: requests.next_id(),
+            run: run.clone(),
+            reason: "not needed".into(),
+        })
+    }
+
+    fn draw_backfill(&mut self, deploy: &Deploy, now: Time) -> Option<BackfillRequest> {
+        let one = self.draw_partition(&deploy.definition, now - DAY)?;
+        let other = self.draw_partition(&deploy.definition, now)?;
+        let filters = [
+            BackfillFilter::All,
+            BackfillFilter::Missing,
+            BackfillFilter::Failed,
+            BackfillFilter::Stale,
+        ];
+        Some(BackfillRequest {
+            pipeline: Some(one.pipeline.into()),
+            periods: Some(format!(
+                "{}..{}",
+                deploy.label(one.min(other)),
+                deploy.label(one.max(other))
+            )),
+            filter: self.random.pick(&filters),
+            scope: self
+                .random
+                .pick(&[BackfillScope::Selected, BackfillScope::WithDownstream]),
+            max_runs: self.random.pick(&[1, 4]),
+            ..BackfillRequest::default()
+        })
+    }
+
+    fn steer_backfill(&mut self, state: &State) -> Option<Command> {
+        let backfill = state
+            .within_default()
+            .deployments()
+            .backfills()
+            .iter()
+            .last()?;
+        let states = [
+            BackfillState::Running,
+            BackfillState::Paused,
+            BackfillState::Cancelled,
+        ];
+        Some(set_backfill_state(backfill.id, self.random.pick(&states)))
+    }
+
+    /// Prefers recent partitions, and includes those that have not ended.
+    fn draw_partition(&mut self, definition: &Definition, now: Time) -> Option<Partition> {
+        let age = self.random.pick(&[DAY, 2 * DAY, 4 * DAY, 100 * DAY]);
+        let partitions = definition.partitions_in(now - age, now);
+        partitions.get(self.random.below(partitions.len())).copied()
+    }
+
+    fn draw_target(&mut self) -> Name {
+        if self.random.chance(1, 6) {
+            "dev"
+        } else {
+            "prod"
+        }
+    }
+
+    fn draw_definition(&mut self, name: Name) -> Definition {
+        let mut definition = Definition::unpartitioned(name);
+        if name != RATES {
+            definition.from = self.start + self.random.pick(&[-3 * DAY, -DAY, 0, DAY]);
+            for setting in SETTINGS {
+                self.edit(&mut definition, setting);
+            }
+        }
+        definition
+    }
+
+    fn edit(&mut self, definition: &mut Definition, setting: Setting) {
+        let random = &mut self.random;
+        match setting {
+            Setting::Periods => {
+                definition.periods = Some(Periods {
+                    length: random.pick(&[DAY, DAY, DAY, 12 * HOUR, 8 * HOUR]),
+                    zone: random.pick(&ZONES),
+                });
+            }
+            Setting::Keys => {
+                let count = random.pick(&[0, 0, 0, 1, 2]);
+                definition.keys = ["acme", "bolt"][..count].to_vec();
+            }
+            Setting::Schedule => {
+                let cron = Cron {
+                    time_of_day: random.pick(&[
+                        0,
+                        HOUR + 30 * MINUTE,
+                        6 * HOUR,
+                        6 * HOUR + 5 * MINUTE,
+                    ]),
+                    skips_weekends: random.chance(1, 4),
+                    zone: random.pick(&ZONES),
+                };
+                definition.schedule = random.chance(1, 2).then_some(cron);
+            }
+            Setting::Upstream => definition.upstream = self.draw_upstream(definition.name),
+            Setting::Objects => definition.needs_object = random.chance(1, 5),
+            Setting::CatchUp => {
+                definition.catch_up = random.pick(&[None, Some(2 * HOUR), Some(DAY)])
+            }
+            Setting::Refresh => {
+                definition.refresh = random.pick(&[None, Some(2 * DAY), Some(30 * DAY)])
+            }
+            Setting::Deadline => definition.deadline = random.pick(&[None, Some(HOUR), Some(DAY)]),
+            Setting::MaxRuns => definition.max_runs = random.pick(&[None, Some(1), Some(2)]),
+            Setting::Target => definition.target = self.draw_target(),
+        }
+    }
+
+    fn draw_upstream(&mut self, name: Name) -> Vec<Upstream> {
+        let mut entries = Vec::new();
+        for pipeline in PIPELINES.into_iter().take_while(|other| *other != name) {
+            if pipeline == RATES {
+                entries.extend(self.random.chance(1, 5).then_some(Upstream::on(pipeline)));
+            } else if self.random.chance(1, 2) {
+                entries.push(Upstream {
+                    pipeline,
+                    offset: self.random.pick(&[0, 0, 0, 0, -1, 1]),
+                    window: self.random.pick(&[1, 1, 1, 3]),
+                });
+            }
+        }
+        if self.random.chance(1, 5) {
+            entries.push(Upstream {
+                offset: -1,
+                ..Upstream::on(name)
+            });
+        }
+        entries
+    }
+}
+
+/// The commands that end all pauses, of pipelines and of backfills.
+pub fn resume_all(state: &State) -> Vec<Command> {
+    let deployments = state.within_default().deployments();
+    let mut commands = Vec::new();
+    for name in PIPELINES {
+        if deployments
+            .get(name)
+            .is_some_and(|pipeline| pipeline.paused_by.is_some())
+        {
+            commands.push(set_paused(name, false));
+        }
+    }
+    for backfill in deployments.backfills().iter() {
+        if backfill.state == BackfillState::Paused {
+            commands.push(set_backfill_state(backfill.id, BackfillState::Running));
+        }
+    }
+    commands
+}
+
+fn set_backfill_state(id: u64, state: BackfillState) -> Command {
+    BackfillChange::SetState { id, state }.into_command(Namespace::DEFAULT)
+}

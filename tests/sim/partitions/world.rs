@@ -1,0 +1,276 @@
+//! The real state machine and reconciler with one worker and a clock, watched by the judge.
+//!
+//! There is no network and no consensus here, so weeks pass in a fraction of a second.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::context::RunContext;
+use dagmar_common::ids::{Fence, LogIndex, RunId, Term, WorkerId};
+use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::results::{BuildId, BuildSummary, Invalidation, RegistryChange};
+use dagmar_common::time::{BootTime, LogTime};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
+use dagmar_coordinator_core::deployment::{BackfillFilter, BackfillRequest};
+use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
+use dagmar_coordinator_core::status::Reconciler;
+
+use super::calendar::Time;
+use super::judge::Judge;
+use super::translation::wall_time;
+use crate::executor::outcome;
+use crate::scenario::state_fixture::StateFixture;
+
+const WORKER: WorkerId = WorkerId(1);
+/// More rounds than any history here needs to come to rest.
+const ROUNDS_MAX: usize = 1_000;
+pub const FAILURE: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
+
+pub struct World {
+    pub state: State,
+    pub reconciler: Reconciler,
+    pub judge: Judge,
+    pub now: Time,
+    /// The steps that the worker is running.
+    pub leases: BTreeSet<Fence>,
+    /// The contexts of the archived generations of all runs.
+    pub history: BTreeMap<BuildId, RunContext>,
+    pub is_verbose: bool,
+}
+
+impl World {
+    pub fn new(now: Time) -> Self {
+        let mut fixture = StateFixture::new();
+        fixture.register_with_cpus(WORKER, 1, Vec::new(), 1_000_000);
+        World {
+            state: fixture.state,
+            reconciler: Reconciler::default(),
+            judge: Judge::default(),
+            now,
+            leases: BTreeSet::new(),
+            history: BTreeMap::new(),
+            is_verbose: false,
+        }
+    }
+
+    /// Applies a command in an entry of its own, and archives the runs that end.
+    pub fn apply(&mut self, command: Command) -> Reply {
+        let index = LogIndex(self.state.last_applied().0 + 1);
+        let term = Term(1);
+        let batch = CommandBatch {
+            term,
+            at: LogTime(index.0),
+            wall: wall_time(self.now),
+            commands: vec![command],
+        };
+        let mut output = ApplyOutput::default();
+        self.state
+            .apply(LogPosition { index, term }, batch.clone(), &mut output);
+        if self.is_verbose {
+            self.print(&batch.commands[0], &output.replies[0]);
+        }
+        self.judge.on_applied(&batch, &output.replies, &self.state);
+
+        let mut ended = Vec::new();
+        for effect in output.effects {
+            match effect {
+                Effect::Start { fence, .. } => {
+                    self.leases.insert(fence);
+                }
+                Effect::Archive { run } => {
+                    let record = self.state.run(run).expect("it has just ended").record();
+                    self.history.insert(
+                        BuildId::new(&record.run_id, record.generation),
+                        record.context,
+                    );
+                    ended.push(run);
+                }
+                _ => {}
+            }
+        }
+        if !ended.is_empty() {
+            self.apply(Command::Archived {
+                namespace: Namespace::DEFAULT,
+                runs: ended,
+            });
+        }
+        output.replies.remove(0)
+    }
+
+    fn print(&self, command: &Command, reply: &Reply) {
+        let time = wall_time(self.now).rfc3339();
+        let description = match command {
+            Command::Submit(submit) => {
+                format!("run {:?}", self.judge.requests.runs[&submit.run].data)
+            }
+            Command::Import(import) => format!("retry {}", import.submit.run),
+            other => format!("{other:?}"),
+        };
+        println!("{time} {description} -> {reply:?}");
+    }
+
+    /// Brings the reconciler up to date, and compares it with the model.
+    pub fn reconcile(&mut self) {
+        let changes = self
+            .state
+            .within_default()
+            .changes_since(self.reconciler.seen());
+        self.reconciler.update(changes, wall_time(self.now));
+        self.judge.compare(&self.reconciler);
+    }
+
+    /// What the leader proposes now. Nothing is applied yet.
+    pub fn proposals(&mut self) -> Vec<Command> {
+        self.reconcile();
+        self.judge
+            .requests
+            .leader_round(&self.state, &self.reconciler)
+    }
+
+    /// Applies the leader's proposals until it has none. The runs that it starts keep running.
+    pub fn lead(&mut self) {
+        for _ in 0..ROUNDS_MAX {
+            let commands = self.proposals();
+            if commands.is_empty() {
+                return self.judge.check_at_rest(&self.reconciler);
+            }
+            for command in commands {
+                self.apply(command);
+            }
+        }
+        panic!("the leader never stops proposing: {:?}", self.proposals());
+    }
+
+    /// Lets all runs succeed, including those that this starts.
+    pub fn settle(&mut self) {
+        for _ in 0..ROUNDS_MAX {
+            self.lead();
+            if self.leases.is_empty() {
+                assert_eq!(self.state.runs().count(), 0, "a run stays queued");
+                return self.state.check().expect("the state is consistent");
+            }
+            self.end_steps(&TrialStatus::Succeeded);
+        }
+        panic!("the builds never end");
+    }
+
+    /// `dagmar backfill --stale`. Whatever stays stale must have been reported as blocked.
+    pub fn rebuild_stale(&mut self) {
+        let request = BackfillRequest {
+            filter: BackfillFilter::Stale,
+            max_runs: 8,
+            ..BackfillRequest::default()
+        };
+        let mut blocked = 0;
+        if let Some(command) = self.judge.requests.backfill(&self.reconciler, request) {
+            let Reply::Created(id) = self.apply(command) else {
+                panic!("the backfill is refused");
+            };
+            self.settle();
+            blocked = self
+                .reconciler
+                .backfills()
+                .get(id)
+                .expect("it is kept")
+                .counts
+                .blocked;
+        }
+        let stale: u32 = self
+            .reconciler
+            .all_counts()
+            .map(|(_, counts)| counts.stale)
+            .sum();
+        assert!(
+            stale <= blocked,
+            "{stale} partitions stay stale, but only {blocked} were blocked"
+        );
+    }
+
+    pub fn end_steps(&mut self, status: &TrialStatus) {
+        for fence in self.leases.clone() {
+            self.end_step(fence, status.clone());
+        }
+    }
+
+    pub fn end_step(&mut self, fence: Fence, status: TrialStatus) {
+        self.leases.remove(&fence);
+        let outcomes = vec![outcome(fence, status, BootTime(0))];
+        self.apply(Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        });
+    }
+
+    /// A new leader takes over, which has nothing but a snapshot of the state.
+    pub fn fail_over(&mut self) {
+        self.state.check().expect("the state is consistent");
+        let mut chunks = Vec::new();
+        let written = self.state.freeze().write(&mut |chunk| {
+            chunks.push(chunk.to_vec());
+            Ok(())
+        });
+        written.expect("writing to memory cannot fail");
+        self.state = State::restore(chunks).expect("the snapshot is intact");
+        self.reconciler = Reconciler::default();
+    }
+
+    /// Invalidates an archived run, and marks what was built from it, as the daemon does.
+    pub fn invalidate(&mut self, cause: BuildId) {
+        let invalidation = Invalidation {
+            build: BuildSummary::new(&cause.run, cause.generation, &self.history[&cause]),
+            first_submitted_at: wall_time(0),
+            user: "anna".into(),
+            reason: "wrong rates".into(),
+            at: wall_time(self.now),
+        };
+        let builds = self.built_from(&cause);
+        for change in [
+            RegistryChange::Invalidate(invalidation),
+            RegistryChange::MarkStale { cause, builds },
+        ] {
+            let reply = self.apply(Command::Results {
+                namespace: Namespace::DEFAULT,
+                change: Box::new(change),
+            });
+            assert_eq!(reply, Reply::Done);
+        }
+    }
+
+    /// Follows the lineage that the engine has written into the contexts of runs.
+    fn built_from(&self, cause: &BuildId) -> Vec<BuildSummary> {
+        let mut contexts: BTreeMap<_, _> = self
+            .history
+            .iter()
+            .map(|(id, context)| (id.clone(), context))
+            .collect();
+        for run in self.state.runs() {
+            contexts.insert(
+                BuildId::new(run.run_id(), run.record().generation),
+                run.context(),
+            );
+        }
+
+        let mut found = Vec::new();
+        let mut pending: Vec<_> = (0..=cause.generation)
+            .map(|generation| BuildId::new(&cause.run, generation))
+            .collect();
+        while let Some(source) = pending.pop() {
+            for (id, context) in contexts.extract_if(.., |_, context| has_source(context, &source))
+            {
+                found.push(BuildSummary::new(&id.run, id.generation, context));
+                pending.push(id);
+            }
+        }
+        found
+    }
+}
+
+fn has_source(context: &RunContext, wanted: &BuildId) -> bool {
+    let builds = context
+        .deployment
+        .iter()
+        .flat_map(|deployment| &deployment.build);
+    let mut sources = builds.flat_map(|build| &build.sources);
+    sources.any(|source| BuildId::new(&RunId::new(&source.run_id), source.generation) == *wanted)
+}
