@@ -1,4 +1,4 @@
-//! `dagmar backfill`: runs a deployed pipeline for a range of partitions.
+//! `dagmar backfill`: builds partitions of deployed pipelines, in dependency order.
 //!
 //! A partition is the period, such as one day, that a run processes. The coordinator starts the
 //! runs, so a backfill continues after this command exits; `--wait` only polls it.
@@ -10,14 +10,13 @@ use dagmar_api::PipelineService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{self, BackfillFilter, BackfillState};
-use serde_json::json;
 
 use crate::completion::pipelines as names;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::render::backfills as render;
 use crate::render::text::escaped;
-use crate::render::{backfills as render, pipelines};
 use crate::session::{Session, print_json, print_line, print_lines};
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -29,28 +28,38 @@ pub struct BackfillArguments {
     #[command(subcommand)]
     pub action: Option<BackfillAction>,
     /// Name of a deployed pipeline with `partition`
-    #[arg(required = true, add = names())]
+    #[arg(required_unless_present = "stale", add = names())]
     pub name: Option<String>,
     /// Partitions to run, including both ends, such as 2026-11-01..2026-11-30
-    #[arg(required = true, value_name = "FROM..TO")]
+    #[arg(required_unless_present = "stale", value_name = "FROM..TO")]
     pub partitions: Option<String>,
     /// Maximum number of runs at once
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub max: u32,
-    /// Only partitions that have no run
-    #[arg(long, conflicts_with = "failed")]
+    /// Only partitions that have never been built
+    #[arg(long, group = "filter")]
     pub missing: bool,
-    /// Only partitions whose latest run has failed or was cancelled
-    #[arg(long)]
+    /// Only partitions whose latest build has failed, or was cancelled or invalidated
+    #[arg(long, group = "filter")]
     pub failed: bool,
+    /// Only stale partitions, and the stale ones that they depend on. The range and the pipeline
+    /// are then optional
+    #[arg(long, group = "filter", conflicts_with = "step")]
+    pub stale: bool,
+    /// Also rebuild everything that depends on these partitions, in any pipeline
+    #[arg(long)]
+    pub downstream: bool,
+    /// Only the partitions with this key, such as one customer. Can be repeated
+    #[arg(long, value_name = "KEY", requires = "name")]
+    pub key: Vec<String>,
     /// Rerun only this step and its dependents in the latest run of each partition. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub step: Vec<String>,
     /// List the partitions that would run, without running them
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
-    /// Wait for the backfill to finish, and fail if a partition has failed
+    /// Wait for the backfill to finish, and fail if a partition could not be built
     #[arg(long)]
     pub wait: bool,
     /// Output format
@@ -67,7 +76,7 @@ pub enum BackfillAction {
         #[arg(add = names())]
         name: Option<String>,
     },
-    /// Wait for a backfill to finish, and fail if a partition has failed
+    /// Wait for a backfill to finish, and fail if a partition could not be built
     Wait(BackfillId),
     /// Stop a backfill from starting runs. Runs in progress continue
     Pause(BackfillId),
@@ -104,7 +113,7 @@ pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResul
             Ok(Exit::Success)
         }
         Some(BackfillAction::Wait(selected)) => {
-            let backfill = wait(session, service, find(service, None, selected.id)?)?;
+            let backfill = wait(session, service, find(service, selected.id)?)?;
             print(&backfill, output)?;
             Ok(report_end(session, &backfill))
         }
@@ -119,19 +128,26 @@ fn create(
     service: &dyn PipelineService,
     arguments: &BackfillArguments,
 ) -> CommandResult {
-    let filter = match (arguments.missing, arguments.failed) {
-        (true, _) => BackfillFilter::Missing,
-        (_, true) => BackfillFilter::Failed,
-        _ => BackfillFilter::Unspecified,
+    let filter = if arguments.missing {
+        BackfillFilter::Missing
+    } else if arguments.failed {
+        BackfillFilter::Failed
+    } else if arguments.stale {
+        BackfillFilter::Stale
+    } else {
+        BackfillFilter::Unspecified
     };
 
-    let response = service.create_backfill(v1::CreateBackfillRequest {
-        // Without a subcommand, clap requires both the name and the partitions.
+    let mut response = service.create_backfill(v1::CreateBackfillRequest {
+        // Only `--stale` can leave these out, and then selects everything.
         pipeline: arguments.name.clone().unwrap_or_default(),
         partitions: arguments.partitions.clone().unwrap_or_default(),
         max_runs: arguments.max,
         filter: filter.into(),
         steps: arguments.step.clone(),
+        dimension_keys: arguments.key.clone(),
+        downstream: arguments.downstream,
+        downstream_only: false,
         dry_run: arguments.dry_run,
         // The client generates the id.
         request_id: Vec::new(),
@@ -140,41 +156,35 @@ fn create(
         session.notices().warn(warning);
     }
     if arguments.output == OutputFormat::Table {
-        print_selection(session, &response, arguments.max)?;
+        print_plan(session, &response, arguments.max)?;
     }
 
-    let (backfill, exit) = match response.backfill {
-        None => (None, Exit::Success),
-        Some(started) if arguments.wait => {
-            let ended = wait(session, service, started)?;
+    let mut exit = Exit::Success;
+    match &mut response.backfill {
+        None => {}
+        Some(backfill) if arguments.wait => {
+            *backfill = wait(session, service, backfill.clone())?;
             if arguments.output == OutputFormat::Table {
-                print_line(render::status_line(&ended))?;
+                print_line(render::status_line(backfill))?;
             }
-            let exit = report_end(session, &ended);
-            (Some(ended), exit)
+            exit = report_end(session, backfill);
         }
-        Some(started) => {
-            let id = started.id;
+        Some(backfill) => {
+            let id = backfill.id;
             session.hint(&format!(
                 "follow it: dagmar backfill wait {id}    stop it: dagmar backfill cancel {id}"
             ));
-            (Some(started), Exit::Success)
         }
-    };
+    }
 
     if arguments.output == OutputFormat::Json {
-        let partitions = response.partitions.iter().map(pipelines::partition_json);
-        print_json(&json!({
-            "backfill": backfill.as_ref().map(render::json),
-            "partitions": partitions.collect::<Vec<_>>(),
-            "warnings": response.warnings,
-        }))?;
+        print_json(&render::plan_json(&response))?;
     }
     Ok(exit)
 }
 
-/// Says how many partitions the new backfill runs, or lists those that a dry run has found.
-fn print_selection(
+/// Summarizes the plan of a new backfill, or lists all partitions that a dry run has found.
+fn print_plan(
     session: &Session,
     response: &v1::CreateBackfillResponse,
     max_runs: u32,
@@ -185,12 +195,13 @@ fn print_selection(
     match &response.backfill {
         Some(backfill) => {
             let id = backfill.id;
-            let name = escaped(&backfill.pipeline);
+            let name = escaped(render::subject(backfill));
+            print_lines(render::short_plan(response, &session.out))?;
             print_line(format!("started backfill {id} of {name}: {extent}"))
         }
         None if partitions.is_empty() => print_line("no partition matches; nothing to run"),
         None => {
-            print_lines(pipelines::partition_table(partitions, &session.out))?;
+            print_lines(render::full_plan(response, &session.out))?;
             print_line(format!("would run {extent}"))
         }
     }
@@ -203,13 +214,9 @@ fn print(backfill: &v1::Backfill, output: OutputFormat) -> std::io::Result<()> {
     }
 }
 
-fn find(
-    service: &dyn PipelineService,
-    pipeline: Option<&str>,
-    id: u64,
-) -> Result<v1::Backfill, Error> {
+fn find(service: &dyn PipelineService, id: u64) -> Result<v1::Backfill, Error> {
     let found = service
-        .list_backfills(pipeline)?
+        .list_backfills(None)?
         .into_iter()
         .find(|backfill| backfill.id == id);
     found.ok_or_else(|| {
@@ -219,7 +226,7 @@ fn find(
 }
 
 /// Reports progress on stderr, and returns the backfill when its last run has ended.
-fn wait(
+pub(super) fn wait(
     session: &Session,
     service: &dyn PipelineService,
     mut backfill: v1::Backfill,
@@ -240,26 +247,21 @@ fn wait(
         }
         std::thread::sleep(interval);
         interval = (interval * 3 / 2).min(POLL_INTERVAL_MAX);
-        backfill = find(service, Some(&backfill.pipeline), backfill.id)?;
+        backfill = find(service, backfill.id)?;
     }
     Ok(backfill)
 }
 
-fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
+pub(super) fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
     if backfill.state() == BackfillState::Cancelled {
         return Exit::Cancelled;
     }
-    if backfill.failed == 0 {
+    if backfill.failed == 0 && backfill.blocked == 0 {
         return Exit::Success;
     }
 
-    let name = escaped(&backfill.pipeline);
-    let range = render::range(backfill);
-    session.hint(&format!(
-        "  inspect    dagmar pipeline show {name} --partitions {range}"
-    ));
-    session.hint(&format!(
-        "  run again  dagmar backfill {name} {range} --failed"
-    ));
+    for line in render::repair_hints(backfill) {
+        session.hint(&line);
+    }
     Exit::Failed
 }

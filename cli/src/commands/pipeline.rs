@@ -1,6 +1,6 @@
 //! `dagmar pipeline`: inspects and manages deployed pipelines.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use dagmar_api::PipelineService;
 use dagmar_common::error::Error;
 use dagmar_proto::v1;
@@ -11,6 +11,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::pipelines as render;
+use crate::render::releases;
 use crate::render::text::escaped;
 use crate::session::{Session, print_json, print_lines};
 
@@ -25,7 +26,7 @@ pub struct PipelineArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum PipelineAction {
-    /// List deployed pipelines with their last result and next run
+    /// List deployed pipelines with the status of their partitions, their last result and next run
     #[command(visible_alias = "list")]
     Ls,
     /// Show the triggers, parameters, versions, partitions and backfills of a pipeline
@@ -33,9 +34,12 @@ pub enum PipelineAction {
         /// Pipeline name
         #[arg(add = names())]
         name: String,
-        /// Partitions to show [default: the latest 31]
+        /// Partitions to show [default: the latest 31, and older ones that need attention]
         #[arg(long, value_name = "FROM..TO")]
         partitions: Option<String>,
+        /// Only the partitions with this key, such as one customer. Can be repeated
+        #[arg(long, value_name = "KEY")]
+        key: Vec<String>,
     },
     /// Show what differs between two versions of a pipeline
     Diff {
@@ -59,22 +63,38 @@ pub enum PipelineAction {
         #[arg(add = names())]
         name: String,
     },
-    /// Make an earlier version current, with its code and its parameters
-    Rollback {
-        /// Pipeline name
-        #[arg(add = names())]
-        name: String,
-        /// Version to make current [default: the one before the current version]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        to: Option<u32>,
-    },
-    /// Remove a pipeline with its versions and backfills. Its runs are kept
+    /// Return a pipeline, or all pipelines of a release, to the version that was active before
+    Rollback(RollbackArguments),
+    /// List the releases that `dagmar deploy DIR` has made
+    Releases,
+    /// Remove a pipeline with its versions and the records of its partitions. Its runs are kept
     #[command(visible_alias = "remove")]
     Rm {
         /// Pipeline name
         #[arg(add = names())]
         name: String,
     },
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("subject").args(["name", "release"]).required(true))]
+pub struct RollbackArguments {
+    /// Pipeline name
+    #[arg(add = names())]
+    name: Option<String>,
+    /// Version to make current [default: the one that was active before the current version]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    to: Option<u32>,
+    /// Undo a whole release instead [default: the latest that has not been rolled back]
+    #[arg(long, value_name = "N", conflicts_with = "to")]
+    #[expect(
+        clippy::option_option,
+        reason = "this is how clap declares an optional value"
+    )]
+    release: Option<Option<u32>>,
+    /// Allow another period or time zone. The pipeline then forgets which partitions are built
+    #[arg(long)]
+    reset: bool,
 }
 
 /// The result of an action, in both output formats.
@@ -97,13 +117,25 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
                 lines: render::table(&pipelines, &session.out),
             }
         }
-        PipelineAction::Show { name, partitions } => {
-            show(session, service, name, partitions.as_deref())?
-        }
+        PipelineAction::Show {
+            name,
+            partitions,
+            key,
+        } => show(session, service, name, partitions.as_deref(), key)?,
         PipelineAction::Diff { name, left, right } => diff(service, name, *left, *right)?,
         PipelineAction::Pause { name } => pause(session, service, name)?,
         PipelineAction::Resume { name } => resume(service, name)?,
-        PipelineAction::Rollback { name, to } => roll_back(service, name, *to)?,
+        PipelineAction::Rollback(rollback) => match &rollback.name {
+            Some(name) => roll_back(service, name, rollback)?,
+            None => roll_back_release(session, service, rollback)?,
+        },
+        PipelineAction::Releases => {
+            let all = service.list_releases()?;
+            Report {
+                json: all.iter().map(releases::json).collect(),
+                lines: releases::table(&all, &session.out),
+            }
+        }
         PipelineAction::Rm { name } => remove(session, service, name)?,
     };
 
@@ -119,10 +151,12 @@ fn show(
     service: &dyn PipelineService,
     name: &str,
     partitions: Option<&str>,
+    keys: &[String],
 ) -> Result<Report, Error> {
     let found = service.pipeline(v1::GetPipelineRequest {
         name: name.to_owned(),
         partitions: partitions.unwrap_or_default().to_owned(),
+        dimension_keys: keys.to_vec(),
     })?;
 
     let lines = render::details(&found, &session.out);
@@ -183,12 +217,17 @@ fn resume(service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
     })
 }
 
-fn roll_back(service: &dyn PipelineService, name: &str, to: Option<u32>) -> Result<Report, Error> {
+fn roll_back(
+    service: &dyn PipelineService,
+    name: &str,
+    arguments: &RollbackArguments,
+) -> Result<Report, Error> {
     let v1::RollBackPipelineResponse { pipeline, changes } =
         service.roll_back(v1::RollBackPipelineRequest {
             name: name.to_owned(),
-            // 0 selects the version before the current one.
-            version: to.unwrap_or_default(),
+            // 0 selects the version that was active before.
+            version: arguments.to.unwrap_or_default(),
+            reset: arguments.reset,
             // The client generates the id.
             request_id: Vec::new(),
         })?;
@@ -199,6 +238,28 @@ fn roll_back(service: &dyn PipelineService, name: &str, to: Option<u32>) -> Resu
     Ok(Report {
         json: json!({ "pipeline": render::summary_json(&pipeline), "changes": changes }),
         lines: render::report(headline, &changes, &pipeline),
+    })
+}
+
+fn roll_back_release(
+    session: &Session,
+    service: &dyn PipelineService,
+    arguments: &RollbackArguments,
+) -> Result<Report, Error> {
+    let response = service.roll_back_release(v1::RollBackReleaseRequest {
+        number: arguments.release.flatten(),
+        reset: arguments.reset,
+        // The client generates the id.
+        request_id: Vec::new(),
+    })?;
+    for warning in &response.warnings {
+        session.notices().warn(warning);
+    }
+
+    let lines = releases::rollback(&response);
+    Ok(Report {
+        json: releases::rollback_json(&response),
+        lines: lines.iter().map(|line| session.suggesting(line)).collect(),
     })
 }
 

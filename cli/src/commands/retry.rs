@@ -3,11 +3,13 @@
 //! The run keeps its ID. This module turns the flags into a request; the service decides which
 //! steps run again, and returns that as a plan.
 
+mod downstream;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use dagmar_api::RunLog;
+use dagmar_api::{RunLog, StartedRun};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
@@ -15,6 +17,7 @@ use dagmar_common::record::retry::{MarkSucceeded, RetrySelection};
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_submission::RetryOptions;
+use downstream::DownstreamRebuild;
 
 use crate::completion::runs;
 use crate::exit::Exit;
@@ -63,6 +66,9 @@ pub struct RetryArguments {
     /// Use the current version of the deployed pipeline instead of the recorded one
     #[arg(long, conflicts_with_all = ["file", "params", "config", "original"])]
     pub latest: bool,
+    /// Then rebuild everything that depends on the run's partition, in any deployed pipeline
+    #[arg(long)]
+    pub downstream: bool,
     /// Show which steps would run and why, without running them
     #[arg(long)]
     pub dry_run: bool,
@@ -124,8 +130,19 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
             .submission_builder()
             .retry_request(&record, encoded_graph, &options)?;
     request.mark = mark;
+
+    // Plan this first, so that nothing is retried if the rest cannot follow.
+    let downstream = if arguments.downstream {
+        Some(DownstreamRebuild::plan(session, &record)?)
+    } else {
+        None
+    };
     if arguments.dry_run {
-        return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
+        let plan = session.service.plan_retry(request)?;
+        return match downstream {
+            Some(downstream) => downstream.report_dry_run(&plan, arguments.output),
+            None => follow::report_plan(&plan, arguments.output),
+        };
     }
 
     let follow_options = FollowOptions {
@@ -133,13 +150,34 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         earlier: earlier_attempts.as_ref(),
         ..FollowOptions::from_flags(arguments.verbosity, arguments.output)
     };
-    let started = session
-        .service
-        .retry(request, follow_options.start_mode())?;
+    let started = session.service.retry(request, follow_options.start_mode());
+    let follow = |started| {
+        follow_retry(
+            session,
+            started,
+            &record,
+            &options.selection,
+            follow_options,
+        )
+    };
+    match downstream {
+        Some(downstream) => downstream.run_after(started, follow),
+        None => follow(started?),
+    }
+}
+
+fn follow_retry(
+    session: &Session,
+    started: StartedRun,
+    record: &RunRecord,
+    selection: &RetrySelection,
+    follow_options: FollowOptions<'_>,
+) -> CommandResult {
+    let run = &record.run_id;
     // Without a plan, the steps were restarted within a run that is still live.
     let Some(plan) = &started.plan else {
         follow::report_start(session, &started);
-        return report_live_retry(&record, &options.selection);
+        return report_live_retry(record, selection);
     };
 
     let reused = render::plan::reused_steps(plan.reused_count);

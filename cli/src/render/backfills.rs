@@ -1,13 +1,67 @@
-//! Backfills and their progress.
+//! Backfills: their plans and their progress.
 
+use dagmar_common::record::display::format_count;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1::{self, BackfillFilter};
 use serde_json::{Value as Json, json};
 
-use super::Screen;
-use super::fields::{enum_word, nonzero_counts, time_json};
+use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
 use super::table::{Cell, Table};
 use super::text::escaped;
+use super::{Screen, partitions};
+
+/// Every partition of a plan, for a dry run.
+pub fn full_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<String> {
+    partitions::table_with_pipelines(&plan.partitions, screen)
+}
+
+/// One line for each pipeline of a plan, upstream first.
+pub fn short_plan(plan: &v1::CreateBackfillResponse, screen: &Screen) -> Vec<String> {
+    let mut table = Table::new(&["PIPELINE", "RANGE", "TO BUILD"], &[]);
+    for group in plan.partitions.chunk_by(|a, b| a.pipeline == b.pipeline) {
+        let first = &group[0];
+        let last = &group[group.len() - 1];
+        table.row(vec![
+            Cell::plain(&escaped(&first.pipeline)),
+            Cell::plain(&range(&first.key, &last.key)),
+            Cell::plain(&format_count(group.len() as u64, "partition")),
+        ]);
+    }
+    table.full_lines(screen)
+}
+
+/// What went wrong in a backfill that has ended, with the commands that repair it.
+pub fn repair_hints(backfill: &v1::Backfill) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(reason) = non_empty(&backfill.blocked_reason) {
+        lines.push(format!("  blocked    {}", escaped(reason)));
+    }
+
+    let mut flags = "--failed".to_owned();
+    if backfill.blocked > 0 {
+        flags.push_str(" --downstream");
+    }
+    for failures in &backfill.failures {
+        let name = escaped(&failures.pipeline);
+        let range = escaped(&failures.partitions);
+        lines.push(format!(
+            "  inspect    dagmar pipeline show {name} --partitions {range}"
+        ));
+        lines.push(format!(
+            "  run again  dagmar backfill {name} {range} {flags}"
+        ));
+    }
+
+    // Blocked partitions that never had a build are neither failed nor stale.
+    if backfill.blocked > 0 && !backfill.first.is_empty() {
+        let name = escaped(&backfill.pipeline);
+        let range = range(&backfill.first, &backfill.last);
+        let options = escaped(&scope_options(backfill).join(" "));
+        let line = format!("  then       dagmar backfill {name} {range} --missing {options}");
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
+}
 
 pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
     let headers = [
@@ -19,12 +73,12 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
         "BY",
         "OPTIONS",
     ];
-    let mut table = Table::new(&headers, &["BY", "OPTIONS"]);
+    let mut table = Table::new(&headers, &[]);
     for backfill in backfills {
         let texts = [
             backfill.id.to_string(),
-            escaped(&backfill.pipeline),
-            range(backfill),
+            escaped(subject(backfill)),
+            range(&backfill.first, &backfill.last),
             state(backfill),
             progress(backfill),
             escaped(&backfill.author),
@@ -32,7 +86,7 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
         ];
         table.row(texts.iter().map(|text| Cell::plain(text)).collect());
     }
-    table.lines(screen)
+    table.full_lines(screen)
 }
 
 /// `backfill 3 running: 12 of 30 done, 3 running, 1 failed`
@@ -45,8 +99,19 @@ pub fn status_line(backfill: &v1::Backfill) -> String {
     )
 }
 
-pub fn range(backfill: &v1::Backfill) -> String {
-    escaped(&format!("{}..{}", backfill.first, backfill.last))
+/// The pipeline that was named, if any.
+pub fn subject(backfill: &v1::Backfill) -> &str {
+    non_empty(&backfill.pipeline).unwrap_or("all pipelines")
+}
+
+fn range(first: &str, last: &str) -> String {
+    if first.is_empty() {
+        "all".to_owned()
+    } else if first == last {
+        escaped(first)
+    } else {
+        escaped(&format!("{first}..{last}"))
+    }
 }
 
 fn state(backfill: &v1::Backfill) -> String {
@@ -62,7 +127,18 @@ fn options(backfill: &v1::Backfill) -> String {
     let mut words = vec![format!("--max {}", backfill.max_runs)];
     words.extend(filter(backfill).map(|filter| format!("--{filter}")));
     words.extend(backfill.steps.iter().map(|step| format!("--step {step}")));
+    words.extend(scope_options(backfill));
     escaped(&words.join(" "))
+}
+
+/// The options that say which keys and pipelines a backfill covers.
+fn scope_options(backfill: &v1::Backfill) -> Vec<String> {
+    let keys = backfill.dimension_keys.iter();
+    let mut words: Vec<String> = keys.map(|key| format!("--key {key}")).collect();
+    if backfill.downstream {
+        words.push("--downstream".to_owned());
+    }
+    words
 }
 
 fn progress(backfill: &v1::Backfill) -> String {
@@ -71,6 +147,7 @@ fn progress(backfill: &v1::Backfill) -> String {
         running,
         succeeded,
         failed,
+        blocked,
         skipped,
         ..
     } = *backfill;
@@ -81,17 +158,35 @@ fn progress(backfill: &v1::Backfill) -> String {
     parts.extend(nonzero_counts([
         (running, "running"),
         (failed, "failed"),
+        (blocked, "blocked"),
         (skipped, "skipped"),
     ]));
     parts.join(", ")
 }
 
+pub fn plan_json(plan: &v1::CreateBackfillResponse) -> Json {
+    json!({
+        "backfill": plan.backfill.as_ref().map(json),
+        "partitions": partitions::json(&plan.partitions),
+        "blocked": partitions::json(&plan.blocked),
+        "warnings": plan.warnings,
+    })
+}
+
 pub fn json(backfill: &v1::Backfill) -> Json {
+    let failures: Vec<Json> = backfill
+        .failures
+        .iter()
+        .map(|failures| json!({ "pipeline": failures.pipeline, "partitions": failures.partitions }))
+        .collect();
     json!({
         "id": backfill.id,
-        "pipeline": backfill.pipeline,
-        "first": backfill.first,
-        "last": backfill.last,
+        "pipeline": non_empty(&backfill.pipeline),
+        "pipelines": backfill.pipelines,
+        "first": non_empty(&backfill.first),
+        "last": non_empty(&backfill.last),
+        "dimension_keys": backfill.dimension_keys,
+        "downstream": backfill.downstream,
         "state": state(backfill),
         "filter": filter(backfill),
         "steps": backfill.steps,
@@ -100,6 +195,9 @@ pub fn json(backfill: &v1::Backfill) -> Json {
         "running": backfill.running,
         "succeeded": backfill.succeeded,
         "failed": backfill.failed,
+        "failures": failures,
+        "blocked": backfill.blocked,
+        "blocked_reason": non_empty(&backfill.blocked_reason),
         "skipped": backfill.skipped,
         "author": backfill.author,
         "created_at": time_json(backfill.create_time.as_ref().map(wall_time)),

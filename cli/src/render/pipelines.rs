@@ -7,7 +7,7 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::record::display::{describe_references, format_span_short};
 use dagmar_common::value::Value;
 use dagmar_proto::convert::{span, wall_time};
-use dagmar_proto::v1::{self, PartitionState};
+use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
@@ -15,7 +15,7 @@ use super::schedules::{LOCAL_TIME_ZONE, due_time};
 use super::screen::mark_of_run;
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate};
-use super::{Screen, backfills};
+use super::{Screen, backfills, partitions};
 
 /// The most versions and backfills that `pipeline show` lists as text.
 const HISTORY_MAX: usize = 10;
@@ -24,7 +24,14 @@ const LABEL_WIDTH: usize = 13;
 
 pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> {
     let headers = [
-        "PIPELINE", "VERSION", "LAST", "RUN", "ACTIVE", "NEXT", "TRIGGERS",
+        "PIPELINE",
+        "VERSION",
+        "PARTITIONS",
+        "LAST",
+        "RUN",
+        "ACTIVE",
+        "NEXT",
+        "TRIGGERS",
     ];
     let mut table = Table::new(&headers, &["RUN", "ACTIVE"]);
     for pipeline in pipelines {
@@ -37,7 +44,8 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
         table.row(vec![
             plain(&pipeline.name),
             plain(&version_number(pipeline).to_string()),
-            last.map_or_else(|| plain("-"), run_cell),
+            plain(&partition_health(pipeline)),
+            last_run_cell(pipeline),
             plain(last.map_or("", |run| &run.run_id)),
             plain(&activity(pipeline)),
             plain(&next),
@@ -70,7 +78,7 @@ pub fn details(response: &v1::GetPipelineResponse, screen: &Screen) -> Vec<Strin
     let latest_backfills = &response.backfills[..response.backfills.len().min(HISTORY_MAX)];
     let tables = [
         version_table(pipeline, &response.versions, screen),
-        partition_table(&response.partitions, screen),
+        partitions::table(&response.partitions, screen),
         backfills::table(latest_backfills, screen),
     ];
     for table in tables {
@@ -107,12 +115,22 @@ fn fields(
             pipeline.partition_time_zone
         )
     });
+    let dimension = non_empty(&pipeline.dimension_name).map(|name| {
+        let keys = pipeline.dimension_keys.join(", ");
+        format!("{name}: {}", truncate(&keys, VALUE_WIDTH_MAX))
+    });
+    let refresh = pipeline
+        .refresh
+        .as_ref()
+        .map(|window| format_span_short(span(window)));
     let max_runs = pipeline.max_runs.map(|limit| limit.to_string());
     let deadline = pipeline
         .deadline
         .as_ref()
         .map(|deadline| format_span_short(span(deadline)));
     let parameters = response.parameters.iter().map(assignment).collect();
+    let is_stale = pipeline.result_state() == v1::PartitionState::Stale;
+    let staleness = is_stale.then(|| "stale: built from a run that was invalidated".to_owned());
     let runs = vec![activity(pipeline), response.active_runs.join(", ")];
     let last_run = pipeline
         .last_run
@@ -128,13 +146,31 @@ fn fields(
         ("next run", vec![next_run(pipeline)]),
         ("waiting for", vec![response.waiting_for.join(", ")]),
         ("downstream", vec![response.downstream.join(", ")]),
-        ("partition", Vec::from_iter(partition)),
+        (
+            "partition",
+            partition.into_iter().chain(dimension).collect(),
+        ),
+        (
+            "status",
+            vec![partition_health(pipeline), stale_hint(pipeline)],
+        ),
+        ("refresh", Vec::from_iter(refresh)),
         ("max runs", Vec::from_iter(max_runs)),
         ("deadline", Vec::from_iter(deadline)),
         ("parameters", parameters),
         ("runs", runs),
         ("last run", Vec::from_iter(last_run)),
+        ("result", Vec::from_iter(staleness)),
     ]
+}
+
+fn last_run_cell(pipeline: &v1::PipelineSummary) -> Cell {
+    let is_stale = pipeline.result_state() == v1::PartitionState::Stale;
+    match &pipeline.last_run {
+        Some(run) if is_stale && run.status() == v1::RunStatus::Succeeded => plain("stale"),
+        Some(run) => run_cell(run),
+        None => plain("-"),
+    }
 }
 
 fn version_table(
@@ -173,32 +209,6 @@ fn version_table(
         lines.push(format!("and {hidden} more; `-o json` lists all versions"));
     }
     lines
-}
-
-pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(
-        &["PARTITION", "STATE", "RUN", "VERSION", "WAITING FOR"],
-        &[],
-    );
-    for partition in partitions {
-        let state = partition.state();
-        let run = partition.run.as_ref();
-        let marked = |status| Cell::marked(mark_of_run(status));
-        table.row(vec![
-            plain(&partition.key),
-            match state {
-                PartitionState::Running => marked(RunStatus::Running),
-                PartitionState::Succeeded => marked(RunStatus::Succeeded),
-                PartitionState::Failed => marked(RunStatus::Failed),
-                PartitionState::Cancelled => marked(RunStatus::Cancelled),
-                _ => plain(&enum_word(state.as_str_name())),
-            },
-            plain(run.map_or("", |run| &run.run_id)),
-            plain(&run.map(|run| run.version.to_string()).unwrap_or_default()),
-            plain(&partition.waiting_for.join(", ")),
-        ]);
-    }
-    table.lines(screen)
 }
 
 /// The result of `dagmar deploy`.
@@ -284,6 +294,20 @@ fn triggers(pipeline: &v1::PipelineSummary) -> Vec<String> {
     triggers
 }
 
+fn partition_health(pipeline: &v1::PipelineSummary) -> String {
+    let counts = pipeline.partition_counts.as_ref();
+    counts.map(partitions::health).unwrap_or_default()
+}
+
+fn stale_hint(pipeline: &v1::PipelineSummary) -> String {
+    match pipeline.partition_counts {
+        Some(counts) if counts.stale > 0 => {
+            format!("to rebuild: dagmar backfill {} --stale", pipeline.name)
+        }
+        _ => String::new(),
+    }
+}
+
 /// `2 running, 5 queued`
 fn activity(pipeline: &v1::PipelineSummary) -> String {
     let counts = [
@@ -317,6 +341,12 @@ fn run_cell(run: &v1::PipelineRun) -> Cell {
 pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
     let partition = non_empty(&pipeline.partition_name)
         .map(|name| json!({ "name": name, "every": pipeline.partition_period }));
+    let dimension = non_empty(&pipeline.dimension_name)
+        .map(|name| json!({ "name": name, "keys": pipeline.dimension_keys }));
+    let result_state = match pipeline.result_state() {
+        v1::PartitionState::Unspecified => None,
+        state => Some(enum_word(state.as_str_name())),
+    };
     json!({
         "name": pipeline.name,
         "description": pipeline.description,
@@ -328,11 +358,15 @@ pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
         "upstream": pipeline.upstream,
         "objects": non_empty(&pipeline.objects),
         "partition": partition,
+        "dimension": dimension,
+        "partition_counts": pipeline.partition_counts.as_ref().map(partitions::counts_json),
+        "result_state": result_state,
+        "refresh_seconds": pipeline.refresh.map(|window| window.seconds),
         "max_runs": pipeline.max_runs,
         "deadline_seconds": pipeline.deadline.map(|deadline| deadline.seconds),
         "active_count": pipeline.active_runs,
         "queued_count": pipeline.queued_runs,
-        "last_run": pipeline.last_run.as_ref().map(run_json),
+        "last_run": pipeline.last_run.as_ref().map(partitions::run_json),
         "errors": pipeline.errors,
     })
 }
@@ -341,7 +375,7 @@ pub fn details_json(response: &v1::GetPipelineResponse) -> Json {
     let mut json = summary_json(&response.pipeline.clone().unwrap_or_default());
     json["parameters"] = values_json(&response.parameters);
     json["versions"] = response.versions.iter().map(version_json).collect();
-    json["partitions"] = response.partitions.iter().map(partition_json).collect();
+    json["partitions"] = partitions::json(&response.partitions);
     json["backfills"] = response.backfills.iter().map(backfills::json).collect();
     json["active_runs"] = json!(response.active_runs);
     json["downstream"] = json!(response.downstream);
@@ -359,15 +393,6 @@ pub fn deployment_json(response: &v1::DeployPipelineResponse) -> Json {
     })
 }
 
-pub fn partition_json(partition: &v1::PartitionStatus) -> Json {
-    json!({
-        "key": partition.key,
-        "state": enum_word(partition.state().as_str_name()),
-        "run": partition.run.as_ref().map(run_json),
-        "waiting_for": partition.waiting_for,
-    })
-}
-
 fn version_json(version: &v1::PipelineVersion) -> Json {
     json!({
         "number": version.number,
@@ -377,15 +402,6 @@ fn version_json(version: &v1::PipelineVersion) -> Json {
         "is_dirty": version.is_dirty,
         "project": version.project,
         "file": version.file,
-    })
-}
-
-fn run_json(run: &v1::PipelineRun) -> Json {
-    json!({
-        "run_id": run.run_id,
-        "status": enum_word(run.status().as_str_name()),
-        "version": run.version,
-        "submitted_at": time_json(run.submit_time.as_ref().map(wall_time)),
     })
 }
 

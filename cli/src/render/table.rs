@@ -89,6 +89,14 @@ impl Table {
         lines
     }
 
+    /// Like [`Self::lines`], for a table whose last columns matter too much to be cut off.
+    pub fn full_lines(&self, screen: &Screen) -> Vec<String> {
+        self.lines(&Screen {
+            width: usize::MAX,
+            ..*screen
+        })
+    }
+
     fn visible_columns(&self, screen: &Screen) -> Vec<Column> {
         let mut columns = Vec::new();
         for (index, header) in self.headers.iter().enumerate() {

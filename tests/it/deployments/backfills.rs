@@ -23,14 +23,11 @@ fn a_backfill_selects_partitions_and_steps() {
 
     deployer.cluster.project.write("broken-2026-01-03", "");
     let missing = deployer.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
-    assert!(
-        missing.out.contains("1 of 2 done, 1 failed, 1 skipped"),
-        "{missing:?}"
-    );
+    assert!(missing.out.contains("1 of 2 done, 1 failed"), "{missing:?}");
     assert_exit(
         missing,
         1,
-        &[&format!("dagmar backfill daily {RANGE} --failed")],
+        &["dagmar backfill daily 2026-01-03..2026-01-03 --failed"],
     );
 
     let expected = [

@@ -1,6 +1,12 @@
 //! Deployed pipelines: versions, runs by name, triggers and backfills.
 
 mod backfills;
+mod builds;
+mod data_team;
+mod rebuilds;
+mod recall;
+mod references;
+mod releases;
 mod triggers;
 mod versions;
 
