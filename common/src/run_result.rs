@@ -1,6 +1,6 @@
 //! The `result` of a pipeline: a value that may contain expressions of a run's final parameters.
 //!
-//! `sdk/python/src/dagmar/runtime/values.py` defines the encoding. The engine only records it.
+//! `sdk/python/src/dagmar/runtime/values.py` defines the encoding.
 //!
 //! For example, `{"dagmar_expression": "parameter", "of": ["score"]}` stands for the final value of
 //! `score`. [`preview`] evaluates simple expressions, so that a result can be shown without Python.
@@ -59,7 +59,10 @@ impl Evaluator<'_> {
             scalar => return Some(scalar.clone()),
         };
 
-        if let Some(operation) = fields.get(EXPRESSION_KEY) {
+        // An expression that comes from another run has a view, and is shown like an object.
+        if let Some(operation) = fields.get(EXPRESSION_KEY)
+            && !fields.contains_key(OBJECT_KEY)
+        {
             let Json::Array(operands) = self.evaluate(fields.get("of")?)? else {
                 return None;
             };

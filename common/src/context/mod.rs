@@ -20,7 +20,9 @@ pub use self::generated::service_target::Address as ServiceAddress;
 pub use self::generated::*;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
-use crate::limits::{FORCED_STEPS_MAX, RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
+use crate::limits::{
+    FORCED_STEPS_MAX, REFERENCES_MAX, RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX,
+};
 use crate::namespace::Namespace;
 use crate::project_path;
 use crate::record::{CodeIdentity, RunStatus};
@@ -70,6 +72,14 @@ impl From<InvalidContext> for Error {
     }
 }
 
+/// Whether `name` means the pipeline that a run has `recorded`. A pipeline without a name goes by
+/// the name of its file, with or without the extension.
+pub fn names_pipeline(name: &str, recorded: &str) -> bool {
+    let file = recorded.rsplit('/').next().unwrap_or_default();
+    let stem = file.strip_suffix(".yaml").or(file.strip_suffix(".yml"));
+    name == recorded || name == file || stem == Some(name)
+}
+
 fn require(field: &'static str, is_valid: bool) -> Result<(), InvalidContext> {
     if is_valid {
         Ok(())
@@ -103,6 +113,7 @@ impl RunContext {
         self.validate_sizes()?;
         self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
+        require("references", self.references.len() <= REFERENCES_MAX)?;
         require("base_dir", project_path::is_directory(&self.base_dir))?;
         if let Some(forced) = &self.forced_steps {
             require("forced_steps", forced.names.len() <= FORCED_STEPS_MAX)?;
@@ -226,6 +237,11 @@ impl RunContext {
         } else {
             &self.pipeline_name
         }
+    }
+
+    /// See [`names_pipeline`].
+    pub fn is_of_pipeline(&self, name: &str) -> bool {
+        names_pipeline(name, self.pipeline())
     }
 
     /// The files that contain nothing but the definition of the pipeline. Any relevant change to

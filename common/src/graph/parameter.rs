@@ -63,6 +63,7 @@ impl ParameterKind {
             Some(b'"') => ParameterKind::Text,
             Some(b'[') => ParameterKind::List,
             Some(b'{') if python_objects::is_object(value) => ParameterKind::Any,
+            Some(b'{') if crate::reference::is_reference(value) => ParameterKind::Any,
             Some(b'{') => match (DataRef::from_value(value), Marker::from_value(value)) {
                 (Some(DataRef::File { .. }), _) => ParameterKind::File,
                 (Some(DataRef::Dir { .. }), _) => ParameterKind::Dir,

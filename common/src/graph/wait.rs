@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::codec::{DecodeError, argument_to_wire, arguments_from_wire, malformed, wire};
 use super::invariants::verify_arguments;
-use super::{Graph, StepArgument, is_pipeline_name};
+use super::{Function, Graph, StepArgument, TaskCommand, is_pipeline_name};
 use crate::artifact::PathPattern;
 use crate::error::sanitize;
 use crate::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
@@ -35,6 +35,8 @@ pub enum Wait {
     Run {
         pipeline: String,
         arguments: Vec<StepArgument>,
+        /// The output of the step that gets the result of that run.
+        output: Option<String>,
     },
 }
 
@@ -109,7 +111,13 @@ impl Wait {
             }
             Wait::Duration(span) => vec![("for", span.to_exact_text())],
             Wait::Time(time) => vec![("at", time.clone())],
-            Wait::Run { pipeline, .. } => vec![("pipeline", pipeline.clone())],
+            Wait::Run {
+                pipeline, output, ..
+            } => {
+                let mut keys = vec![("pipeline", pipeline.clone())];
+                keys.extend(output.clone().map(|name| ("returns", name)));
+                keys
+            }
         }
     }
 
@@ -118,6 +126,14 @@ impl Wait {
         match self {
             Wait::Run { arguments, .. } => arguments,
             _ => &[],
+        }
+    }
+
+    /// The name under which the step returns the result of its child run.
+    pub fn output(&self) -> Option<&str> {
+        match self {
+            Wait::Run { output, .. } => output.as_deref(),
+            _ => None,
         }
     }
 
@@ -195,6 +211,9 @@ impl Wait {
             Wait::Run { pipeline, .. } if !is_pipeline_name(pipeline) => {
                 Err("invalid pipeline name")
             }
+            Wait::Run {
+                output: Some(name), ..
+            } if !crate::parameter::is_name(name) => Err("invalid name in `returns`"),
             _ => verify_arguments(self.arguments()),
         }
     }
@@ -222,7 +241,9 @@ impl Wait {
             Wait::Run {
                 pipeline,
                 arguments,
+                output,
             } => Event::Run(wire::ChildRun {
+                output: output.clone(),
                 pipeline: pipeline.clone(),
                 arguments: arguments.iter().map(argument_to_wire).collect(),
             }),
@@ -238,6 +259,7 @@ impl Wait {
             Some(Event::Time(time)) => Ok(Wait::Time(time)),
             Some(Event::Run(child)) => Ok(Wait::Run {
                 pipeline: child.pipeline,
+                output: child.output,
                 arguments: arguments_from_wire(child.arguments)?,
             }),
             None => Err(malformed("a step waits for an unknown event")),
@@ -289,6 +311,13 @@ impl PollPolicy {
 }
 
 impl Graph {
+    /// Whether every task is a Python function. Only those can take every result of another run.
+    pub fn is_all_python(&self) -> bool {
+        self.tasks
+            .iter()
+            .all(|task| matches!(task.function, Function::Process(TaskCommand::Python(_))))
+    }
+
     /// The deployed pipelines that steps of `type: run` start: sorted, without duplicates.
     pub fn child_pipelines(&self) -> Vec<String> {
         let names = self.waits.iter().filter_map(|wait| match wait {

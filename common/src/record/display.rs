@@ -10,6 +10,7 @@ use crate::data::{self, DataRef, TreeRef, display_path};
 use crate::graph::{GPU_SHARE, GPUS, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
 use crate::python_objects;
+use crate::reference;
 use crate::step_path::format_step_path;
 use crate::time::{Span, WallTime};
 use crate::value::Value;
@@ -395,6 +396,11 @@ pub fn format_data(reference: &DataRef) -> String {
 
 /// A value with a description in place of each reference to data, and views of objects.
 pub fn describe_references(value: &Value) -> Value {
+    if reference::is_reference(value)
+        && let Ok(found) = reference::ResultReference::from_value(value)
+    {
+        return Value::text(&format!("{}{found}", reference::ARGUMENT_PREFIX));
+    }
     let value = python_objects::with_views(value);
     data::replace_references(&value, |reference| {
         Some(Value::text(&format_data(reference)))

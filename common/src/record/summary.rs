@@ -24,7 +24,7 @@ pub struct RunSummary {
     pub first_submitted_at: Option<WallTime>,
     pub ended_at: Option<WallTime>,
     pub counts: NodeCounts,
-    /// The key of the partition; may be empty.
+    /// The name of the partition, such as `2026-12-01` or `2026-12-01/acme`; may be empty.
     pub partition: String,
     /// The version of the deployed pipeline; 0 for other runs.
     pub version: u32,
@@ -35,9 +35,7 @@ impl RunSummary {
     /// Whether this is a run of `pipeline`: its name, or its file name with or without the
     /// extension.
     pub fn is_of_pipeline(&self, pipeline: &str) -> bool {
-        let file = self.pipeline.rsplit('/').next().unwrap_or_default();
-        let stem = file.strip_suffix(".yaml").or(file.strip_suffix(".yml"));
-        *pipeline == self.pipeline || pipeline == file || stem == Some(pipeline)
+        crate::context::names_pipeline(pipeline, &self.pipeline)
     }
 
     pub fn of(record: &RunRecord, pipeline: &str) -> Self {
@@ -62,7 +60,7 @@ impl RunSummary {
             ended_at: record.ended_at,
             counts: record.counts,
             partition: partition
-                .map(|partition| partition.key.clone())
+                .map(crate::context::Partition::name)
                 .unwrap_or_default(),
             version: deployment.map_or(0, |deployment| deployment.version),
             trigger: deployment

@@ -63,14 +63,20 @@ impl PipelineFile {
             .rsplit_once(':')
             .filter(|(path, _)| path.ends_with(".py"));
         let (path, name) = named.unwrap_or((argument, ""));
+        path.ends_with(".py")
+            .then(|| PipelineFile::in_program(Path::new(path), name))
+    }
+
+    /// The pipeline of this name in a Python program, or its main one if the name is empty.
+    pub(crate) fn in_program(path: &Path, name: &str) -> Self {
         let python = Some(PythonPipeline {
             name: name.to_owned(),
             ..PythonPipeline::default()
         });
-        path.ends_with(".py").then(|| PipelineFile {
+        PipelineFile {
             python,
             ..PipelineFile::at(path)
-        })
+        }
     }
 
     /// Parses `package.flow:train`, if the current directory or its `src` has that module.
@@ -342,7 +348,9 @@ pub fn inherit_parameters(
     };
 
     let has_file = source.parameters_file.is_some();
-    let inherited = record.initial_parameters.iter().filter(|(name, value)| {
+    // A reference is inherited in place of its value, which may belong to another partition.
+    let given = record.context.with_references(&record.initial_parameters);
+    let inherited = given.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name)
             && !parameter::is_hidden(name)
             && (is_explicit(name) || (!has_file && should_inherit(name, value)))

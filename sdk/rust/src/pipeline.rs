@@ -64,6 +64,13 @@ impl Pipeline {
         self.declare_parameter(name, declaration)
     }
 
+    /// Declares a parameter whose value is the result of another run, such as `churn@prod`. For an
+    /// `offset`, a `window` or a `default`, use [`Self::declare_parameter`] with the key `ref`.
+    #[must_use]
+    pub fn reference(self, name: &str, reference: &str) -> Self {
+        self.declare_parameter(name, json!({ "ref": reference }))
+    }
+
     /// Declares a parameter as in a pipeline file, with keys such as `type` and `choices`.
     #[must_use]
     pub fn declare_parameter(mut self, name: &str, declaration: Json) -> Self {
@@ -95,7 +102,7 @@ impl Pipeline {
         self.with("result", value)
     }
 
-    /// Sets any other key, such as `time_limit`, `partition` or `on`.
+    /// Sets any other key, such as `time_limit`, `partition`, `on` or `refresh`.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Json>) -> Self {
         self.keys = self.keys.set(key, value.into().to_string());
@@ -175,6 +182,7 @@ impl Step {
     }
 
     /// Starts a deployed pipeline as a child run with [`Step::parameters`], and waits for it.
+    /// Its result becomes the output that the key `returns` names.
     pub fn run_pipeline(name: &str) -> Self {
         Step(Keys::default())
             .with("type", "run")

@@ -10,6 +10,7 @@ use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::record::Submission;
+use dagmar_common::reference::is_reference;
 use dagmar_common::value::Value;
 use dagmar_compiler::CompiledPipeline;
 use dagmar_storage::BlobSource as _;
@@ -85,6 +86,12 @@ impl StoredSubmission {
 
 /// The submission of one run. `bound` is the template's graph with the inputs of that run.
 pub fn for_run(template: Submission, bound: CompiledPipeline) -> Result<Submission, Error> {
+    for (name, value) in &bound.parameters {
+        if is_reference(value) {
+            let message = format!("parameter {name} of an exported run cannot be a reference");
+            return Err(Error::new(Code::Usage, message).with_help("pass the value itself"));
+        }
+    }
     Ok(Submission {
         // Destinations tell runs apart by an identity that follows from the request.
         request: new_request_id()?,
@@ -126,6 +133,7 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         parameters_file: template.parameters_file,
         configuration_file: template.configuration_file,
         data_paths: template.data_paths,
+        is_single_step: template.is_single_step,
         export_time: template.export_time,
 
         // How steps run, and where the results go.
@@ -145,6 +153,8 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         namespace: String::new(),
         other_initiators: Vec::new(),
         deployment: None,
+        references: Vec::new(),
+        awaits_references: false,
 
         // Only for runs on the user's machine.
         jobs: None,

@@ -4,7 +4,7 @@
 //! an entry under `parameters`.
 
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind};
-use dagmar_common::partition::Period;
+use dagmar_common::partition::KeyDimension;
 use dagmar_common::value::Value;
 
 /// Adds the implicit parameters that the pipeline does not declare itself.
@@ -20,20 +20,28 @@ pub(super) fn declare(graph: &mut Graph) {
     let triggers = &graph.settings.triggers;
     let mut parameters = Vec::new();
     if let Some(partitioning) = &graph.settings.partition {
-        let [key, start, end] = partitioning.parameter_names();
-        let period = partitioning.period.as_str();
+        let [label, start, end] = partitioning.parameter_names();
+        let period = partitioning.period.noun();
         let time = ParameterKind::DateTime;
-        let key_kind = if partitioning.period == Period::Hour {
+        let label_kind = if partitioning.period.is_shorter_than_day() {
             time
         } else {
             ParameterKind::Date
         };
 
         parameters.extend([
-            implicit(key, key_kind, format!("The {period} that the run is for.")),
+            implicit(
+                label,
+                label_kind,
+                format!("The {period} that the run is for."),
+            ),
             implicit(start, time, format!("The start of the {period}.")),
             implicit(end, time, format!("The start of the next {period}.")),
         ]);
+        if let Some(name) = partitioning.key_parameter() {
+            let description = format!("The {name} that the run is for.");
+            parameters.push(implicit(name.to_owned(), ParameterKind::Text, description));
+        }
     } else if triggers.objects.is_some() {
         let description = "The URL of the object that started the run.".to_owned();
         // A run that another trigger starts has no object.
@@ -55,4 +63,22 @@ pub(super) fn declare(graph: &mut Graph) {
             .all(|declared| declared.name != new.name)
     });
     graph.parameters.append(&mut parameters);
+
+    if let Some(partitioning) = &graph.settings.partition
+        && let Some(dimension) = &partitioning.dimension
+    {
+        restrict_to_keys(&mut graph.parameters, dimension);
+    }
+}
+
+/// Makes the keys the choices of their parameter, even if the pipeline declares it itself.
+fn restrict_to_keys(parameters: &mut [Parameter], dimension: &KeyDimension) {
+    for parameter in parameters {
+        if parameter.name == dimension.name {
+            // A key such as `007` must not be read as a number.
+            parameter.kind = ParameterKind::Text;
+            let keys = dimension.keys.iter();
+            parameter.choices = keys.map(|key| Value::text(key.as_str())).collect();
+        }
+    }
 }

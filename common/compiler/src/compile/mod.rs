@@ -13,6 +13,7 @@ mod map_inputs;
 mod output_conflicts;
 mod python_values;
 mod references;
+mod result_references;
 mod symbols;
 
 use std::collections::HashMap;
@@ -52,6 +53,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         references: Vec::new(),
     };
     map_inputs::check(&spec.root, &spec.parameters, report);
+    let parameter_names = Vec::from_iter(spec.parameters.iter().map(|parameter| parameter.name));
     for parameter in spec.parameters {
         lowering.graph.parameters.push(Parameter {
             name: parameter.name.value.to_owned(),
@@ -69,6 +71,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     for parameter in &mut lowering.graph.parameters {
         parameter.is_bound = lowering.graph.settings.binds(&parameter.name);
     }
+    result_references::declare(&mut lowering.graph, &parameter_names, report);
 
     for variables in spec.pass_env.iter().chain(&report.inherited_variables) {
         lowering.graph.pass_to_all(variables);

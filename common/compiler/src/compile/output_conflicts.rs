@@ -134,6 +134,7 @@ fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> boo
 fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
     match kind {
         StepKind::Task(task) => names.extend(task.returns.iter().map(|value| value.name.as_str())),
+        StepKind::Wait(wait) => names.extend(wait.output()),
         StepKind::Composite(composite) => {
             for branch in &composite.branches {
                 match &branch.body {

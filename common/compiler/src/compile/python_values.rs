@@ -149,6 +149,10 @@ impl<'g> Flow<'g> {
         match self.graph.section(place.section).kind(place.node) {
             NodeKind::Task(task) => returned_by(self.graph.task(task), place),
             NodeKind::Composite(composite) => self.merged_by(self.graph.composite(composite)),
+            NodeKind::Wait(wait) => {
+                let output = self.graph.wait(wait).output();
+                Origins::from_iter(output.map(|name| (name.into(), Origin::default())))
+            }
             _ => Origins::new(),
         }
     }

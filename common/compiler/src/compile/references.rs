@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::graph::{Graph, NodeKind, Wait};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -128,6 +128,7 @@ fn returned_names(graph: &Graph) -> BTreeSet<&str> {
     returns
         .map(|returned| returned.name.as_str())
         .chain(failures)
+        .chain(graph.waits.iter().filter_map(Wait::output))
         .collect()
 }
 

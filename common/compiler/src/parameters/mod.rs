@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{Parameter, ParameterKind, SCHEDULED_TIME_PARAMETER};
 use dagmar_common::parameter;
+use dagmar_common::reference::{self, ResultReference};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
@@ -103,6 +104,7 @@ pub fn initial_values(
     sources::from_program(inputs.values, declared, &mut values, &mut report);
 
     declared.check_choices(&values, &mut report);
+    declared.check_references(&values, &mut report);
     // A parameter with an invalid value is not also reported as missing.
     if !report.has_errors() && !inputs.allows_missing {
         declared.check_missing(&values, &mut report);
@@ -222,6 +224,22 @@ impl<'a> DeclarationIndex<'a> {
         }
     }
 
+    /// Checks the references that were given. Those in defaults are checked with the pipeline.
+    fn check_references(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+        for (name, value) in values {
+            let default = self.find(name).and_then(|found| found.default.as_ref());
+            if reference::is_reference(value)
+                && default != Some(value)
+                && let Err(invalid) = ResultReference::from_value(value)
+            {
+                let message = format!("parameter {name}: {invalid}");
+                report
+                    .error(DiagnosticCode::ParameterType, None, message)
+                    .help("for a text that starts with `ref:`, write `ref::`");
+            }
+        }
+    }
+
     fn check_missing(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
         for parameter in self.parameters {
             let name = &parameter.name;
@@ -231,7 +249,13 @@ impl<'a> DeclarationIndex<'a> {
 
             let declaration = self.describe_declaration(name);
             let message = format!("missing value for parameter {name}{declaration}");
-            let help = format!("pass `-p {name}=…`, or declare a default");
+            let help = match parameter.choices.first() {
+                // This is the key of a partition, which cannot have a default.
+                Some(key) if parameter.is_implicit => {
+                    format!("pass one of its keys, as in `-p {name}={}`", key.unquoted())
+                }
+                _ => format!("pass `-p {name}=…`, or declare a default"),
+            };
             report
                 .error(DiagnosticCode::MissingParameter, None, message)
                 .help(help);

@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::graph::ParameterKind;
 use dagmar_common::markers::has_markers;
 use dagmar_common::parameter::{self, PREFIXES};
+use dagmar_common::reference::{self, ARGUMENT_PREFIX};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
@@ -206,7 +208,7 @@ pub(super) fn from_arguments(
             continue;
         }
         declared.check_declared(name, report);
-        match parse_input(declared.kind_of(name), text) {
+        match parse_argument(declared.kind_of(name), text) {
             Some(value) => {
                 values.insert(name.into(), value);
             }
@@ -215,6 +217,21 @@ pub(super) fn from_arguments(
                 report.error(DiagnosticCode::ParameterType, None, message);
             }
         }
+    }
+}
+
+/// Reads a value, or a reference such as `ref:churn@prod`. `ref::x` stands for the text `ref:x`.
+fn parse_argument(kind: ParameterKind, text: &str) -> Option<Value> {
+    // Programs, and `run --from` for a deployed pipeline, pass a reference as JSON.
+    if reference::is_reference_json(text) {
+        return Value::parse(text).ok();
+    }
+    let Some(rest) = text.strip_prefix(ARGUMENT_PREFIX) else {
+        return parse_input(kind, text);
+    };
+    match rest.strip_prefix(':') {
+        Some(literal) => parse_input(kind, &format!("{ARGUMENT_PREFIX}{literal}")),
+        None => Some(reference::value_for(rest)),
     }
 }
 

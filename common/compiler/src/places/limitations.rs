@@ -16,6 +16,11 @@ pub const CHILD_RUN: Limitation = Limitation {
     help: "start one with `dagmar dev`, or include the other pipeline with `type: dag`",
 };
 
+pub const REFERENCE: Limitation = Limitation {
+    reason: "refers to the result of another run, which the engine cannot look up",
+    help: "give it a value with `-p`, or deploy the pipeline to a cluster",
+};
+
 pub const TOO_FEW_GPUS: Limitation = Limitation {
     reason: "requests more `gpus` than this machine has",
     help: "check `nvidia-smi` and CUDA_VISIBLE_DEVICES, or use a cluster: `run --on ADDRESS`, \
@@ -148,6 +153,11 @@ pub const COORDINATOR: Limitation = Limitation {
 pub const CATCH_UP: Limitation = Limitation {
     reason: "has `catch_up`, which needs a Dagmar coordinator",
     ..COORDINATOR
+};
+
+pub const SCHEDULED_KEYS: Limitation = Limitation {
+    reason: "starts a run for each key of `partition`, which needs a Dagmar coordinator",
+    help: "process the keys in a `map`, or run the pipeline on a cluster with `dagmar deploy`",
 };
 
 pub const LOGICAL_TIME: Limitation = Limitation {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{Graph, Parameter, PipelineSettings, Triggers};
 use dagmar_common::markers::has_markers;
+use dagmar_common::reference::is_reference;
 use dagmar_common::value::Value;
 pub use limitations::Limitation;
 
@@ -152,10 +153,14 @@ impl Review<'_> {
                     schedule,
                     success,
                     objects,
+                    catch_up,
                 },
             max_runs,
             deadline,
             notify,
+            refresh,
+            // These follow from the parameters, which are reviewed on their own.
+            referenced: _,
         } = settings;
         let manages_runs = manages_runs(engine);
 
@@ -165,20 +170,22 @@ impl Review<'_> {
                 limitations::LOGICAL_TIME,
             );
         }
-        if let Some(schedule) = schedule {
-            if schedule.catch_up.is_some() {
-                self.refuse(
-                    PipelineElement::Setting("on.schedule"),
-                    limitations::CATCH_UP,
-                );
+        if schedule.is_some() {
+            let element = PipelineElement::Setting("on.schedule");
+            if catch_up.is_some() {
+                self.refuse(element, limitations::CATCH_UP);
             } else if !manages_runs {
                 self.ignore("on.schedule", engine, "use an EventBridge schedule");
+            } else if settings.key_parameter().is_some() {
+                self.refuse(element, limitations::SCHEDULED_KEYS);
             }
         }
 
         let coordinator_keys = [
             ("on.success", !success.is_empty()),
             ("on.objects", objects.is_some()),
+            ("on.catch_up", catch_up.is_some() && schedule.is_none()),
+            ("refresh", refresh.is_some()),
             (
                 "max_runs",
                 max_runs.is_some_and(|count| count > 1 || !manages_runs),
@@ -229,12 +236,16 @@ impl Review<'_> {
             description: _,
             is_implicit: _,
         } = parameter;
+        if default.as_ref().is_some_and(is_reference) {
+            return Some(limitations::REFERENCE);
+        }
         let settings = &self.workload.graph.settings;
         let is_input = match engine {
             ExportTarget::Argo(argo) => argo.is_input(parameter),
             ExportTarget::StepFunctions(_) => true,
         };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+        let is_set_per_run = *is_bound || settings.key_parameter() == Some(name.as_str());
 
         // With a partition, that key is refused instead of each of its parameters.
         if *is_bound && settings.partition.is_none() && !manages_runs(engine) {
@@ -245,7 +256,7 @@ impl Review<'_> {
             Some(limitations::DATA_PARAMETER)
         } else if default.as_ref().is_some_and(has_markers) {
             Some(limitations::UPLOADED_VALUE)
-        } else if default.is_none() && !is_bound && settings.triggers.schedule.is_some() {
+        } else if default.is_none() && !is_set_per_run && settings.triggers.schedule.is_some() {
             Some(limitations::NO_DEFAULT)
         } else {
             None

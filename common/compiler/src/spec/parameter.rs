@@ -4,8 +4,9 @@
 //! the keys of a mapping decide which form it is.
 
 use dagmar_common::graph::ParameterKind;
-use dagmar_common::parameter;
 use dagmar_common::value::Value;
+use dagmar_common::{parameter, reference};
+use serde_json::json;
 
 use super::field_reader::{Field, Fields, describe_value};
 use super::{confusables, foreign_templates, key_tables};
@@ -22,6 +23,9 @@ pub(crate) struct ParameterSpec<'t> {
     pub description: String,
     pub choices: Vec<Value>,
 }
+
+/// The keys with which a reference selects partitions.
+const MAPPING_KEYS: [&str; 2] = ["offset", "window"];
 
 /// The names of types. The first name of each is used in messages; the others are accepted, too.
 const KINDS: &[(&str, ParameterKind)] = &[
@@ -65,7 +69,8 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
 /// Whether a user may give this value. A `file` or a `dir` may be a path or a URL, which the client
 /// replaces by a reference when it submits a run.
 pub(crate) fn accepts_input(kind: ParameterKind, value: &Value) -> bool {
-    if kind.accepts(value) {
+    // The type of another run's result is checked when the reference to it is resolved.
+    if kind.accepts(value) || reference::is_reference(value) {
         return true;
     }
     kind.is_data() && value.as_text().is_some_and(|path| !path.is_empty())
@@ -167,7 +172,11 @@ fn is_declaration(map: Map<'_>) -> bool {
         return true;
     }
     let keys: Vec<&str> = map.iter().map(|(key, _)| key.value).collect();
-    !keys.is_empty() && keys.iter().all(|key| key_tables::PARAMETER.has(key))
+    // Without `ref`, a mapping such as `{window: 7}` is a plain value.
+    let is_known = |key: &&str| {
+        key_tables::PARAMETER.has(key) && (keys.contains(&"ref") || !MAPPING_KEYS.contains(key))
+    };
+    !keys.is_empty() && keys.iter().all(is_known)
 }
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
@@ -176,6 +185,7 @@ fn is_misspelled(map: Map<'_>) -> bool {
         |(key, value)| match nearest(key.value, key_tables::PARAMETER.names()) {
             Some("type") => is_type_name(value),
             Some("default") => true,
+            Some("offset" | "window") => map.iter().any(|(key, _)| key.value == "ref"),
             _ => false,
         },
     )
@@ -218,6 +228,8 @@ fn read_declaration<'t>(
     };
     let kind = match (fields.get("type"), &untyped_default) {
         (Some(field), _) => read_kind(field, report)?,
+        // The default of a reference, such as `0` or `""`, says little about the results to come.
+        (None, _) if fields.get("ref").is_some() => ParameterKind::Any,
         (None, Some((_, value))) => ParameterKind::of(value),
         (None, None) => common_kind(&untyped_choices),
     };
@@ -233,6 +245,14 @@ fn read_declaration<'t>(
         None => None,
     };
 
+    let default = match fields.get("ref") {
+        Some(source) => Some(read_reference(source, &fields, kind, default, report)?),
+        None => {
+            reject_mapping_keys(&fields, report);
+            default
+        }
+    };
+
     let description = fields.text("description", report);
     Some(ParameterSpec {
         name,
@@ -241,6 +261,39 @@ fn read_declaration<'t>(
         description: description.map_or_else(String::new, |text| text.value.to_owned()),
         choices,
     })
+}
+
+/// The reference as a value. `compile::result_references` checks it once the partitions are known.
+fn read_reference(
+    source: Field<'_>,
+    fields: &Fields<'_>,
+    kind: ParameterKind,
+    default: Option<Value>,
+    report: &mut Report<'_>,
+) -> Option<Value> {
+    let mut json = reference::value_for(source.text(report)?.value).to_json();
+    for key in MAPPING_KEYS {
+        if let Some(field) = fields.get(key) {
+            json[key] = to_value(field.value, report)?.to_json();
+        }
+    }
+    if let Some(default) = default {
+        json["default"] = match default.as_text() {
+            // Inside another value, a path needs this marker to be uploaded.
+            Some(path) if kind.is_data() => json!({ "dagmar_path": path, "kind": kind.as_str() }),
+            _ => default.to_json(),
+        };
+    }
+    Some(Value::from_json(&json))
+}
+
+fn reject_mapping_keys(fields: &Fields<'_>, report: &mut Report<'_>) {
+    for field in MAPPING_KEYS.iter().filter_map(|key| fields.get(key)) {
+        let message = format!("`{}` needs `ref`", field.key.value);
+        report
+            .error(DiagnosticCode::Declaration, field.key.span, message)
+            .help("name the pipeline whose partitions it selects: `ref: NAME`");
+    }
 }
 
 /// The type that all choices have, if they agree.
@@ -319,6 +372,9 @@ fn read_choices<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Vec<(Ya
 
 /// The end of a message, if `choices` does not allow the value: `must be one of a, b, found "c"`.
 pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
+    if reference::is_reference(value) {
+        return None;
+    }
     if choices.is_empty() || choices.iter().any(|choice| is_same_choice(choice, value)) {
         return None;
     }

@@ -4,7 +4,7 @@
 //! `type: wait` with `until`: it polls a command, so it compiles to a task.
 
 use dagmar_common::graph::{
-    Approvers, PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name,
+    Approvers, PIPELINE_NAME_RULE, PollPolicy, Return, Task, Wait, is_pipeline_name,
 };
 use dagmar_common::limits::{CONDITION_BYTES_MAX, SHOWN_FILES_MAX};
 use dagmar_common::member::Role;
@@ -12,7 +12,7 @@ use dagmar_common::template::Template;
 
 use super::defaults::Defaults;
 use super::field_reader::{Field, Fields};
-use super::{StepKind, arguments, catalog, key_tables, step};
+use super::{StepKind, arguments, catalog, key_tables, returns, step};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::yaml::View;
@@ -169,7 +169,23 @@ pub(super) fn read_run<'t>(
     StepKind::Wait(Box::new(Wait::Run {
         pipeline: pipeline.value.to_owned(),
         arguments,
+        output: fields
+            .get("returns")
+            .and_then(|field| read_child_output(field, report)),
     }))
+}
+
+/// Reads `returns: [name]`.
+fn read_child_output(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+    match &returns::read(field, report)[..] {
+        [] => None,
+        [only] if *only == Return::named(&only.name) => Some(only.name.clone()),
+        _ => {
+            let message = "a child run has one result, so `returns` takes one plain name";
+            report.error(DiagnosticCode::Declaration, field.span(), message);
+            None
+        }
+    }
 }
 
 fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {

@@ -6,6 +6,7 @@
 //! closes them when an entry's path shows that they have ended.
 
 mod data_catalog;
+mod references;
 mod run_config;
 mod step;
 mod step_index;
@@ -87,6 +88,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         json.text_field("tag", &record.tag)?;
         json.text_field("original_run_id", original_run_id.unwrap_or_default())?;
         json.text_field("status", display::run_state(record.state()))?;
+        references::write(&mut json, &record.context)?;
         json.object_field("steps")?;
         Ok(RunLogWriter {
             json,

@@ -154,6 +154,7 @@ impl SubmissionBuilder<'_> {
 
         let context = RunContext {
             preceding_steps: step.preceding_steps,
+            is_single_step: true,
             // A retry must not compile the whole pipeline in place of this step.
             pipeline_digest: None,
             python_pipeline: None,
@@ -330,6 +331,11 @@ impl SingleStep {
             name: pipeline.name.clone(),
             description: pipeline.description.clone(),
             parameters: pipeline.parameters.clone(),
+            // References to other partitions need the periods of this pipeline.
+            settings: graph::PipelineSettings {
+                partition: pipeline.settings.partition.clone(),
+                ..Default::default()
+            },
             tasks: vec![task],
             sections: vec![root.finish()],
             ..Graph::default()
