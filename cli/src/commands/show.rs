@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use dagmar_api::{RunLog, RunLogEntries, collect_metrics, list_deliveries};
 use dagmar_common::context::{ProjectEdit, RunContext};
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{decode, has_pass_env};
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
@@ -268,8 +268,15 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
             .map_or(&context.code_identities[..], std::slice::from_ref),
         submitter: context.submitter.as_ref(),
         trigger: &context.describe_trigger(),
+        references: &context.describe_references(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
+    if let Some(reason) = context.reason_not_counted() {
+        lines.push(format!(
+            "  build       does not count: {}",
+            sanitize(reason)
+        ));
+    }
     let edits = selected
         .edits
         .unwrap_or_else(|| context.project_edits.iter().collect());
@@ -310,6 +317,10 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     // Only a generation that has ended can owe something.
     if target.path.is_none() && (summary.ended_at.is_some() || summary.generation > 0) {
         lines.extend(delivery_lines(session, target));
+    }
+    if target.path.is_none() {
+        let recall = session.service.recall(&target.run)?;
+        lines.extend(render::results::run_lines(&recall, screen));
     }
     lines.extend(closing_lines(session, target, &summary, failures));
     Ok(lines.iter().map(|line| session.suggesting(line)).collect())

@@ -543,6 +543,7 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     field("partition", escaped(&summary.partition));
     field("trigger", escaped(&origin.trigger.join("; ")));
     field("parameters", origin.parameters());
+    field("references", escaped(&origin.references.join("; ")));
     field("code", origin.code());
     field("tag", escaped(&summary.tag));
     field(
@@ -577,6 +578,8 @@ pub struct Origin<'a> {
     pub submitter: Option<&'a Submitter>,
     /// The events that started it.
     pub trigger: &'a [String],
+    /// Which results of other runs its parameters have.
+    pub references: &'a [String],
     pub parameters: &'a [(Arc<str>, Value)],
     /// The commits of its snapshots, oldest first.
     pub code: &'a [CodeIdentity],

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::results::RegistryRefusal;
 use dagmar_common::time::WallTime;
 
 use crate::deployment::PipelineRefusal;
@@ -104,6 +105,7 @@ pub enum Refusal {
     UnsupportedByReplicas,
     Member(MemberRefusal),
     Pipeline(PipelineRefusal),
+    Results(RegistryRefusal),
     Namespace {
         namespace: Namespace,
         reason: NamespaceRefusal,
@@ -171,6 +173,11 @@ pub enum Effect {
         run: RunNo,
         node: u32,
     },
+    /// The run has left the queue: read the results that it refers to, then propose
+    /// `SupplyReferences`.
+    ResolveReferences {
+        run: RunNo,
+    },
 }
 
 impl Effect {
@@ -186,6 +193,7 @@ impl Effect {
             Effect::Stale { worker } => [7, worker.0.into(), 0],
             Effect::Archive { run } => [8, run.0, 0],
             Effect::Decide { run, node } => [9, run.0, (*node).into()],
+            Effect::ResolveReferences { run } => [10, run.0, 0],
             Effect::Event(_) | Effect::AwaitsApproval { .. } => return None,
         })
     }

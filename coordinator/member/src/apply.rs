@@ -161,6 +161,10 @@ impl<T, L> Member<T, L> {
                 Effect::Archive { run } => {
                     self.outputs.push_back(MemberOutput::Archive { run: *run });
                 }
+                Effect::ResolveReferences { run } => {
+                    self.outputs
+                        .push_back(MemberOutput::ResolveReferences { run: *run });
+                }
                 Effect::Decide { run, node } => {
                     let request = self.state.decision_request(*run, *node).map(Box::new);
                     self.outputs.extend(request.map(MemberOutput::Decide));

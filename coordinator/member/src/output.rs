@@ -52,6 +52,10 @@ pub enum MemberOutput<T, L> {
     },
     /// Evaluate the condition of a step, then propose `Decided`.
     Decide(Box<DecisionRequest>),
+    /// Read the results that the run refers to, then propose `SupplyReferences`.
+    ResolveReferences {
+        run: RunNo,
+    },
     /// Freeze the state before requesting the next output, and save it with this metadata; answered
     /// by [`Member::on_snapshot_saved`](crate::Member::on_snapshot_saved).
     SnapshotDue(SnapshotMeta),

@@ -10,14 +10,15 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use dagmar_api::{Cancellation, RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::alert::run_deadline;
-use dagmar_common::context::RunDeployment;
+use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::decode_settings;
-use dagmar_common::ids::RunId;
+use dagmar_common::graph::{PipelineSettings, decode_settings};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::deployment::DeployedPipeline;
 use dagmar_coordinator_core::retry::decode_step_records;
 use dagmar_evaluator::Evaluator;
 use dagmar_integrations::destinations::Destinations;
@@ -30,10 +31,13 @@ use dagmar_storage::upload::{OnProgress, WriteBlobs};
 use crate::archive::Archive;
 use crate::deliveries::LedgerStore;
 use crate::history::UnreadableArchive;
+use crate::registry_store::RegistryStore;
 use crate::{Retention, RunHistory, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
-pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
+pub trait RunBackend:
+    BlobSource + Retention + RegistryStore + Clone + Send + Sync + 'static
+{
     /// The archives of ended runs.
     fn history(&self) -> Result<Arc<dyn RunHistory>, Error>;
 
@@ -68,6 +72,12 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// Adds what only the backend knows to a page of runs, and reports the archives that are missing
     /// from the page because they cannot be read.
     fn annotate_list(&self, _runs: &mut [RunSummary], _unreadable: &[UnreadableArchive]) {}
+
+    /// The live runs with a ready step that no worker could take, each with what that step needs.
+    /// A directory has none, because it refuses such a run at the start.
+    fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
+        Ok(HashMap::new())
+    }
 
     /// The deadline of each of these live runs, if any. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
@@ -133,6 +143,21 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
             deployment.pipeline
         );
         Err(Error::new(Code::Usage, message).with_help("select its cluster with --on"))
+    }
+
+    /// A deployed pipeline with the records of its builds. A directory has none.
+    fn deployed_pipeline(&self, _name: &str) -> Result<Option<Arc<DeployedPipeline>>, Error> {
+        Ok(None)
+    }
+
+    /// Identifies the upstream builds and objects that a run with this context would read now. Only
+    /// a cluster knows of any that are newer than those in the context.
+    fn current_inputs_digest(
+        &self,
+        context: &RunContext,
+        _settings: &PipelineSettings,
+    ) -> Result<Option<Digest>, Error> {
+        Ok(context.inputs_digest())
     }
 
     /// Evaluates untrusted text for one request.

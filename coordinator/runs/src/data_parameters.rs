@@ -10,6 +10,7 @@ use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::markers::has_markers;
 use dagmar_common::record::Submission;
+use dagmar_common::reference::is_reference;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUses;
@@ -41,6 +42,10 @@ pub fn check(
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|parameter| parameter.kind.is_data())
     {
+        // The result of another run is checked when the reference to it is resolved.
+        if only_value(submission, name).is_some_and(is_reference) {
+            continue;
+        }
         let value = only_value(submission, name).filter(|value| kind.accepts(value));
         let name = sanitize(name);
         let kind = kind.as_str();

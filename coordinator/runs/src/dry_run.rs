@@ -18,7 +18,7 @@ use dagmar_proto::v1::{self, StepAction, WorkerStatus};
 use dagmar_storage::NoBlobs;
 
 use crate::retry::plan::{Listing, describe};
-use crate::{RunBackend, SecretLookups, use_cached};
+use crate::{RunBackend, SecretLookups, references, use_cached};
 
 /// The predictions for tasks with `cache: true`, by path with `*` for every item. Nothing is known
 /// about a task that is absent.
@@ -88,6 +88,10 @@ pub(crate) fn plan(
     use_cached: Option<&RunId>,
 ) -> Result<v1::RunPlan, Error> {
     backend.check_services(submission)?;
+    let mut resolved = submission.clone();
+    references::prepare_with_values(backend, &mut resolved)?;
+    let submission = &resolved;
+
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
         Some(source) => {

@@ -13,7 +13,7 @@ use dagmar_common::record::{NodeRecord, RunState, RunStatus};
 use dagmar_coordinator_core::retry::encode_step_records;
 use dagmar_integrations::mlflow;
 
-use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
+use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, references, use_cached};
 
 /// Limits the generation that a client can claim for a transferred run. Each generation takes one
 /// of the 65,536 epochs of fencing tokens, which a whole cluster shares.
@@ -29,6 +29,12 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
     // Run ids become directory names.
     check_run_id(submission.run.as_str())?;
     mlflow::ignore_submitted_key(&mut submission.context);
+    // A run that moves here keeps the values of its references, whose targets stay behind.
+    if matches!(reuse, Some(ResultReuse::Transferred(_))) {
+        submission.context.references.clear();
+    }
+    references::prepare(backend, &mut submission)?;
+
     let import = match reuse {
         None => None,
         Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {

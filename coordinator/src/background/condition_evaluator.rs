@@ -373,7 +373,9 @@ fn evaluate_batch(
     blobs: &dyn BlobSource,
 ) -> Result<Vec<NodeDecision>, Error> {
     let result = match &batch[0].kind {
-        DecisionKind::Approval { .. } | DecisionKind::Child(_) => Ok(Vec::new()),
+        DecisionKind::Approval { .. }
+        | DecisionKind::Child(_)
+        | DecisionKind::ChildResult { .. } => Ok(Vec::new()),
         DecisionKind::Time(text) => Ok(vec![match graph::Wait::parse_time(text) {
             Ok(time) => NodeDecision::WaitUntil(time),
             Err(error) => NodeDecision::Error(truncate_reason(&error.to_string()).into()),

@@ -6,6 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
+use crossbeam_channel::Sender;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_coordinator_core::query::DecisionKind;
@@ -13,6 +14,7 @@ use dagmar_storage::BlobSource;
 
 use super::child_runs::{ChildRuns, ChildStarter};
 use super::condition_evaluator::Decisions;
+use super::run_results::ResultRequest;
 use super::run_sinks::{DeliveryDispatcher, RunSinks};
 use crate::history::ClusterHistory;
 use crate::history::archiver::Archiver;
@@ -25,6 +27,8 @@ pub struct TaskThreads {
     child_runs: ChildRuns,
     /// None if the owner of the coordinator archives its runs.
     archiver: Option<Archiver>,
+    /// None in a local run, whose references are resolved before it starts.
+    results: Option<Sender<ResultRequest>>,
 }
 
 impl TaskThreads {
@@ -40,6 +44,21 @@ impl TaskThreads {
             decisions: Decisions::new(driver, blobs),
             child_runs,
             archiver: None,
+            results: None,
+        }
+    }
+
+    pub(crate) fn with_results(self, results: Sender<ResultRequest>) -> Self {
+        TaskThreads {
+            results: Some(results),
+            ..self
+        }
+    }
+
+    fn request_result(&self, request: ResultRequest) -> io::Result<()> {
+        match &self.results {
+            Some(results) => results.send(request).map_err(io::Error::other),
+            None => Ok(()),
         }
     }
 
@@ -66,10 +85,19 @@ impl TaskQueue for TaskThreads {
                 }
                 Ok(())
             }
-            LeaderTask::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {
-                self.child_runs.enqueue(&request)
+            LeaderTask::ResolveReferences(run) => {
+                self.request_result(ResultRequest::References { run })
             }
-            LeaderTask::Decide(request) => self.decisions.enqueue(request),
+            LeaderTask::Decide(request) => match request.kind {
+                DecisionKind::Child(_) => self.child_runs.enqueue(&request),
+                DecisionKind::ChildResult { .. } => {
+                    self.request_result(ResultRequest::ChildResult {
+                        run: request.run,
+                        node: request.node,
+                    })
+                }
+                _ => self.decisions.enqueue(request),
+            },
         }
     }
 }

@@ -4,6 +4,7 @@ pub mod child_runs;
 pub mod condition_evaluator;
 pub mod leader_tasks;
 pub mod object_poller;
+pub(crate) mod run_results;
 pub mod run_sinks;
 
 use std::io;

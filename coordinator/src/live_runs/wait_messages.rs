@@ -16,7 +16,9 @@ use dagmar_common::record::display::{
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
-use dagmar_coordinator_core::query::{QuotaResource, QuotaUsage, UnschedulableReason, WaitReason};
+use dagmar_coordinator_core::query::{
+    QuotaResource, QuotaUsage, RunWithoutWorker, UnschedulableReason, WaitReason,
+};
 
 /// Whether the run is live or interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +118,12 @@ fn unschedulable_step_message(step: &str, reason: WaitReason) -> String {
         ),
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
     }
+}
+
+/// Says what a worker must offer for a run to continue.
+pub fn missing_worker_message(run: &RunWithoutWorker) -> String {
+    let needs = format_requirements(run.cpu_millis, &run.placement);
+    format!("a step needs {needs}, which no available worker offers")
 }
 
 /// The warning about a pool that steps of a submission use, and that is not defined.
@@ -379,6 +387,11 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::RunEnded { status } => {
             format!("the run has ended: {}", display::run_status_label(status))
         }
+        WaitReason::References { labels } => format!(
+            "waiting for the results of {}; this lasts while one of them is being rebuilt, or the \
+             store is unavailable",
+            labels.join(", ")
+        ),
         WaitReason::RunPaused { by } => {
             format!(
                 "the run is {}: running steps finish, and no new steps start",

@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use crate::ClusterBackend;
 use crate::background::leader_tasks::TaskThreads;
 use crate::background::object_poller::ObjectPoller;
+use crate::background::run_results::ResultSupplier;
 use crate::background::run_sinks::RunSinks;
 use crate::background::spawn_error;
 use crate::blobs::{ClusterBlobs, NamedStore};
@@ -26,7 +27,7 @@ use crate::disk_budget::DiskBudget;
 use crate::history::store::SegmentStore;
 use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::LiveRuns;
-use crate::pipelines::{Launcher, Pipelines};
+use crate::pipelines::{Launcher, Pipelines, SharedReconciler};
 use crate::raft::backup::Backups;
 use crate::raft::backup_files::BackupFiles;
 use crate::raft::handle::NamespaceHandle;
@@ -120,6 +121,7 @@ impl ClusterResources {
             objects,
             wake,
             launch_errors: Default::default(),
+            status: SharedReconciler::new(self.roster.clone()),
         });
         let _launcher = Launcher::start(
             pipelines.clone(),
@@ -128,7 +130,14 @@ impl ClusterResources {
             run_sinks.clone(),
         )
         .map_err(|error| spawn_error(&error))?;
+        let results = ResultSupplier {
+            backend: backend.clone(),
+            blobs: blobs.clone(),
+            driver: driver.clone(),
+        };
+        let results = results.start().map_err(|error| spawn_error(&error))?;
         let tasks = TaskThreads::new(driver, Arc::new(blobs.clone()), Some(pipelines.clone()))
+            .with_results(results)
             .with_archiver(history.clone(), run_sinks)
             .map_err(|error| spawn_error(&error))?;
 
@@ -199,5 +208,6 @@ fn open_segment_store(
     };
     let store = SegmentStore::new(shared.store.clone(), runtime.clone());
     store.take_over(data_dir)?;
+    store.take_over_lineage(&SegmentStore::local(data_dir, runtime.clone())?)?;
     Ok(store)
 }

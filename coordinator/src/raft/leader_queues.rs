@@ -11,13 +11,14 @@ use dagmar_coordinator_core::query::DecisionRequest;
 #[derive(Clone)]
 pub enum LeaderTask {
     Archive(RunNo),
+    ResolveReferences(RunNo),
     Decide(Box<DecisionRequest>),
 }
 
 impl LeaderTask {
     pub fn run(&self) -> RunNo {
         match self {
-            LeaderTask::Archive(run) => *run,
+            LeaderTask::Archive(run) | LeaderTask::ResolveReferences(run) => *run,
             LeaderTask::Decide(request) => request.run,
         }
     }

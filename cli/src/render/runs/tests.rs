@@ -141,6 +141,7 @@ fn the_header_shows_the_inputs_of_a_run() {
     let origin = Origin {
         submitter: Some(&submitter),
         trigger: &[],
+        references: &[],
         parameters: &parameters,
         code: &[
             dagmar_fixtures::code_identity(),

@@ -98,6 +98,10 @@ impl State {
                 Some(Err(error)) => start_or_fail(Err(ContentError::InvalidSection(error))),
                 None => NodeDecision::True,
             },
+            NodeDecision::ChildResult(payload) => match self.take_payload(&namespace, payload) {
+                Ok(json) => NodeDecision::ChildResult(Payload::Inline(json)),
+                Err(refusal) => return Reply::Refused(refusal),
+            },
             other => other,
         };
 
@@ -108,7 +112,9 @@ impl State {
 
     /// Frees the payload of an obsolete decision, which would take up space until it expires.
     fn discard_staged_content(&mut self, run: RunNo, decision: &NodeDecision) {
-        if let NodeDecision::Section(payload) | NodeDecision::Items(payload) = decision
+        if let NodeDecision::Section(payload)
+        | NodeDecision::Items(payload)
+        | NodeDecision::ChildResult(payload) = decision
             && let Some(digest) = payload.staged()
             && let Some(slot) = self.runs.slot(run)
         {

@@ -70,6 +70,7 @@ impl State {
             })
         });
         out.effects.extend(decisions);
+        self.request_references(out);
         Reply::Done
     }
 

@@ -63,6 +63,7 @@ impl Leader {
                 Effect::Event(_)
                 | Effect::AwaitsApproval { .. }
                 | Effect::Archive { .. }
+                | Effect::ResolveReferences { .. }
                 | Effect::Decide { .. } => {}
             }
         }

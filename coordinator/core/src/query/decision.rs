@@ -10,7 +10,7 @@ use dagmar_common::graph::{
     CacheDefaults, CompositeMode, PassedVariables, ProjectDefaults, SecretSource, Section,
     ValueDefaults,
 };
-use dagmar_common::ids::{NodeNo, RunNo};
+use dagmar_common::ids::{NodeNo, RunId, RunNo};
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::{NodeStatus, StepState};
@@ -50,6 +50,12 @@ pub enum DecisionKind {
     Time(String),
     /// A run to submit. Only a failure to do so is a decision.
     Child(Box<super::ChildRequest>),
+    /// The result of a child run that has succeeded.
+    ChildResult {
+        child: RunId,
+        /// Whether every task of the parent is a Python function.
+        is_all_python: bool,
+    },
     /// The items of a map that does not simply iterate over a list in the state.
     Items(ItemsRequest),
     /// The graph of a section that a step generated.
@@ -68,6 +74,12 @@ pub enum DecisionKind {
 }
 
 impl State {
+    /// The id of the run, if it still needs the values of its references.
+    pub fn run_awaiting_references(&self, run: RunNo) -> Option<RunId> {
+        let row = self.runs.get(self.runs.slot(run)?);
+        row.awaits_references().then(|| row.id.clone())
+    }
+
     /// Whether a decision with this ticket is still needed.
     pub fn awaits_decision(&self, run: RunNo, node: u32, ticket: u64) -> bool {
         let Some(slot) = self.runs.slot(run) else {
@@ -163,7 +175,11 @@ fn section_has_failed(run: &RunRow, node: u32) -> bool {
     frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS)
         || matches!(
             run.stop,
-            Some(StopReason::TimeLimit | StopReason::StateLimit { .. })
+            Some(
+                StopReason::TimeLimit
+                    | StopReason::StateLimit { .. }
+                    | StopReason::UnresolvedReference { .. }
+            )
         )
 }
 

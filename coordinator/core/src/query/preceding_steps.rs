@@ -85,7 +85,11 @@ impl RunRow {
         let has_failed = !is_finalizer || frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS);
         let state = match &self.stop {
             Some(StopReason::Cancelled { .. }) => "cancelled",
-            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) => "failed",
+            Some(
+                StopReason::TimeLimit
+                | StopReason::StateLimit { .. }
+                | StopReason::UnresolvedReference { .. },
+            ) => "failed",
             None if has_failed => "failed",
             None => "succeeded",
         };

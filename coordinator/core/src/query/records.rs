@@ -496,6 +496,9 @@ impl RunRow {
         };
 
         let mut outputs = self.own_outputs(section, no, &summary);
+        if summary.end_reason == EndReason::WaitEnded && summary.status == NodeStatus::Succeeded {
+            outputs.extend(self.child_result(section, no, &path));
+        }
         if let Some(reused) = reused {
             for (name, value) in &reused.outputs {
                 let rank = rank_of(self.rank(section, no), reused.source_of(name));
@@ -553,6 +556,19 @@ impl RunRow {
                 .collect(),
             frame_count: group.map_or(0, |group| group.frame_count()),
         }
+    }
+
+    /// The output of a step that returns the result of its child run.
+    fn child_result(&self, section: SectionNo, no: NodeNo, path: &str) -> Option<RankedOutput> {
+        let graph = &self.graph.graph;
+        let NodeKind::Wait(wait) = graph.section(section).kind(no) else {
+            return None;
+        };
+        Some(RankedOutput {
+            name: graph.wait(wait).output()?.into(),
+            rank: rank_of(self.rank(section, no), OutputSource::File),
+            value: self.child_results.get(path)?.clone(),
+        })
     }
 
     /// What a node has written in this generation.

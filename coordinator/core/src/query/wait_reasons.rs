@@ -37,6 +37,10 @@ pub enum WaitReason {
     RunStopping {
         reason: Arc<str>,
     },
+    /// The leader has yet to supply the results of other runs that these references name.
+    References {
+        labels: Vec<String>,
+    },
     RunPaused {
         by: Arc<str>,
     },
@@ -260,6 +264,11 @@ pub fn wait_reasons(
 
     match step {
         _ if run.awaits_admission => reasons.extend(queue_reason(state, run)),
+        _ if run.awaits_references() => {
+            let references = run.context.fields.references.iter();
+            let labels = references.map(|reference| reference.label()).collect();
+            reasons.push(WaitReason::References { labels });
+        }
         None => add_run_reasons(state, running, run, &mut reasons),
         Some(StepLocation::Row(row)) => add_node_reasons(state, running, run, row, &mut reasons),
         Some(StepLocation::Ended { status }) => reasons.push(WaitReason::Ended { status }),
@@ -317,7 +326,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
     let context = &run.context.fields;
     let pipeline = state.deployments[&run.namespace].get(context.pipeline())?;
     if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
-        let partition = context.partition.as_ref()?.key.clone();
+        let partition = context.partition.as_ref()?.name();
         return Some(WaitReason::PartitionInUse {
             partition,
             run: other.clone(),

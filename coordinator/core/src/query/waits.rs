@@ -56,6 +56,16 @@ impl RunRow {
 
     /// What the leader has to do for the started wait at `row`, if anything.
     pub(super) fn wait_decision(&self, row: u32) -> Option<DecisionKind> {
+        let active = self.waits.get(&row)?;
+        if let Some((_, child)) = &active.child
+            && active.awaits_result
+        {
+            return Some(DecisionKind::ChildResult {
+                child: child.clone(),
+                is_all_python: self.graph.graph.is_all_python(),
+            });
+        }
+
         let is_paused = self.paused_by.is_some() && self.stop.is_none();
         match self.wait_at(row)? {
             wait @ Wait::Time(_) => Some(DecisionKind::Time(self.bind_text(row, wait).ok()?)),

@@ -98,6 +98,7 @@ impl RunTurn<'_> {
             NodeDecision::True | NodeDecision::Section(_) | NodeDecision::Items(_) => {
                 self.start_node(row)
             }
+            NodeDecision::ChildResult(payload) => self.on_child_result(row, payload),
             NodeDecision::False => self.skip_for_false_condition(row),
             NodeDecision::Blocked => self.skip_blocked(row),
             NodeDecision::Error(error) => {

@@ -181,7 +181,12 @@ impl RunTurn<'_> {
         };
         let runs_for_this_stop = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
-            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) | None => true,
+            Some(
+                StopReason::TimeLimit
+                | StopReason::StateLimit { .. }
+                | StopReason::UnresolvedReference { .. },
+            )
+            | None => true,
         };
         runs_for_this_stop && !self.run.is_force_cancelled && self.has_started(frame)
     }

@@ -121,7 +121,11 @@ impl RunTurn<'_> {
         let is_failed = self.run.frames.get(frame).flags.has(FrameFlags::FAILED);
         let status = match &self.run.stop {
             Some(StopReason::Cancelled { .. }) => RunStatus::Cancelled,
-            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) => RunStatus::Failed,
+            Some(
+                StopReason::TimeLimit
+                | StopReason::StateLimit { .. }
+                | StopReason::UnresolvedReference { .. },
+            ) => RunStatus::Failed,
             None if is_failed => RunStatus::Failed,
             None => RunStatus::Succeeded,
         };

@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, PollPolicy, Wait};
 use dagmar_common::ids::{Fence, RunId, RunNo, WaitNo};
-use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::lease::{ExitReason, OutputSource, OutputValue, TrialStatus};
 use dagmar_common::record::{NodeStatus, RunStatus, child_run};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
 
+use crate::command::Payload;
 use crate::rules::RunTurn;
 use crate::state::footprint;
 use crate::state::node::{EndReason, NodeFlags};
@@ -70,6 +72,7 @@ impl RunTurn<'_> {
             } else {
                 "a reproduction"
             };
+            self.publish_child_result(row, Value::from_raw_json("null"));
             return self.finish_wait(row, NodeStatus::Succeeded, format!("left out of {kind}"));
         }
 
@@ -247,18 +250,62 @@ impl RunTurn<'_> {
     }
 
     pub fn on_child_ended(&mut self, row: u32, status: RunStatus) {
-        let child = self
-            .run
-            .waits
-            .get_mut(&row)
-            .and_then(|wait| wait.child.take());
-        let Some((_, child)) = child else { return };
+        let has_output = self.run.wait_at(row).and_then(Wait::output).is_some();
+        // A new leader reports an archived child again, whose result may have been requested.
+        let wait = self.run.waits.get_mut(&row);
+        let Some(wait) = wait.filter(|wait| !wait.awaits_result) else {
+            return;
+        };
+        if has_output && status == RunStatus::Succeeded {
+            wait.awaits_result = true;
+            return self.request_decision(row);
+        }
+
+        let Some((_, child)) = wait.child.take() else {
+            return;
+        };
         let (status, child_status) = match status {
             RunStatus::Succeeded => (NodeStatus::Succeeded, status),
             RunStatus::Cancelled => (NodeStatus::Failed, status),
             RunStatus::Failed | RunStatus::Running => (NodeStatus::Failed, RunStatus::Failed),
         };
         self.stop_and_finish_wait(row, status, child_run::reason(&child, child_status));
+    }
+
+    /// Ends the step with the result that the leader has read from its child.
+    pub(super) fn on_child_result(&mut self, row: u32, payload: Payload) {
+        let json = match payload {
+            Payload::Inline(bytes) => String::from_utf8(bytes).ok(),
+            // `on_decided` has replaced a staged payload by its bytes.
+            Payload::Staged(_) => None,
+        };
+        let wait = self.run.waits.get_mut(&row);
+        let child = wait.and_then(|wait| wait.child.take());
+        let Some((json, (_, child))) = json.zip(child) else {
+            return self.finish_wait(row, NodeStatus::Failed, "invalid result of a child run");
+        };
+
+        self.publish_child_result(row, Value::from_raw_json(json));
+        let reason = child_run::reason(&child, RunStatus::Succeeded);
+        self.finish_wait(row, NodeStatus::Succeeded, reason);
+    }
+
+    /// Makes a value the output of the step, if the step has `returns`.
+    fn publish_child_result(&mut self, row: u32, value: Value) {
+        let Some(name) = self.run.wait_at(row).and_then(Wait::output) else {
+            return;
+        };
+        let outputs = [OutputValue {
+            key: name.into(),
+            value: value.clone(),
+            source: OutputSource::File,
+        }];
+        let path = self.run.path(row);
+        self.charge(footprint::ENTRY + path.len() as u64 + footprint::of_outputs(&outputs));
+        self.run.child_results.insert(path.into(), value);
+
+        let view = self.output_view(row, &outputs);
+        self.publish_outputs(row, view);
     }
 
     /// Corrects the times that are shown to users, after log time has stood still.

@@ -264,20 +264,24 @@ fn has_fail_fast(graph: &Graph) -> bool {
     !graph.fail_fast.is_empty() || graph.composites.iter().any(|composite| composite.fail_fast)
 }
 
-/// The names in the `returns` of the tasks of a section other than the root, which is in no map.
+/// The names in the `returns` of the steps of a section other than the root, which is in no map.
 fn returned_names(graph: &Graph, number: SectionNo) -> BTreeSet<Arc<str>> {
     let section = graph.section(number);
     if section.parent().is_none() {
         return BTreeSet::new();
     }
-    let tasks = section.nodes().filter_map(|node| match section.kind(node) {
-        NodeKind::Task(task) => Some(graph.task(task)),
-        _ => None,
-    });
-    tasks
-        .flat_map(|task| &task.returns)
-        .map(|output| output.name.as_str().into())
-        .collect()
+    let mut names = BTreeSet::new();
+    for node in section.nodes() {
+        match section.kind(node) {
+            NodeKind::Task(task) => {
+                let returns = graph.task(task).returns.iter();
+                names.extend(returns.map(|output| Arc::<str>::from(output.name.as_str())));
+            }
+            NodeKind::Wait(wait) => names.extend(graph.wait(wait).output().map(Arc::<str>::from)),
+            _ => {}
+        }
+    }
+    names
 }
 
 fn enclosing_maps(graph: &Graph, section: SectionNo) -> impl Iterator<Item = CompositeNo> {

@@ -67,6 +67,8 @@ pub(crate) struct RunRow {
     pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
     /// When waits ended, by the path of their step.
     pub wait_ends: BTreeMap<Arc<str>, WallTime>,
+    /// The results of child runs, by the path of the step that returns them.
+    pub child_results: BTreeMap<Arc<str>, Value>,
     /// The items that the leader has computed for maps, by the digest of their request.
     pub lists: BTreeMap<Digest, Value>,
     /// The waits that have started, and the tasks that are being polled.
@@ -135,6 +137,8 @@ pub(crate) struct ActiveWait {
     /// For display.
     pub next_poll: Option<WallTime>,
     pub child: Option<(RunNo, RunId)>,
+    /// The child has succeeded, and the leader has been asked for its result.
+    pub awaits_result: bool,
 }
 
 /// An increased memory request, after the previous trial ran out of memory.
@@ -171,6 +175,10 @@ pub(crate) enum StopReason {
     /// The run grew while its namespace had more than this many bytes of state.
     StateLimit {
         limit: u64,
+    },
+    /// A parameter refers to a result that cannot be used.
+    UnresolvedReference {
+        reason: Arc<str>,
     },
 }
 
@@ -242,12 +250,18 @@ impl StoredContext {
             encoded: encoded.into(),
         })
     }
+
+    pub fn footprint(&self) -> u64 {
+        self.encoded.len() as u64 + dagmar_common::footprint::of_message(&self.encoded)
+    }
 }
 
 impl fmt::Display for StopReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StopReason::Cancelled { reason } => formatter.write_str(reason),
+            StopReason::Cancelled { reason } | StopReason::UnresolvedReference { reason } => {
+                formatter.write_str(reason)
+            }
             StopReason::TimeLimit => formatter.write_str("time limit"),
             StopReason::StateLimit { limit } => write!(
                 formatter,
@@ -429,6 +443,11 @@ impl RunRow {
         let is_backfill = deployment.is_some_and(|deployment| deployment.backfill.is_some());
         // The top bit sorts a backfill after every other run, whatever their lease counts.
         self.leases | (u32::from(is_backfill) << 31)
+    }
+
+    /// Whether the run has left the queue, and needs the values of its references from the leader.
+    pub fn awaits_references(&self) -> bool {
+        self.context.fields.awaits_references && !self.awaits_admission && self.stop.is_none()
     }
 
     pub fn is_live(&self) -> bool {

@@ -297,7 +297,9 @@ impl Harness {
             let pending = pending.filter(|request| {
                 !matches!(
                     request.kind,
-                    DecisionKind::Approval { .. } | DecisionKind::Child(_)
+                    DecisionKind::Approval { .. }
+                        | DecisionKind::Child(_)
+                        | DecisionKind::ChildResult { .. }
                 )
             });
             let decisions: Vec<Command> = pending
@@ -554,7 +556,9 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             has_failed,
         } => evaluate_condition(when, parameters, states, *has_failed),
         DecisionKind::Approval { .. } => unreachable!("a user decides approvals"),
-        DecisionKind::Child(_) => unreachable!("the test submits children"),
+        DecisionKind::Child(_) | DecisionKind::ChildResult { .. } => {
+            unreachable!("the test submits children")
+        }
         DecisionKind::Time(text) => match graph::Wait::parse_time(text) {
             Ok(time) => NodeDecision::WaitUntil(time),
             Err(error) => NodeDecision::Error(error.to_string().into()),

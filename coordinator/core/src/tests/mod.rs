@@ -31,6 +31,8 @@ mod power_loss;
 pub mod quotas;
 mod random;
 mod reacquire;
+mod references;
+mod releases;
 mod requests;
 mod residents;
 mod retry;

@@ -62,8 +62,14 @@ fn submit(harness: &mut Harness, namespace: &Namespace, id: &str, graph: &Graph)
 
 fn deploy(harness: &mut Harness, namespace: &Namespace, name: &str, upstream: &[&str]) -> Reply {
     let mut settings = PipelineSettings::default();
-    settings.triggers.success = upstream.iter().map(|name| name.to_string()).collect();
+    settings.triggers.success = upstream
+        .iter()
+        .copied()
+        .map(dagmar_common::graph::Dependency::on)
+        .collect();
     let activation = Activation {
+        reset: false,
+        first_expected: None,
         request: RequestId(1_000 + u128::from(harness.state.last_applied().0)),
         replaces: None,
         version: NewVersion::Deployed(Default::default()),
@@ -277,6 +283,7 @@ fn a_run_cannot_be_the_child_of_one_in_another_namespace() {
     let step = wait(
         "c",
         Wait::Run {
+            output: None,
             pipeline: "report".into(),
             arguments: Vec::new(),
         },

@@ -47,6 +47,7 @@ pub fn child_step() -> Step {
     wait(
         "c",
         Wait::Run {
+            output: None,
             pipeline: "report".to_owned(),
             arguments,
         },

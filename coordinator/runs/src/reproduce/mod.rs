@@ -90,6 +90,7 @@ pub(crate) fn reproduce(
 
     let (mut submission, mut warnings) =
         restore(backend, &archive, &recording, code, request, local.as_mut())?;
+    crate::references::prepare_reproduction(backend, &mut submission, &recording.record)?;
     if let Some(outside) = outside {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }

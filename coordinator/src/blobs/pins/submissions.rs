@@ -5,11 +5,13 @@
 //! async runtime.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
+use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::decode_step_records;
 use dagmar_runs::{ImportedSteps, blobs, data_parameters};
 use dagmar_storage::references::BlobUses;
@@ -81,6 +83,22 @@ impl ClusterBlobs {
             self.check_code(snapshot, &find_missing)?;
         }
         Ok(guard)
+    }
+
+    /// Pins the data of results that a live run is about to get from other runs, which may be removed
+    /// at any moment. Fails if it is gone already.
+    pub(crate) fn pin_values(&self, values: &[(Arc<str>, Value)]) -> Result<PinGuard, Error> {
+        let guard = self.required_pins()?.begin_request();
+        let uses = BlobUses::collect(self, |references| references.values(values))?;
+        let missing = uses.unsatisfied(&|blobs| {
+            let missing = self.pin_and_find_missing(&guard, blobs);
+            Ok(HashSet::from_iter(self.runtime.block_on(missing)?))
+        })?;
+        if missing.is_empty() {
+            return Ok(guard);
+        }
+        let message = "the data of a result that this run needs is no longer stored";
+        Err(Error::new(Code::FilesMissing, message).with_help("run its pipeline again"))
     }
 
     /// Pins blobs with their chunks, and returns those that cannot be fetched.

@@ -353,6 +353,9 @@ impl<T: WorkerTransport> Driver<T> {
             MemberOutput::TruncateBefore(index) => disk.truncate_before(index),
             MemberOutput::Halt(reason) => return Err(DriverError::Halted(reason)),
             MemberOutput::Archive { run } => self.enqueue(LeaderTask::Archive(run))?,
+            MemberOutput::ResolveReferences { run } => {
+                self.enqueue(LeaderTask::ResolveReferences(run))?;
+            }
             MemberOutput::Decide(request) => self.enqueue(LeaderTask::Decide(request))?,
             MemberOutput::RoleChanged(role_state) => self.on_role_changed(role_state),
             MemberOutput::ToPeer(message) => self.send_to_peer(message),

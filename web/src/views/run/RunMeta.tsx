@@ -1,8 +1,10 @@
 import {
   Calendar,
+  CircleOff,
   CirclePlay,
   GitCommitHorizontal,
   Hourglass,
+  Link,
   ListChecks,
   RotateCw,
   Timer,
@@ -27,6 +29,7 @@ import { useFailures } from "./use-failures";
 export function RunMeta() {
   const { summary } = useLiveRun();
   const context = useRunRecord(summary).data?.context;
+  const build = context?.deployment?.build;
   const commit = context && renderCommit(context);
   // The summary also counts the composites around a failed step.
   const failed = useFailures().totalSize ?? summary.counts?.failed;
@@ -48,6 +51,12 @@ export function RunMeta() {
         </Meta>
       ) : null}
       {context && <Trigger context={context} />}
+      {context && <References context={context} />}
+      {build && !build.counts && (
+        <Meta icon={CircleOff} label="Build">
+          Does not count: {build.reason}
+        </Meta>
+      )}
       {commit && (
         <Meta icon={GitCommitHorizontal} label="Commit">
           {commit}
@@ -86,6 +95,26 @@ function Estimate() {
     <Meta icon={Hourglass} label="Estimate from earlier runs">
       {text}
     </Meta>
+  );
+}
+
+/** The runs whose results are parameters of this one. A window shows its newest run. */
+function References({ context }: { context: RunContext }) {
+  if (context.awaitsReferences) return null;
+  return (
+    <>
+      {context.references?.map(({ parameter, targets = [] }) => {
+        const runId = targets.at(-1)?.runId;
+        return runId ? (
+          <Meta key={parameter} icon={Link} label="Uses the result of">
+            <span>
+              <a href={urls.run(runId)}>{runId}</a>
+              {targets.length > 1 && ` and ${targets.length - 1} more`}
+            </span>
+          </Meta>
+        ) : null;
+      })}
+    </>
   );
 }
 

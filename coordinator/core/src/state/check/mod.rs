@@ -127,7 +127,8 @@ impl State {
             run.check()
                 .map_err(|violation| format!("run {}: {violation}", run.number))?;
             holds!(
-                run.is_queued == (!run.agenda.is_empty() && !run.awaits_admission),
+                run.is_queued == (!run.agenda.is_empty() && !run.awaits_admission)
+                    || run.awaits_references(),
                 "run {}: its agenda and the run queue disagree",
                 run.number
             );

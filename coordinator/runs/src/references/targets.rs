@@ -1,0 +1,485 @@
+//! Finds the runs that a reference means: its *targets*.
+//!
+//! For a deployed pipeline, the cluster's state says which run has built what, and other runs with
+//! the same name are ignored. Any other pipeline, and so every pipeline in a directory, is looked up
+//! in the history of runs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_api::RunLog;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Dependency, PipelineSettings};
+use dagmar_common::ids::RunId;
+use dagmar_common::limits::REFERENCE_TARGETS_MAX;
+use dagmar_common::partition::{Calendar, PartitionId, PartitionNo, Partitioning};
+use dagmar_common::record::run_filter::ListRunsQuery;
+use dagmar_common::record::{RunRecord, RunStatus, RunSummary, Submission};
+use dagmar_common::reference::{InvalidReference, ReferenceSource, ResultReference};
+use dagmar_coordinator_core::deployment::{Build, DeployedPipeline};
+
+use crate::archive::Archive;
+use crate::history::query_index;
+use crate::{RunBackend, paging};
+
+/// How many runs are listed at a time.
+const PAGE_RUNS: usize = 20;
+
+/// The targets of a reference, in the shape of its value.
+pub(super) enum Selection {
+    /// There cannot be a result yet, for this reason. Only then does the default apply: it must not
+    /// hide a result that has failed, was removed or is still to be built.
+    Nothing(String),
+    One(Target),
+    /// Becomes a list, oldest first.
+    Periods(Vec<Selection>),
+    /// Becomes an object with an entry for each key of the partitions.
+    Keys(BTreeMap<String, Selection>),
+}
+
+/// One generation of a run.
+pub(super) struct Target {
+    run: RunId,
+    generation: u32,
+    /// None for a partition that version 0.1.0 has built.
+    uid: Option<String>,
+    /// The step that an alias names.
+    pub step: Option<String>,
+    /// The output that an alias names.
+    pub output: Option<String>,
+}
+
+impl Target {
+    fn of_record(record: &RunRecord) -> Self {
+        Target {
+            run: record.run_id.clone(),
+            generation: record.generation,
+            uid: Some(record.uid()),
+            step: None,
+            output: None,
+        }
+    }
+
+    fn of_build(build: &Build) -> Self {
+        Target {
+            run: build.run.clone(),
+            generation: build.generation,
+            uid: build.uid.as_deref().map(str::to_owned),
+            step: None,
+            output: None,
+        }
+    }
+
+    /// Fails unless the run still exists, and its results can be used.
+    pub fn open(&self, backend: &impl RunBackend) -> Result<RunLog, Error> {
+        let run = &self.run;
+        let Some(uid) = &self.uid else {
+            // Version 0.1.0 has not recorded the generation either, so it is the last one.
+            let summary = backend.with_run(run, |access| access.summary(run))?;
+            let run_log = open_valid(backend, run, summary.generation)?;
+            check_succeeded(&run_log.record)?;
+            return Ok(run_log);
+        };
+
+        let run_log = open_valid(backend, run, self.generation)?;
+        // The id of a removed run can be given to a new one.
+        if run_log.record.uid() != *uid {
+            return Err(removed_error(run));
+        }
+        // An alias may name a successful step of a run that has failed.
+        if self.step.is_none() {
+            check_succeeded(&run_log.record)?;
+        }
+        Ok(run_log)
+    }
+}
+
+/// Finds the targets for the references of one submission.
+pub(super) struct TargetFinder<'a, B> {
+    pub backend: &'a B,
+    pub submission: &'a Submission,
+    pub settings: &'a PipelineSettings,
+}
+
+/// A pipeline that a reference names.
+struct Upstream<'a> {
+    name: &'a str,
+    deployed: Option<Arc<DeployedPipeline>>,
+}
+
+impl<B: RunBackend> TargetFinder<'_, B> {
+    pub fn select(&self, parameter: &str, reference: &ResultReference) -> Result<Selection, Error> {
+        if let Some(dependency) = reference.dependency(self.settings.period())? {
+            self.check_is_declared(parameter, &dependency)?;
+            return self.select_partitions(&dependency, reference);
+        }
+        match &reference.source {
+            ReferenceSource::Alias(name) => self.select_alias(name),
+            ReferenceSource::LatestSuccess(pipeline) => self.select_latest(pipeline),
+            ReferenceSource::Upstream(pipeline) => match self.triggering_run(pipeline)? {
+                Some(target) => Ok(Selection::One(target)),
+                None => self.select_latest(pipeline),
+            },
+        }
+    }
+
+    /// Refuses a reference from `deploy -p` to partitions that the pipeline does not depend on. Its
+    /// builds would not wait for those partitions, and would not become stale with them.
+    fn check_is_declared(&self, parameter: &str, dependency: &Dependency) -> Result<(), Error> {
+        let Some(deployment) = &self.submission.context.deployment else {
+            return Ok(());
+        };
+        let is_for_one_run = deployment.arguments.contains_key(parameter);
+        let mut declared = self.settings.dependencies();
+        if is_for_one_run || declared.any(|other| other == dependency) {
+            return Ok(());
+        }
+        let message = format!("{} does not depend on {dependency}", deployment.pipeline);
+        Err(Error::new(Code::BadPipeline, message)
+            .with_help("declare the reference in the pipeline instead of deploying it with `-p`"))
+    }
+
+    fn select_alias(&self, name: &str) -> Result<Selection, Error> {
+        let registry = self.backend.registry()?;
+        let Some(alias) = registry.alias(name) else {
+            let reason =
+                format!("no such alias; set it with `dagmar catalog alias {name} RUN/STEP`");
+            return Ok(Selection::Nothing(reason));
+        };
+        Ok(Selection::One(Target {
+            run: alias.build.run.clone(),
+            generation: alias.build.generation,
+            uid: Some(alias.uid.clone()),
+            step: alias.step.clone(),
+            output: alias.output.clone(),
+        }))
+    }
+
+    fn select_latest(&self, pipeline: &str) -> Result<Selection, Error> {
+        let found = find_latest_success(self.backend, pipeline, self.own_run())?;
+        if let Some(target) = found {
+            return Ok(Selection::One(target));
+        }
+        if self.has_lost_success(pipeline)? {
+            let message = format!("the successful runs of {pipeline} were removed or retried");
+            return Err(Error::new(Code::NotFound, message)
+                .with_help("let a run of it succeed, or pass a value with `-p`"));
+        }
+        Ok(Selection::Nothing(format!(
+            "{pipeline} has no successful run"
+        )))
+    }
+
+    /// Whether a pipeline without a successful run has had one, so that a default would be wrong.
+    fn has_lost_success(&self, pipeline: &str) -> Result<bool, Error> {
+        if let Some(deployed) = self.backend.deployed_pipeline(pipeline)? {
+            let builds = deployed
+                .partitions
+                .iter()
+                .filter_map(|(_, row)| row.build.as_ref());
+            let mut others = builds.filter(|build| Some(&build.run) != self.own_run());
+            return Ok(others.any(|build| build.status == RunStatus::Succeeded));
+        }
+
+        let retried = find_run(self.backend, runs_of(pipeline), |record| {
+            record.generation > 0 && Some(&record.run_id) != self.own_run()
+        })?;
+        let Some(retried) = retried else {
+            return Ok(false);
+        };
+        let archives = Archive::all_generations(&*self.backend.history()?, &retried.record.run_id)?;
+        let mut records = archives.iter().map(|archive| &archive.manifest.record);
+        Ok(records.any(|record| record.status == RunStatus::Succeeded))
+    }
+
+    /// The id of the run itself, whose earlier generation must not become its own input. A generated
+    /// id is only a proposal, which may belong to another run.
+    fn own_run(&self) -> Option<&RunId> {
+        (!self.submission.is_id_generated).then_some(&self.submission.run)
+    }
+
+    /// The run of `pipeline` whose success has started this run. Each success starts a run of its
+    /// own, which must get that result even if there are newer ones by now.
+    fn triggering_run(&self, pipeline: &str) -> Result<Option<Target>, Error> {
+        let Some(deployment) = &self.submission.context.deployment else {
+            return Ok(None);
+        };
+        let mut triggers = self.settings.dependencies();
+        if !triggers.any(|trigger| trigger.pipeline == pipeline) {
+            return Ok(None);
+        }
+
+        for run in &deployment.upstream_runs {
+            let run = RunId::new(run);
+            let run_log = self.backend.with_run(&run, |access| access.run_log(&run))?;
+            if run_log.record.context.pipeline() == pipeline && is_build(&run_log.record) {
+                return Ok(Some(Target::of_record(&run_log.record)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn select_partitions(
+        &self,
+        dependency: &Dependency,
+        reference: &ResultReference,
+    ) -> Result<Selection, Error> {
+        let upstream = Upstream {
+            name: &dependency.pipeline,
+            deployed: self.backend.deployed_pipeline(&dependency.pipeline)?,
+        };
+        let Some(partitioning) = self.partitioning_of(&upstream)? else {
+            if reference.has_mapping() {
+                return Err(InvalidReference::MappingWithoutPartitions.into());
+            }
+            return self.select_latest(upstream.name);
+        };
+        let own_partition = self.submission.context.partition.as_ref();
+        let Some((own_calendar, own_partition)) = self.settings.calendar()?.zip(own_partition)
+        else {
+            return Err(Error::new(Code::Usage, "the run is for no partition"));
+        };
+
+        let own = own_partition.id();
+        let calendar = Calendar::new(&partitioning)?;
+        let mapping = dependency.mapping;
+        let periods = mapping.upstream_periods(&own_calendar, &calendar, own.number);
+        let keys = partitioning.keys_needed_by(own.key.as_ref());
+        if PartitionNo::each(periods.clone()).count() * keys.len() > REFERENCE_TARGETS_MAX {
+            return Err(too_many_error());
+        }
+
+        // The shape follows from the definitions alone, so that it is the same for every partition.
+        let is_list = reference.window.is_some()
+            || !is_always_within(own_calendar.partitioning(), &partitioning);
+        if periods.is_empty() && (!is_list || reference.default.is_some()) {
+            let first = calendar.label(partitioning.first);
+            let reason = format!("{} has no partitions before {first}", upstream.name);
+            return Ok(Selection::Nothing(reason));
+        }
+
+        let mut by_key = BTreeMap::new();
+        for key in keys {
+            let mut found = Vec::new();
+            for number in PartitionNo::each(periods.clone()) {
+                let key = key.clone();
+                let id = PartitionId { number, key };
+                found.push(Selection::One(self.build_of(&upstream, &calendar, &id)?));
+            }
+            let selection = if !is_list && found.len() == 1 {
+                found.remove(0)
+            } else {
+                Selection::Periods(found)
+            };
+
+            match key {
+                // Only a run without a key of its own needs more than one key.
+                Some(key) if own.key.is_none() => by_key.insert(key.to_string(), selection),
+                _ => return Ok(selection),
+            };
+        }
+        Ok(Selection::Keys(by_key))
+    }
+
+    fn partitioning_of(&self, upstream: &Upstream<'_>) -> Result<Option<Partitioning>, Error> {
+        if let Some(deployed) = &upstream.deployed {
+            return Ok(deployed.settings.partition.clone());
+        }
+        // The first run of a pipeline can refer to its own previous partition.
+        if self.submission.context.is_of_pipeline(upstream.name) {
+            return Ok(self.settings.partition.clone());
+        }
+
+        let Some(newest) = find_run(self.backend, runs_of(upstream.name), |_| true)? else {
+            let message = format!("{} has never run here", upstream.name);
+            return Err(Error::new(Code::NotFound, message).with_help("run or deploy it first"));
+        };
+        Ok(newest.decode_graph()?.settings.partition)
+    }
+
+    /// The latest build of a partition, whatever its outcome.
+    fn build_of(
+        &self,
+        upstream: &Upstream<'_>,
+        calendar: &Calendar<'_>,
+        id: &PartitionId,
+    ) -> Result<Target, Error> {
+        let pipeline = upstream.name;
+        let name = calendar.name(id);
+        let not_built = || Error::new(Code::NotFound, format!("{pipeline} {name} is not built"));
+
+        if let Some(deployed) = &upstream.deployed {
+            let help = format!("dagmar backfill {pipeline} {}", calendar.label(id.number));
+            let build = deployed.partitions.build(id);
+            return build
+                .map(Target::of_build)
+                .ok_or_else(|| not_built().with_help(help));
+        }
+
+        let query = ListRunsQuery {
+            search: name.clone(),
+            ..runs_of(pipeline)
+        };
+        let partition = calendar.partition(id);
+        let found = find_run(self.backend, query, |record| {
+            record.context.partition == partition && Some(&record.run_id) != self.own_run()
+        })?;
+        found
+            .map(|run_log| Target::of_record(&run_log.record))
+            .ok_or_else(|| not_built().with_help("run that partition first"))
+    }
+}
+
+/// Whether each period of `dependant` lies within a single period of `upstream`.
+fn is_always_within(dependant: &Partitioning, upstream: &Partitioning) -> bool {
+    use dagmar_common::partition::Period::{Month, Week};
+    let fits = match (dependant.period.usual_length(), upstream.period) {
+        (_, Month) => dependant.period != Week,
+        (Some(own), period) => period
+            .usual_length()
+            .is_some_and(|length| length.0.is_multiple_of(own.0)),
+        (None, _) => false,
+    };
+    fits && dependant.time_zone == upstream.time_zone
+}
+
+/// The run that `PIPELINE@latest` means.
+pub fn latest_success(backend: &impl RunBackend, pipeline: &str) -> Result<Option<RunId>, Error> {
+    Ok(find_latest_success(backend, pipeline, None)?.map(|target| target.run))
+}
+
+fn find_latest_success(
+    backend: &impl RunBackend,
+    pipeline: &str,
+    except: Option<&RunId>,
+) -> Result<Option<Target>, Error> {
+    let deployed = backend.deployed_pipeline(pipeline)?;
+    // The state has the latest success only of a pipeline without partitions.
+    if let Some(deployed) = &deployed
+        && let Some(build) = &deployed.last_success
+        && Some(&build.run) != except
+    {
+        return Ok(Some(Target::of_build(build)));
+    }
+
+    let query = ListRunsQuery {
+        statuses: vec![RunStatus::Succeeded],
+        ..runs_of(pipeline)
+    };
+    let found = find_run(backend, query, |record| {
+        Some(&record.run_id) != except && (deployed.is_none() || is_build(record))
+    })?;
+    Ok(found.map(|run_log| Target::of_record(&run_log.record)))
+}
+
+fn runs_of(pipeline: &str) -> ListRunsQuery {
+    ListRunsQuery {
+        pipeline: pipeline.to_owned(),
+        match_file_names: true,
+        limit: PAGE_RUNS,
+        ..ListRunsQuery::default()
+    }
+}
+
+/// The newest run that matches the query and `is_wanted`, and that can stand for its pipeline.
+fn find_run(
+    backend: &impl RunBackend,
+    mut query: ListRunsQuery,
+    is_wanted: impl Fn(&RunRecord) -> bool,
+) -> Result<Option<RunLog>, Error> {
+    // Live runs come first, so that a run that ends in between is not missed. Unlike a listing, this
+    // must fail if the history is unreachable, or an older run could pass for the newest.
+    let live = backend.live()?;
+    let history = backend.history()?;
+    loop {
+        let page = query_index(&*history, |indexed| {
+            paging::page(live.clone(), &indexed.index, &query, |_| true)
+        })?;
+        for summary in page.runs.iter().filter(|run| is_candidate(backend, run)) {
+            let run_log = open(backend, &summary.run_id, summary.generation)?;
+            if stands_for_pipeline(&run_log.record) && is_wanted(&run_log.record) {
+                return Ok(Some(run_log));
+            }
+        }
+        if page.next_page_token.is_empty() {
+            return Ok(None);
+        }
+        query.page_token = page.next_page_token;
+    }
+}
+
+/// Importing somebody else's run must not change what a reference means. Its result could be a
+/// pickle, which runs code when it is loaded.
+fn is_candidate(backend: &impl RunBackend, run: &RunSummary) -> bool {
+    let tree = backend.working_tree();
+    tree.is_none_or(|tree| tree.is_own(&run.run_id))
+}
+
+fn stands_for_pipeline(record: &RunRecord) -> bool {
+    let context = &record.context;
+    let is_rehearsal =
+        context.is_mocked() || context.is_single_step || context.reproduction.is_some();
+    !is_rehearsal && (context.deployment.is_none() || is_build(record))
+}
+
+/// Whether the run counts for its deployed pipeline. Version 0.1.0 did not record that, and counted
+/// every run.
+fn is_build(record: &RunRecord) -> bool {
+    let deployment = record.context.deployment.as_ref();
+    deployment.is_some_and(|deployment| deployment.build.as_ref().is_none_or(|build| build.counts))
+}
+
+/// Opens a generation of a run, unless a user has marked its results as bad.
+pub(super) fn open_valid(
+    backend: &impl RunBackend,
+    run: &RunId,
+    generation: u32,
+) -> Result<RunLog, Error> {
+    if let Some(invalidation) = backend.registry()?.invalidation(run, generation) {
+        return Err(invalidation.error());
+    }
+    open(backend, run, generation)
+}
+
+/// Opens a generation of a run. One that has just ended is read without waiting for its archive.
+fn open(backend: &impl RunBackend, run: &RunId, generation: u32) -> Result<RunLog, Error> {
+    let newest = match backend.with_run(run, |access| access.run_log(run)) {
+        Err(error) if error.code == Code::NotFound => return Err(removed_error(run)),
+        result => result?,
+    };
+    if newest.record.generation == generation {
+        return Ok(newest);
+    }
+    let history = backend.history()?;
+    if !history.generations(run)?.contains(&generation) {
+        return Err(removed_error(run));
+    }
+    history.open(run, generation)?.run_log()
+}
+
+fn check_succeeded(record: &RunRecord) -> Result<(), Error> {
+    let run = &record.run_id;
+    match record.status {
+        RunStatus::Succeeded => Ok(()),
+        RunStatus::Running => Err(Error::new(
+            Code::StillRunning,
+            format!("{run} has not ended yet"),
+        )
+        .with_help(format!("dagmar wait {run}"))),
+        RunStatus::Failed | RunStatus::Cancelled => {
+            Err(Error::new(Code::Usage, format!("{run} has not succeeded"))
+                .with_help(format!("dagmar retry {run}")))
+        }
+    }
+}
+
+pub(super) fn removed_error(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("{run} has been removed"))
+        .with_help("run it again, or pass a value with `-p`")
+}
+
+pub(super) fn too_many_error() -> Error {
+    let message = format!("a run can refer to at most {REFERENCE_TARGETS_MAX} other runs");
+    Error::new(Code::BadPipeline, message)
+        .with_help("use a shorter window, or `on.success` to wait without taking the results")
+}

@@ -1,0 +1,212 @@
+//! Reads the value that a reference selects in one run: its result, or outputs of one of its steps.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use dagmar_api::RunLog;
+use dagmar_common::artifact::Artifact;
+use dagmar_common::data::DataRef;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{Task, decode_result};
+use dagmar_common::markers::has_markers;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::artifacts::artifacts_in;
+use dagmar_common::record::{NodeStatus, RunLogEntry};
+use dagmar_common::step_path::format_step_reference;
+use dagmar_common::value::Value;
+
+use super::expressions;
+use crate::archive::Archive;
+use crate::steps::find_step;
+
+/// How many outputs an error message lists.
+const LISTED_OUTPUTS_MAX: usize = 10;
+/// The name of a directory with files that a step has stored from its working directory itself.
+const UNNAMED_DIRECTORY: &str = "files";
+
+/// The value that a reference to this run would get. `step` is a dot path.
+pub fn value_of(
+    archive: &Archive,
+    step: Option<&str>,
+    output: Option<&str>,
+) -> Result<Value, Error> {
+    select(archive.run_log()?, step, output)
+}
+
+pub(super) fn select(
+    run_log: RunLog,
+    step: Option<&str>,
+    output: Option<&str>,
+) -> Result<Value, Error> {
+    let run = &run_log.record.run_id;
+    match (step, output) {
+        (Some(step), _) => of_step(run_log, step, output),
+        (None, Some(name)) => of_run(run_log, name),
+        (None, None) => result_of(&run_log)?.ok_or_else(|| {
+            Error::new(Code::Usage, format!("{run} has no result")).with_help(
+                "add `result: $NAME` to its pipeline, or name a step with `/STEP` or an output \
+                 with `:NAME`",
+            )
+        }),
+    }
+}
+
+/// None if the pipeline has no `result`, or if no step has produced it.
+pub(super) fn result_of(run_log: &RunLog) -> Result<Option<Value>, Error> {
+    let result = decode_result(&run_log.graph)
+        .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+    match result {
+        Some(result) => expressions::evaluate(&result, &run_log.record.final_parameters),
+        None => Ok(None),
+    }
+}
+
+/// A final parameter of the run, or else the artifact that its steps have stored at this path.
+fn of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
+    let run = &run_log.record.run_id;
+    let missing = match named_output(&run_log.record.final_parameters, name, run.as_str()) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+
+    let mut found = None;
+    for entry in run_log.entries {
+        if let RunLogEntry::Node(step) = entry?
+            && step.status == NodeStatus::Succeeded
+            && let Some(artifact) = stored_artifacts(&step.outputs).remove(name)
+        {
+            if found.as_ref().is_some_and(|other| *other != artifact) {
+                let message = format!("several steps of {run} have stored {}", sanitize(name));
+                return Err(Error::new(Code::Usage, message).with_help("name one with `/STEP`"));
+            }
+            found = Some(artifact);
+        }
+    }
+    found.ok_or(missing)
+}
+
+/// Without `output`, this is what the step has returned, or else the artifacts that it has stored.
+fn of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<Value, Error> {
+    let owner = format_step_reference(&run_log.record.run_id, path);
+    let graph = run_log.decode_graph()?;
+    let step = find_step(run_log, path)?;
+    if step.status != NodeStatus::Succeeded {
+        let message = format!("{owner} has not succeeded");
+        return Err(Error::new(Code::Usage, message).with_help(format!("dagmar show {owner}")));
+    }
+    if let Some(name) = output {
+        return named_output(&step.outputs, name, &owner);
+    }
+    if let Some(names) = graph.task_at(path).and_then(tuple_elements)
+        && let Some(tuple) = expressions::evaluate(&expressions::tuple_of(&names), &step.outputs)?
+    {
+        return Ok(tuple);
+    }
+
+    let mut outputs = returned_values(&step.outputs);
+    if outputs.is_empty() {
+        outputs = stored_artifacts(&step.outputs);
+    }
+    if outputs.len() > 1 {
+        return Ok(object_of(&outputs));
+    }
+    outputs.into_values().next().ok_or_else(|| {
+        Error::new(Code::Usage, format!("{owner} has no outputs"))
+            .with_help("let the step return a value, or store a file with `catalog.put`")
+    })
+}
+
+/// The Python SDK stores a tuple that a task returns as the outputs `NAME__0`, `NAME__1` and so on.
+fn tuple_elements(task: &Task) -> Option<Vec<&str>> {
+    let names: Vec<&str> = task.returns.iter().map(|entry| &*entry.name).collect();
+    let base = names.first()?.strip_suffix("__0")?;
+    let mut positions = names.iter().enumerate();
+    let is_tuple = positions.all(|(index, name)| *name == format!("{base}__{index}"));
+    is_tuple.then_some(names)
+}
+
+fn named_output(outputs: &[(Arc<str>, Value)], name: &str, owner: &str) -> Result<Value, Error> {
+    let mut all = stored_artifacts(outputs);
+    all.extend(returned_values(outputs));
+    all.remove(name).ok_or_else(|| {
+        let listed = all.keys().take(LISTED_OUTPUTS_MAX);
+        let names: Vec<String> = listed.map(|name| sanitize(name)).collect();
+        let message = format!("{owner} has no output {}", sanitize(name));
+        Error::new(Code::Usage, message)
+            .with_detail(format!("its outputs: [{}]", names.join(", ")))
+            .with_help(format!("dagmar show {owner}"))
+    })
+}
+
+fn returned_values(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
+    let mut values = BTreeMap::new();
+    for (key, value) in outputs {
+        if let Some(name) = OutputKind::Parameter.name_in(key) {
+            values.insert(name.to_owned(), value.clone());
+        }
+    }
+    values
+}
+
+/// The artifacts as `file` and `dir` values, by path. If several patterns have stored files of one
+/// directory, its value is a list with a directory for each of them.
+fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> BTreeMap<String, Value> {
+    let mut by_path = BTreeMap::<String, Vec<String>>::new();
+    for artifact in artifacts_in(outputs).iter().filter(|one| one.is_stored()) {
+        let path = match artifact.path() {
+            "" => UNNAMED_DIRECTORY,
+            path => path,
+        };
+        let name = PathBuf::from(path);
+        let data = match artifact {
+            Artifact::File(file) => DataRef::File {
+                name,
+                content: file.content(),
+            },
+            Artifact::Tree(stored) => DataRef::Dir {
+                name,
+                tree: stored.tree,
+            },
+        };
+        let parts = by_path.entry(path.to_owned()).or_default();
+        parts.push(data.to_value().raw_json().to_owned());
+    }
+
+    let combine = |parts: &[String]| match parts {
+        [only] => Value::from_raw_json(only.as_str()),
+        several => Value::from_raw_json(format!("[{}]", several.join(", "))),
+    };
+    by_path
+        .into_iter()
+        .map(|(path, parts)| (path, combine(&parts)))
+        .collect()
+}
+
+pub(super) fn object_of(fields: &BTreeMap<String, Value>) -> Value {
+    let entries: Vec<String> = fields
+        .iter()
+        .map(|(key, value)| format!("{}: {}", Value::text(key).raw_json(), value.raw_json()))
+        .collect();
+    Value::from_raw_json(format!("{{{}}}", entries.join(", ")))
+}
+
+pub(super) fn find<'a>(values: &'a [(Arc<str>, Value)], name: &str) -> Option<&'a Value> {
+    let found = values.iter().find(|(other, _)| **other == *name);
+    found.map(|(_, value)| value)
+}
+
+/// Refuses a value that the steps of the receiving run would misread.
+pub(super) fn check_readable(value: &Value, is_all_python: bool) -> Result<(), Error> {
+    // Such a marker would let the author of the result choose a file on the receiver's worker.
+    if has_markers(value) {
+        let message = "the result names a file that was not stored";
+        return Err(Error::new(Code::Usage, message).with_help("return the file from a step"));
+    }
+    if expressions::needs_python(value) && !is_all_python {
+        let message = "the result is computed in the body of a Python pipeline, and this run has \
+                       steps that are not Python functions";
+        return Err(Error::new(Code::Usage, message).with_help("compute the result in a task"));
+    }
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! Hands the results of ended runs to the live runs that wait for them: the values of references,
+//! and the result of a child run.
+//!
+//! The state machine cannot read the history, so it asks the leader. Answering twice is harmless,
+//! and a new leader is asked again.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::context::RunContext;
+use dagmar_common::encoding;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{RequestId, RunId, RunNo};
+use dagmar_common::lease::truncate_reason;
+use dagmar_common::record::Submission;
+use dagmar_coordinator_core::command::{
+    Command, NodeDecision, Payload, ResolvedReferences, StagedPart,
+};
+use dagmar_coordinator_core::effect::Reply;
+use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::{RunBackend, references};
+
+use crate::blobs::ClusterBlobs;
+use crate::live_runs::{StageOutcome, stage};
+use crate::raft::handle::{NamespaceHandle, leader_changed_error};
+use crate::refusals::refusal_error;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// What a live run waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ResultRequest {
+    References { run: RunNo },
+    ChildResult { run: RunNo, node: u32 },
+}
+
+/// Answers the requests of one namespace.
+pub struct ResultSupplier<B> {
+    pub backend: B,
+    pub blobs: ClusterBlobs,
+    pub driver: NamespaceHandle,
+}
+
+impl<B: RunBackend> ResultSupplier<B> {
+    /// Starts a thread, which ends when the returned queue is dropped.
+    pub fn start(self) -> io::Result<Sender<ResultRequest>> {
+        let (queue, requests) = unbounded();
+        std::thread::Builder::new()
+            .name("run results".to_owned())
+            .spawn(move || self.serve(&requests))?;
+        Ok(queue)
+    }
+
+    fn serve(&self, requests: &Receiver<ResultRequest>) {
+        // All retries have the same delay, so the front of the queue is due first.
+        let mut retries: VecDeque<(Instant, ResultRequest)> = VecDeque::new();
+        loop {
+            let next = match retries.front() {
+                Some((due, _)) => requests.recv_deadline(*due),
+                None => requests.recv().map_err(RecvTimeoutError::from),
+            };
+            let request = match next {
+                Ok(request) => Some(request),
+                Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, request)| request),
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+
+            if let Some(request) = request
+                && let Err(error) = self.answer(request)
+                && retries.iter().all(|(_, other)| *other != request)
+            {
+                tracing::debug!(%error, "cannot pass on the result of a run, will retry");
+                retries.push_back((Instant::now() + RETRY_DELAY, request));
+            }
+        }
+    }
+
+    /// Supplies the values, or fails whatever waits for them. An error means "try again".
+    fn answer(&self, request: ResultRequest) -> Result<(), Error> {
+        match request {
+            ResultRequest::References { run } => self.answer_run(run),
+            ResultRequest::ChildResult { run, node } => self.answer_step(run, node),
+        }
+    }
+
+    fn answer_run(&self, run: RunNo) -> Result<(), Error> {
+        let cluster = self.driver.cluster();
+        let Some(id) = cluster.read(move |state| state.run_awaiting_references(run))? else {
+            return Ok(());
+        };
+        match isolated(|| self.supply_references(run, &id)) {
+            Err(error) if is_final(&error) => self.propose(Command::SupplyReferences {
+                run,
+                outcome: Err(reason_for(&error)),
+            }),
+            result => result,
+        }
+    }
+
+    fn supply_references(&self, run: RunNo, id: &RunId) -> Result<(), Error> {
+        let run_log = self.backend.with_run(id, |access| access.run_log(id))?;
+        let mut submission = Submission {
+            context: run_log.record.context.clone(),
+            ..Submission::from_record(run_log.record, run_log.graph, RequestId::default())
+        };
+        let resolved = references::resolve(&self.backend, &mut submission);
+        resolved.map_err(|error| final_if_child_waits(error, &submission.context))?;
+
+        let mut values = submission.parameters;
+        values.retain(|(name, _)| submission.context.reference_in(name).is_some());
+        let _pins = self.blobs.pin_values(&values)?;
+
+        let context = RunContext {
+            references: submission.context.references,
+            ..RunContext::default()
+        };
+        let mut bytes = Vec::new();
+        encoding::encode_into(&ResolvedReferences { values, context }, &mut bytes);
+        let outcome = Ok(self.stage(&bytes)?);
+        self.propose(Command::SupplyReferences { run, outcome })
+    }
+
+    fn answer_step(&self, run: RunNo, node: u32) -> Result<(), Error> {
+        let cluster = self.driver.cluster();
+        let request = cluster.read(move |state| state.decision_request(run, node))?;
+        let Some(DecisionRequest {
+            ticket,
+            kind:
+                DecisionKind::ChildResult {
+                    child,
+                    is_all_python,
+                },
+            ..
+        }) = request
+        else {
+            return Ok(());
+        };
+
+        let decide = |decision| {
+            self.propose(Command::Decided {
+                run,
+                node,
+                ticket,
+                decision,
+            })
+        };
+        let supplied = isolated(|| {
+            let result = references::result_of_child(&self.backend, &child, run, is_all_python)?;
+            let _pins = self
+                .blobs
+                .pin_values(&[("result".into(), result.clone())])?;
+            let payload = self.stage(result.raw_json().as_bytes())?;
+            decide(NodeDecision::ChildResult(payload))
+        });
+        match supplied {
+            Err(error) if is_final(&error) => {
+                let reason = format!("cannot take the result of {child}: {}", reason_for(&error));
+                decide(NodeDecision::Error(reason.into()))
+            }
+            result => result,
+        }
+    }
+
+    fn stage(&self, bytes: &[u8]) -> Result<Payload, Error> {
+        match stage(&self.driver, StagedPart::Parameters, bytes)? {
+            StageOutcome::Ready(payload) => Ok(payload),
+            StageOutcome::ChunkLost => Err(leader_changed_error()),
+            StageOutcome::Refused(refusal) => Err(refusal_error(refusal)),
+        }
+    }
+
+    fn propose(&self, command: Command) -> Result<(), Error> {
+        match self.driver.cluster().propose(command)? {
+            Reply::Done => Ok(()),
+            _ => Err(Error::new(Code::Busy, "the state has changed meanwhile")),
+        }
+    }
+}
+
+/// An outage is waited for, and so is a target that is being rebuilt. A full namespace is not, since
+/// it may be full of runs that wait here.
+fn is_final(error: &Error) -> bool {
+    !error.code.is_transient() || error.code == Code::NamespaceFull
+}
+
+/// A child must not wait for a target that is running, which may be the parent that waits for it.
+fn final_if_child_waits(mut error: Error, context: &RunContext) -> Error {
+    let deployment = context.deployment.as_ref();
+    let is_child = deployment.is_some_and(|deployment| deployment.parent.is_some());
+    if is_child && error.code == Code::StillRunning {
+        error.code = Code::Usage;
+    }
+    error
+}
+
+fn reason_for(error: &Error) -> String {
+    let text = match error.help.first() {
+        Some(help) => format!("{}; try: {help}", error.message),
+        None => error.message.clone(),
+    };
+    truncate_reason(&text).to_string()
+}
