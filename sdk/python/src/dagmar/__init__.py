@@ -33,10 +33,21 @@ if TYPE_CHECKING:
     from dagmar.authoring.maps import failures, grid
     from dagmar.authoring.maps import zip as zip
     from dagmar.authoring.pipelines import PipelineFunction, pipeline
+    from dagmar.authoring.run_results import ref
     from dagmar.authoring.scripts import notebook, shell
     from dagmar.authoring.tasks import TaskFunction, task
     from dagmar.authoring.waits import run_pipeline, wait
-    from dagmar.client.deployments import Backfill, Deployment, backfill, deploy, start
+    from dagmar.client.deployments import (
+        Backfill,
+        Deployment,
+        PartitionStatus,
+        Release,
+        backfill,
+        deploy,
+        deploy_directory,
+        partition_status,
+        start,
+    )
     from dagmar.client.runs import Run, RunFailed, RunList, runs
     from dagmar.client.steps import RunStep
     from dagmar.compat.jobs import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
@@ -82,13 +93,24 @@ _LAZY_EXPORTS = {
         "on_failure",
         "when",
     ],
+    "authoring.run_results": ["ref"],
     "authoring.scripts": ["notebook", "shell"],
     "authoring.waits": ["run_pipeline", "wait"],
     "files": ["Dir", "File", "checkpoint_dir", "scratch"],
     "errors": ["Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
-    "client.deployments": ["Backfill", "Deployment", "backfill", "deploy", "start"],
+    "client.deployments": [
+        "Backfill",
+        "Deployment",
+        "PartitionStatus",
+        "Release",
+        "backfill",
+        "deploy",
+        "deploy_directory",
+        "partition_status",
+        "start",
+    ],
     "client.runs": ["Run", "RunFailed", "RunList", "runs"],
     "client.steps": ["RunStep"],
     "compat.steps": [
@@ -135,11 +157,13 @@ __all__ = [
     "NotebookJob",
     "NotebookTask",
     "Parallel",
+    "PartitionStatus",
     "Pipeline",
     "PipelineError",
     "PipelineFunction",
     "PythonJob",
     "PythonTask",
+    "Release",
     "Run",
     "RunFailed",
     "RunList",
@@ -159,6 +183,7 @@ __all__ = [
     "checkpoint_dir",
     "cond",
     "deploy",
+    "deploy_directory",
     "directory",
     "dynamic",
     "end_interactive_session",
@@ -180,10 +205,12 @@ __all__ = [
     "metric",
     "notebook",
     "on_failure",
+    "partition_status",
     "pickled",
     "pipeline",
     "put_in_catalog",
     "put_object",
+    "ref",
     "run_pipeline",
     "runs",
     "scratch",

@@ -20,6 +20,7 @@ from dagmar.authoring.graph import (
 from dagmar.authoring.options import merge, summary
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import Completion, Reference
+from dagmar.authoring.run_results import RunResult
 from dagmar.authoring.signatures import bind
 from dagmar.authoring.tasks import Arguments
 from dagmar.errors import PipelineError
@@ -28,7 +29,7 @@ from dagmar.runtime import values
 #: The options that belong to a run, and have no effect in a nested pipeline.
 _RUN_OPTIONS = (
     *("name", "description", "time_limit", "fail_fast"),
-    *("partition", "on", "max_runs", "deadline", "notify"),
+    *("partition", "on", "refresh", "max_runs", "deadline", "notify"),
 )
 #: `pass_env` is also a default of tasks, but only the top level reaches generated steps.
 _TOP_LEVEL_KEYS = (*_RUN_OPTIONS, "pass_env")
@@ -121,6 +122,8 @@ def add_nested(builder: Builder, pipeline: PipelineFunction[..., Any], arguments
     for name, parameter in bound.signature.parameters.items():
         if name not in bound.arguments and parameter.default is not parameter.empty:
             bound.arguments[name] = hints.with_data_paths(parameter.default, parameter.annotation)
+        if isinstance(bound.arguments.get(name), RunResult):
+            bound.arguments[name] = bound.arguments[name].in_pipeline()
     scope, outer_defaults, start = builder.scope, builder.defaults, len(builder.scope.steps)
     builder.defaults = merge(outer_defaults, _task_defaults(pipeline))
     scope.after.append(pipeline._options.get("after"))

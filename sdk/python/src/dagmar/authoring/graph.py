@@ -104,6 +104,8 @@ class Step:
     def use(self, variable: Variable) -> str:
         """Makes a variable available to this step, and returns its name."""
         self.depend_on(variable.scope, variable.step, variable.name)
+        if variable.is_on_demand and variable.step is not None:
+            variable.step.returns = [{"name": variable.name}]
         return variable.name
 
     def depend_on(self, scope: Scope, producer: Step | None, variable: str = "") -> None:
@@ -225,6 +227,8 @@ class Builder:
             raise PipelineError("`after` takes the result of a call, such as `after=setup()`")
         elif isinstance(awaited, str):
             raise PipelineError(f"`after` takes the result of a call, not the name {awaited!r}")
+        elif isinstance(node := node_of(awaited), Variable) and node.is_on_demand:
+            step.depend_on(node.scope, node.step)
         elif awaited is not None:
             Inputs(self, step).encode(awaited, "after")
 

@@ -9,14 +9,16 @@ from __future__ import annotations
 import enum
 import inspect
 import os
+import re
 from collections.abc import Mapping
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Literal, Optional, get_args, get_origin
 
 from dagmar.authoring import hints
 from dagmar.authoring.graph import Builder, Inputs
 from dagmar.authoring.references import Expression, Reference, Variable, computed, node_of
+from dagmar.authoring.run_results import RunResult
 from dagmar.authoring.signatures import VARIADIC, argument_descriptions, bind
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
@@ -67,7 +69,10 @@ def declare(
             known["default"] = hints.with_data_paths(parameter.default, parameter.annotation)
         if name in given:
             known["argument"] = given[name]
-        keys, known = _encode(builder.encoder(), parameter, known)
+        constants = len(builder.constants)
+        keys, known = _encode_with_results(builder.encoder(), parameter, known)
+        if len(builder.constants) > constants:
+            raise PipelineError(f"`dg.ref` must be the whole value of `{name}`, not a part of it")
         if name in given:
             encoded[name] = known.pop("argument")
         description = {"description": descriptions[name]} if name in descriptions else {}
@@ -85,7 +90,10 @@ def references(builder: Builder, pipeline: PipelineFunction[..., Any]) -> dict[s
         if hint is Any:
             hint = of_partition.get(name, Any)
         variable = Variable(name, builder.root, is_list=hints.class_of(hint) is list)
-        if parameter.default is not parameter.empty:
+        if isinstance(parameter.default, RunResult):
+            # The other run may have stored a list as one pickle, over which no map can iterate.
+            variable.is_list = False
+        elif parameter.default is not parameter.empty:
             variable.default_type = type(parameter.default)
         cls = _parsed_class(hint)
         if cls is None:
@@ -108,22 +116,36 @@ def unparsed(value: object) -> object:
 
 
 def partition_types(pipeline: PipelineFunction[..., Any]) -> dict[str, type]:
-    """The parameters with the key, the start and the end of the partition."""
+    """The parameters with the period of the partition, its start and its end, and with its key."""
     partition = pipeline._options.get("partition")
     types: dict[str, type] = {}
     # The compiler reports a malformed one.
     for name, settings in partition.items() if isinstance(partition, Mapping) else ():
-        is_hourly = isinstance(settings, Mapping) and settings.get("every") == "hour"
-        types[name] = datetime if is_hourly else date
-        types[f"{name}_start"] = types[f"{name}_end"] = datetime
+        if isinstance(settings, Mapping):
+            types[name] = datetime if _is_shorter_than_day(settings.get("every")) else date
+            types[f"{name}_start"] = types[f"{name}_end"] = datetime
+        else:
+            types[name] = str
     return types
+
+
+def _is_shorter_than_day(every: object) -> bool:
+    if isinstance(every, timedelta):
+        return every < timedelta(days=1)
+    duration = re.fullmatch(r"(\d+)(ms|s|m|h)", str(every))
+    if duration is None:
+        return every == "hour"
+    units_per_day = {"h": 24, "m": 1_440, "s": 86_400, "ms": 86_400_000}
+    return int(duration[1]) < units_per_day[duration[2]]
 
 
 def is_set_by_engine(pipeline: PipelineFunction[..., Any], name: str) -> bool:
     """Whether a run needs no value for this parameter, although it has no default."""
     triggers = pipeline._options.get("on")
     is_scheduled = isinstance(triggers, Mapping) and "schedule" in triggers
-    return name in partition_types(pipeline) or (is_scheduled and name == _SCHEDULED_TIME)
+    # The period has a default, but the key does not.
+    is_period = partition_types(pipeline).get(name) in (date, datetime)
+    return is_period or (is_scheduled and name == _SCHEDULED_TIME)
 
 
 def _check_partition_argument(pipeline: str, parameter: Parameter, expected: type) -> None:
@@ -131,9 +153,10 @@ def _check_partition_argument(pipeline: str, parameter: Parameter, expected: typ
     if parameter.default is not parameter.empty:
         raise PipelineError(f"{subject}, so its default has no effect; remove it")
     if parameter.annotation not in (Any, str, expected):
+        allowed = "`str`" if expected is str else f"`datetime.{expected.__name__}` or `str`"
         raise PipelineError(
             f"{subject}, so it cannot be {hints.describe(parameter.annotation)}; annotate it as"
-            f" `datetime.{expected.__name__}` or `str`"
+            f" {allowed}"
         )
 
 
@@ -145,6 +168,26 @@ def _parsed_class(hint: Any) -> type | None:
     if cls is not None and issubclass(cls, enum.Enum) and not issubclass(cls, enum.Flag):
         return cls if cls.__members__ else None
     return cls if cls in (date, datetime) else None
+
+
+def _encode_with_results(
+    encoder: Inputs, parameter: Parameter, known: dict[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Like `_encode`, for values that may come from `dg.ref`. Their defaults must fit the type."""
+    results = {key: value for key, value in known.items() if isinstance(value, RunResult)}
+    constants = {key: value for key, value in known.items() if key not in results}
+    for key, result in results.items():
+        if result.has_default:
+            constants[key] = hints.with_data_paths(result.default, parameter.annotation)
+
+    keys, encoded = _encode(encoder, parameter, constants)
+    for key, result in results.items():
+        default = encoded.get(key)
+        # Only a path that is the whole value is uploaded without a marker.
+        if keys["type"] in ("file", "dir") and result.has_default:
+            default = encoder.encode(constants[key], parameter.name)
+        encoded[key] = result.encoded(default)
+    return keys, encoded
 
 
 def _encode(

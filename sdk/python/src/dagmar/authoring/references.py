@@ -45,6 +45,8 @@ class Variable:
     is_list: bool = False
     #: Of an input of the run: the type of its default, which its annotation may not include.
     default_type: type | None = None
+    #: Whether its step returns it only if another step or the result uses it.
+    is_on_demand: bool = False
 
 
 @dataclass(eq=False)

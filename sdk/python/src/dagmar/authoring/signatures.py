@@ -13,6 +13,7 @@ from typing import Any
 from dagmar.authoring import hints
 from dagmar.authoring.options import suggestion
 from dagmar.authoring.references import Reference, hint_of
+from dagmar.authoring.run_results import RunResult
 from dagmar.errors import PipelineError
 
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -92,7 +93,7 @@ def bind(
 def checked(function: str, parameter: Parameter, value: Any) -> Any:
     """An argument that fits the annotation, with files and directories in place of paths."""
     expected = parameter.annotation
-    if expected is Any or value is parameter.default:
+    if expected is Any or value is parameter.default or isinstance(value, RunResult):
         return value
     value = hints.with_data_paths(value, expected)
     if hints.accepts(expected, value, hint_of):

@@ -12,6 +12,7 @@ from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, pytho
 from dagmar.authoring.options import summary
 from dagmar.authoring.pipelines import NOT_A_VALUE, PipelineFunction
 from dagmar.authoring.references import Completion, Reference
+from dagmar.authoring.run_results import RunResult
 from dagmar.authoring.signatures import bind, method_signature, signature_of
 from dagmar.authoring.tasks import Arguments, TaskFunction
 from dagmar.errors import PipelineError
@@ -126,6 +127,10 @@ def add_task_step(
     """Adds a step without outputs that calls `function` with the task's arguments and `extra`."""
     callee = describe(builder, task)
     bound = bind(task.name, callee.signature, *arguments)
+    for name, parameter in callee.signature.parameters.items():
+        # Python would pass this default as it is, instead of the result that it stands for.
+        if isinstance(parameter.default, RunResult) and name not in bound.arguments:
+            bound.arguments[name] = parameter.default.in_pipeline()
     check_positions(task.name, [*arguments[0], *arguments[1].values()])
     # A wrapper may look for its arguments in the positions in which they were written.
     positions = len(arguments[0]) if hasattr(task.function, "__wrapped__") else 0

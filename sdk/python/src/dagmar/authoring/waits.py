@@ -82,14 +82,16 @@ class RunPipeline:
         check_options("`dg.run_pipeline.options`", options, StepOptions)
         return type(self)(merge(self._options, options))
 
-    def __call__(self, pipeline: PipelineFunction[..., Any] | str, /, **parameters: Any) -> object:
-        """Starts a deployed pipeline as a child run with these parameters, and waits for it.
+    def __call__(self, pipeline: PipelineFunction[..., Any] | str, /, **parameters: Any) -> Any:
+        """Starts a deployed pipeline as a child run with these parameters, and returns its result.
 
-        The step fails if the child does, and the child is cancelled with its parent. Pass the
-        result to `after`. To add the steps of a pipeline to this run instead, call it.
+        The step fails if the child does, and the child is cancelled with its parent. To add the
+        steps of a pipeline to this run instead, call it.
         """
         builder, options = required_builder("dg.run_pipeline"), dict(self._options)
+        hint: Any = Any
         if isinstance(pipeline, PipelineFunction):
+            hint = pipeline.signature.return_annotation
             bind(pipeline.name, pipeline.signature, (), parameters, partial=True)
             pipeline = pipeline.name
         name, after = options.pop("name", None), options.pop("after", None)
@@ -99,7 +101,10 @@ class RunPipeline:
         step = builder.add_step(name, keys, after)
         if arguments:
             step.keys["with"] = Inputs(builder, step).arguments(arguments)
-        return Reference(Completion([step]), hints.NONE)
+        if hint is hints.NONE:
+            return Reference(Completion([step]), hint)
+        output = builder.variable_name(f"{name}_result")
+        return Reference(Variable(output, step.scope, step, is_on_demand=True), hint)
 
 
 def _as_text(builder: Builder, name: str, value: object) -> object:

@@ -21,9 +21,9 @@ import json
 from types import ModuleType
 from typing import Any
 
-from dagmar.authoring import locations, yaml
+from dagmar.authoring import locations, run_results, yaml
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.client import imports, programs, single_task, text_arguments
+from dagmar.client import discovery, imports, programs, single_task, text_arguments
 from dagmar.client.programs import LoadError
 from dagmar.errors import PipelineError
 
@@ -36,8 +36,7 @@ def main(directory: str) -> None:
     try:
         request["caller_directory"] = os.getcwd()
         os.chdir(request["directory"] or os.curdir)
-        reply = _load(request)
-        reply["document"] += imports.comment(includes_tools=False)
+        reply = _answer(request)
     except KeyboardInterrupt:
         sys.exit(_EXIT_INTERRUPTED)
     except LoadError as error:
@@ -50,12 +49,29 @@ def main(directory: str) -> None:
         json.dump(reply, out, ensure_ascii=False)
 
 
-def _load(request: dict[str, Any]) -> dict[str, Any]:
+def _answer(request: dict[str, Any]) -> dict[str, Any]:
+    action = request.get("action")
+    if action == "search":
+        return {"names": [file for file in request["files"] if discovery.mentions_pipeline(file)]}
+    if action == "list":
+        return {"names": discovery.pipeline_names(_import(request))}
+    reply = _load(request)
+    reply["document"] += imports.comment(includes_tools=False)
+    return reply
+
+
+def _import(request: dict[str, Any]) -> ModuleType:
     file, start = request["file"], os.getcwd()
     os.environ.update(request["variables"])
     module = programs.import_file(file, request["module"], request["search_path"])
     # Paths in the document are relative to this directory, wherever the program has gone.
     os.chdir(start)
+    return module
+
+
+def _load(request: dict[str, Any]) -> dict[str, Any]:
+    file = request["file"]
+    module = _import(request)
     name, found = programs.select(module, file, request["name"])
     if isinstance(found, PipelineFunction):
         return {"name": name, **_define(found, request)}
@@ -74,7 +90,7 @@ def _define(pipeline: PipelineFunction[..., Any], request: dict[str, Any]) -> di
     declared = pipeline.signature.parameters
     arguments = {}
     for name, given in request["parameters"].items():
-        if name in declared:
+        if name in declared and not run_results.is_given_as_text(**given):
             try:
                 arguments[name] = text_arguments.convert(declared[name], **given)
             except text_arguments.ConversionError as error:
