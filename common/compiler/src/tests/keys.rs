@@ -448,7 +448,8 @@ fn parameter_declarations_are_validated() {
         &[
             "2:7 E0102 unknown key `defalt` in a parameter (did you mean `default`?)",
             "2:18 E0102 unknown key `note` in a parameter (expected one of type, default, \
-             choices, description; custom keys must start with `x-`)",
+             choices, \
+                 ref, offset, window, description; custom keys must start with `x-`)",
         ],
     );
     declared("token: {type: text}", &[]);
