@@ -1,8 +1,9 @@
-//! Describes what started a run, for people and in JSON.
+//! Describes what started a run and whether it counts, for people and in JSON.
 
 use serde_json::{Value as Json, json};
 
-use super::{RunContext, TriggerKind};
+use super::{RunBuild, RunContext, RunDeployment, TriggerKind};
+use crate::ids::Digest;
 
 impl TriggerKind {
     /// The value of `trigger` in JSON output. Scripts compare it, so it never changes.
@@ -19,7 +20,43 @@ impl TriggerKind {
     }
 }
 
+impl RunDeployment {
+    /// Whether the coordinator has started this generation, for a trigger or for a backfill.
+    pub fn is_triggered(&self) -> bool {
+        self.ticket.is_some() || self.plan.is_some()
+    }
+}
+
 impl RunContext {
+    /// See [`RunDeployment::is_triggered`].
+    pub fn is_triggered(&self) -> bool {
+        self.deployment
+            .as_ref()
+            .is_some_and(RunDeployment::is_triggered)
+    }
+
+    /// What was fixed when this run of a deployed pipeline left the queue.
+    pub fn build(&self) -> Option<&RunBuild> {
+        self.deployment.as_ref()?.build.as_ref()
+    }
+
+    /// Whether a success of this run stands for its pipeline. A run of 0.1.0, or one that is not
+    /// of a deployed pipeline, does so unless it is mocked.
+    pub fn counts(&self) -> bool {
+        self.build().map_or(!self.is_mocked(), |build| build.counts)
+    }
+
+    /// Why this run of a deployed pipeline changes no partition and triggers nothing.
+    pub fn reason_not_counted(&self) -> Option<&str> {
+        let build = self.build().filter(|build| !build.counts)?;
+        Some(&build.reason)
+    }
+
+    /// Identifies the upstream builds and objects from which the results of the steps are made.
+    pub fn inputs_digest(&self) -> Option<Digest> {
+        self.deployment.as_ref()?.inputs_digest
+    }
+
     /// The events that started the run, such as `schedule at 2026-12-02T01:00:00Z`.
     pub fn describe_trigger(&self) -> Vec<String> {
         let mut events = Vec::new();
@@ -59,7 +96,7 @@ impl RunContext {
     /// The fields of the run log that say what the run is for and what started it, if it has them.
     pub(crate) fn origin_fields(&self) -> impl Iterator<Item = (&'static str, Json)> {
         let deployment = self.deployment.as_ref().map(|deployment| {
-            json!({
+            let mut fields = json!({
                 "pipeline": deployment.pipeline,
                 "version": deployment.version,
                 "trigger": deployment.trigger().as_str(),
@@ -69,12 +106,21 @@ impl RunContext {
                 "parent_run": deployment.parent.as_ref().map(|parent| &parent.run_id),
                 "idempotency_key": deployment.idempotency_key,
                 "user": self.owner().map(|user| &user.name),
-            })
+            });
+            if let Some(build) = &deployment.build {
+                fields["counts"] = build.counts.into();
+                fields["reason_not_counted"] = self.reason_not_counted().into();
+            }
+            fields
         });
         let partition = self.partition.as_ref().map(|partition| {
             let start = partition.start_time.map(|time| time.rfc3339_seconds());
             let end = partition.end_time.map(|time| time.rfc3339_seconds());
-            json!({ "key": partition.key, "start": start, "end": end })
+            let mut fields = json!({ "key": partition.key, "start": start, "end": end });
+            if let Some(key) = &partition.dimension_key {
+                fields["dimension_key"] = json!(key);
+            }
+            fields
         });
         let time = self
             .scheduled_time
@@ -93,7 +139,6 @@ impl RunContext {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::RunDeployment;
     use crate::time::WallTime;
 
     #[test]

@@ -79,7 +79,7 @@ impl ObjectPoller {
     }
 
     /// Records which objects exist when a version of a pipeline becomes current, so that they do
-    /// not start runs. `None` if the version watches no prefix.
+    /// not count as new. `None` if the version watches no prefix.
     ///
     /// Fails if the prefix is not allowed or cannot be listed. Blocks; call it outside an async
     /// runtime.
@@ -186,13 +186,11 @@ impl Poller {
         let pipeline = self
             .driver
             .read(move |state| state.deployments().get(&key).cloned())?;
-        let Some(pipeline) = pipeline.filter(|pipeline| pipeline.paused_by.is_none()) else {
+        let Some(pipeline) = pipeline.filter(|pipeline| pipeline.is_polled()) else {
             return Ok(());
         };
 
-        let Some((pattern, watch)) =
-            ObjectPattern::of(&pipeline.settings)?.zip(pipeline.objects.as_ref())
-        else {
+        let Some(pattern) = ObjectPattern::of(&pipeline.settings)? else {
             return Ok(());
         };
 
@@ -203,15 +201,15 @@ impl Poller {
             let is_settled = prefix
                 .settle_time()
                 .is_none_or(|settle_time| now.since(object.modified) >= settle_time);
-            let id = id_of(&object);
-            if !is_settled || !watch.is_new(id) {
+            if !is_settled {
                 return None;
             }
-            pattern.select(&object.path, id)
+            let selected = pattern.select(&object.path, id_of(&object));
+            selected.filter(|selected| pipeline.is_unreported(selected))
         })?;
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;
-        for change in pattern.changes(objects, room, now) {
+        for change in pattern.changes(pipeline.unreported(objects), room, now) {
             let command = change.into_command(self.driver.namespace().clone(), name.clone());
             if self.driver.cluster().propose(command)? != Reply::Done {
                 // The next poll, by whichever leader, finds the remaining objects again.

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_api::new_request_id;
-use dagmar_common::context::{RunContext, RunDeployment, Submitter, TriggerKind};
+use dagmar_common::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::limits::CHILD_PARAMETERS_BYTES_MAX;
-use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
 use dagmar_common::{logical_time, parameter};
 use dagmar_compiler::{ParameterDeclarations, ParameterSources, Severity, initial_values};
+use dagmar_coordinator_core::deployment::is_compared_parameter;
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
 
@@ -74,14 +74,11 @@ impl Pipelines {
         }
 
         let response = response_for(&submission.run, &submission.context);
-        let partition_warning = unfinished_partition_warning(&submission.context);
+        let warning = not_counted_warning(&submission.context);
         match self.runs.submit(submission.into()) {
             Ok(started) => Ok(v1::StartPipelineResponse {
                 run_id: started.run.to_string(),
-                warnings: partition_warning
-                    .into_iter()
-                    .chain(started.warnings)
-                    .collect(),
+                warnings: warning.into_iter().chain(started.warnings).collect(),
                 ..response
             }),
             // A concurrent request with the same key may have won.
@@ -95,14 +92,14 @@ impl Pipelines {
     /// Builds the submission of a run from the template of the pipeline's current version.
     ///
     /// The run takes the values of its arguments from `sources`; `deployment.arguments` is the
-    /// record of the same arguments. `default_partition` is the key of the partition to run unless
+    /// record of the same arguments. `default_partition` is the partition to run unless
     /// a parameter names one.
     fn instantiate(
         &self,
         mut deployment: RunDeployment,
         request: RequestId,
         sources: ParameterSources<'_>,
-        default_partition: Option<&str>,
+        default_partition: Option<&Partition>,
     ) -> Result<Submission, Error> {
         let name = deployment.pipeline.clone();
         let pipeline = self.find(&deployment.pipeline)?;
@@ -118,17 +115,36 @@ impl Pipelines {
         for argument in deployment.arguments.keys() {
             check_known(&graph, parameters, argument)?;
         }
-        *parameters = merge(
+        let merged = merge(
             &graph,
             ParameterSources {
                 inherited: parameters,
                 ..sources
             },
         )?;
-        if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(default_partition)
+        let is_override = |argument: &String| {
+            is_compared_parameter(&graph.settings, argument)
+                && overrides_value(&graph, parameters, &merged, argument)
+        };
+        if !deployment.arguments.keys().any(is_override) {
+            deployment.matching_version = Some(version.number);
+        }
+        *parameters = merged;
+
+        // Insert the defaults first: of two values with one name, `bind` keeps the later.
+        if let Some((partitioning, default)) =
+            graph.settings.partition.as_ref().zip(default_partition)
         {
-            // Insert the default first: of two values with one name, `bind` keeps the later.
-            parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
+            parameters.insert(
+                0,
+                (partitioning.name.as_str().into(), Value::text(&default.key)),
+            );
+            if let Some((name, key)) = partitioning
+                .key_parameter()
+                .zip(default.dimension_key.as_ref())
+            {
+                parameters.insert(0, (name.into(), Value::text(key)));
+            }
         }
 
         context
@@ -141,7 +157,7 @@ impl Pipelines {
         if let Some((calendar, partition)) =
             graph.settings.calendar()?.zip(context.partition.as_ref())
         {
-            let key = calendar.short_key(PartitionNo(partition.number));
+            let key = calendar.short_name(&partition.id());
             *run = RunId::new(&format!("{name}-{key}"));
         }
         Ok(submission)
@@ -225,7 +241,7 @@ impl ChildStarter for Pipelines {
             values: Some(&values),
             ..ParameterSources::default()
         };
-        let partition = partition.as_ref().map(|partition| partition.key.as_str());
+        let partition = partition.as_ref();
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
         submission.context.submitter = submitter;
         submission.context.other_initiators = initiators;
@@ -249,11 +265,39 @@ fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error>
     Err(Error::new(Code::BadPipeline, message))
 }
 
-fn unfinished_partition_warning(context: &RunContext) -> Option<String> {
-    let partition = context.partition.as_ref()?;
-    let key = &partition.key;
-    (partition.end_time? > clock::wall())
-        .then(|| format!("{key} has not ended yet, so this run may not see all of its data"))
+/// Whether a run has another value for a parameter than the deployed version. A declared parameter
+/// that was deployed without a value has none to differ from.
+fn overrides_value(
+    graph: &Graph,
+    deployed: &[(Arc<str>, Value)],
+    own: &[(Arc<str>, Value)],
+    name: &str,
+) -> bool {
+    match deployed.iter().find(|(other, _)| **other == *name) {
+        Some(deployed) => !own.contains(deployed),
+        None => graph
+            .parameters
+            .iter()
+            .all(|declared| declared.name != name),
+    }
+}
+
+/// Tells the caller at once what the state machine will decide when the run leaves the queue.
+fn not_counted_warning(context: &RunContext) -> Option<String> {
+    let deployment = context.deployment.as_ref()?;
+    let reason = match &context.partition {
+        _ if deployment.matching_version.is_none() => {
+            "the parameters differ from the deployed ones".to_owned()
+        }
+        Some(partition) if partition.end_time > Some(clock::wall()) => {
+            format!("{} has not ended yet", partition.name())
+        }
+        _ => return None,
+    };
+    let pipeline = &deployment.pipeline;
+    Some(format!(
+        "{reason}, so this run does not count as a build of {pipeline}, and triggers nothing"
+    ))
 }
 
 fn response_for(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
@@ -266,7 +310,7 @@ fn response_for(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse 
         partition: context
             .partition
             .as_ref()
-            .map(|partition| partition.key.clone())
+            .map(Partition::name)
             .unwrap_or_default(),
         ..v1::StartPipelineResponse::default()
     }

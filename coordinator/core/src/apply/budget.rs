@@ -7,9 +7,8 @@
 //! its namespace's quota. A *due* run has been triggered, for example by a schedule, but the leader
 //! has yet to submit it. That submission quotes the number of the due run, its *ticket*.
 
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionNo;
 
 use crate::deployment::PipelineRefusal;
 use crate::effect::{ApplyOutput, Refusal};
@@ -84,18 +83,15 @@ impl State {
             return Ok(());
         }
 
-        // A ticket is accepted only if the pipeline has room, so such a run never queues there.
+        // The leader's own run is accepted only if its pipeline has room, so it never queues there.
         let deployment = context
             .deployment
             .as_ref()
-            .filter(|deployment| deployment.ticket.is_none());
-        let partition = context
-            .partition
-            .as_ref()
-            .map(|partition| PartitionNo(partition.number));
+            .filter(|deployment| !deployment.is_triggered());
+        let partition = context.partition.as_ref().map(Partition::id);
         let busy_pipeline = deployment
             .and_then(|deployment| deployments.get(&deployment.pipeline))
-            .filter(|pipeline| !pipeline.has_slot_for(partition));
+            .filter(|pipeline| !pipeline.has_slot_for(partition.as_ref()));
 
         if is_child {
             // The queue may be full of runs that wait for this child's parent, so refusing every

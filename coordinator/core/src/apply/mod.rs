@@ -7,18 +7,24 @@
 //!
 //! A `slot` is the index of a run in the run table.
 
+mod activation;
 mod admission;
 mod alerts;
+mod backfills;
 mod budget;
+mod builds;
 mod children;
 mod decisions;
 mod deliveries;
 mod discard_results;
 mod members;
 mod namespaces;
+mod observations;
 mod outcomes;
 mod pipelines;
+mod references;
 pub(crate) mod restore;
+mod results;
 mod retry_step;
 mod run_quota;
 mod runs;
@@ -30,7 +36,7 @@ use dagmar_common::namespace::Namespace;
 
 use self::decisions::DecidedNode;
 use crate::command::{Command, CommandBatch, LogPosition};
-use crate::effect::{ApplyOutput, Refusal, Reply};
+use crate::effect::{ApplyOutput, Effect, Refusal, Reply};
 use crate::namespaces::NamespaceRefusal;
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
@@ -221,6 +227,9 @@ impl State {
             Command::DiscardResults { run, synced } => {
                 self.on_discard_results(entry, run, synced, out)
             }
+            Command::SupplyReferences { run, outcome } => {
+                self.on_supply_references(entry, run, outcome, out)
+            }
             Command::Checkpointed { fence } => self.on_checkpointed(fence),
             Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
@@ -244,6 +253,10 @@ impl State {
                 name,
                 change,
             } => self.on_pipeline_change(entry, &namespace, &name, *change),
+            Command::Backfill { namespace, change } => {
+                self.on_backfill_change(entry, &namespace, change)
+            }
+            Command::Release { namespace, change } => self.on_release(entry, &namespace, *change),
             Command::Member(change) => self.on_member_change(entry, *change, units, out),
             // The caller may have lost a role between the proposal and this entry.
             Command::Authorized { by, command } => match self.members.confirm(&by) {
@@ -253,6 +266,7 @@ impl State {
             Command::Delivery { namespace, change } => {
                 self.on_delivery_change(entry, &namespace, *change)
             }
+            Command::Results { namespace, change } => self.on_registry_change(&namespace, *change),
             Command::Maintenance { enabled } => {
                 self.is_in_maintenance = enabled;
                 Reply::Done
@@ -395,6 +409,17 @@ impl State {
             let Some(&slot) = self.run_queue.front() else {
                 return;
             };
+
+            // No step may start without the values of the references. The leader's answer puts the
+            // run back into this queue.
+            let run = self.runs.get_mut(slot);
+            if run.awaits_references() {
+                run.is_queued = false;
+                out.effects
+                    .push(Effect::ResolveReferences { run: run.number });
+                self.run_queue.pop_front();
+                continue;
+            }
 
             // A single run needs no turns.
             let turn_budget = if self.run_queue.len() == 1 {

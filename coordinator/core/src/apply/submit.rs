@@ -165,6 +165,7 @@ impl State {
         }
 
         self.check_ticket(namespace, &submit, &context.fields)?;
+        self.check_plan(namespace, &context.fields, entry.wall)?;
         let parent = self.find_parent(namespace, &context.fields, generation)?;
         // Maintenance waits for the live runs to end, which a parent cannot do without its child.
         if self.is_in_maintenance && parent.is_none() {
@@ -434,14 +435,12 @@ pub(super) fn submission_footprint(
     parameters: &[(Arc<str>, Value)],
     steps: Option<&ImportedSteps>,
 ) -> u64 {
-    let context =
-        context.encoded.len() as u64 + dagmar_common::footprint::of_message(&context.encoded);
     let parameters: u64 = parameters
         .iter()
         .map(|(name, value)| footprint::of_value(name, value))
         .sum();
     let steps = steps.map_or(0, ImportedSteps::footprint);
-    footprint::RUN + tag.len() as u64 + context + parameters + steps
+    footprint::RUN + tag.len() as u64 + context.footprint() + parameters + steps
 }
 
 /// A run that has done nothing yet. The caller fills in the rest of the submission, such as the
@@ -495,6 +494,7 @@ pub(super) fn new_run(
         waits: Default::default(),
         approvals: Default::default(),
         wait_ends: Default::default(),
+        child_results: Default::default(),
         lists: Default::default(),
         decision_errors: Default::default(),
         finalizer_timers: Default::default(),

@@ -1,16 +1,20 @@
 //! The commands that change a deployed pipeline, and the reasons for refusing them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_common::encoding;
 use dagmar_common::graph::PipelineSettings;
-use dagmar_common::ids::RequestId;
+use dagmar_common::ids::{Digest, RequestId, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::time::WallTime;
 
-use super::{BackfillPlan, BackfillState, ObjectBatch, ObjectWatch, PipelineVersion};
+use super::build::InputPlan;
+use super::observations::Observation;
+use super::release::{Membership, ReleaseOrigin, RolloutState};
+use super::{BackfillPlan, BackfillState, ClosedTarget, ObjectBatch, ObjectWatch, PipelineVersion};
 use crate::command::Command;
 
 /// Variants are stored by their position, so new ones go at the end.
@@ -25,24 +29,13 @@ pub enum PipelineChange {
     },
     Remove,
     Tick(ScheduleTick),
-    /// Names the partition for which an [`UnassignedSuccess`](super::UnassignedSuccess) counts.
-    Assign {
-        success: u64,
-        partition: PartitionNo,
-    },
-    /// Gives up a due run that can never start.
-    Abandon {
-        ticket: u64,
-    },
-    CreateBackfill {
-        request: RequestId,
-        plan: BackfillPlan,
-    },
-    UpdateBackfill {
-        id: u64,
-        state: BackfillState,
+    /// Tells a queued run which partitions it reads.
+    PlanInputs {
+        run: RunNo,
+        plan: InputPlan,
     },
     Objects(ObjectBatch),
+    Observe(Observation),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -59,6 +52,10 @@ pub struct Activation {
     pub next_time: Option<WallTime>,
     /// The objects that exist below the watched URL. Ignored if the URL has not changed.
     pub objects: Option<ObjectWatch>,
+    /// Allows another period or time zone, which discards the records of the partitions.
+    pub reset: bool,
+    /// With partitions: the first period that is not due yet. A new key is expected from there on.
+    pub first_expected: Option<PartitionNo>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -68,6 +65,48 @@ pub enum NewVersion {
     RolledBack(u32),
 }
 
+/// Variants are stored by their position, so new ones go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum BackfillChange {
+    Create {
+        request: RequestId,
+        plan: Box<BackfillPlan>,
+    },
+    /// Pauses, resumes or cancels a backfill.
+    SetState { id: u64, state: BackfillState },
+    /// Records the outcomes of partitions for which the backfill starts no run.
+    Close { id: u64, targets: Vec<ClosedTarget> },
+}
+
+/// Deploys or rolls back a release.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ReleaseChange {
+    pub request: RequestId,
+    pub action: ReleaseAction,
+    /// The number of the next release as the proposer saw it. A release in between may have added
+    /// a pipeline that this one would have withdrawn.
+    pub next_number: u32,
+    /// Includes the pipelines that stay as they are, so that a concurrent change of one is noticed.
+    pub updates: BTreeMap<Arc<str>, PipelineUpdate>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ReleaseAction {
+    Deploy(ReleaseOrigin),
+    /// Undoes the release with this number.
+    RollBack(u32),
+}
+
+/// What a release or its rollback does to one pipeline.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PipelineUpdate {
+    /// What the proposer has compared with; None for a new pipeline.
+    pub before: Option<RolloutState>,
+    /// None if the version stays.
+    pub activation: Option<Activation>,
+    pub membership: Membership,
+}
+
 /// Handles the times of a schedule up to `until`. It is dropped unless the schedule is still as the
 /// proposer saw it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -75,8 +114,8 @@ pub struct ScheduleTick {
     pub version: u32,
     /// The pipeline's `next_time` as the proposer saw it.
     pub previous_next_time: Option<WallTime>,
-    /// The times that get a run, each with the last partition that was complete then.
-    pub times: Vec<(WallTime, Option<PartitionNo>)>,
+    /// The times that get a run.
+    pub times: Vec<WallTime>,
     pub missed: Option<MissedTimes>,
     pub until: WallTime,
     pub next_time: Option<WallTime>,
@@ -98,17 +137,39 @@ pub enum PipelineRefusal {
     NoSuchVersion(u32),
     /// Each of these pipelines would start the next, and the last is the first.
     Cycle(Vec<String>),
-    /// A success of `upstream` would have to count for a partition of another length.
+    /// Occurs only among the remembered replies in a backup of 0.1.0.
     PeriodMismatch {
         upstream: String,
         downstream: String,
     },
-    /// The period of the partitions cannot change while runs or backfills are pending.
+    /// Occurs only among the remembered replies in a backup of 0.1.0.
     PeriodInUse,
     NoSuchBackfill(u64),
     BackfillEnded(u64),
-    /// The ticket of a submission is gone, or it is not its turn.
+    /// The ticket of a submission is gone, its plan is outdated, or it is not its turn.
     NotDue,
+    /// This pipeline would get another period or time zone, and no reset was requested.
+    NeedsReset(String),
+    /// The period of this pipeline cannot change while it has runs.
+    ResetWhileBusy(String),
+    /// A pipeline of a release depends on one that is withdrawn or not deployed.
+    MissingDependency {
+        pipeline: String,
+        dependency: String,
+    },
+    /// An offset or a window would select among the partitions of a pipeline that has none.
+    UnpartitionedUpstream {
+        pipeline: String,
+        upstream: String,
+    },
+    /// The partitions with this key would wait forever, because the upstream does not list it.
+    MissingKey {
+        pipeline: String,
+        upstream: String,
+        key: String,
+    },
+    /// The unfinished backfills of the namespace leave no room for another.
+    TooManyBackfills,
 }
 
 impl PipelineChange {
@@ -123,8 +184,7 @@ impl PipelineChange {
     /// The id of a change that must not be applied twice.
     pub(crate) fn request(&self) -> Option<RequestId> {
         match self {
-            PipelineChange::Activate(Activation { request, .. })
-            | PipelineChange::CreateBackfill { request, .. } => Some(*request),
+            PipelineChange::Activate(Activation { request, .. }) => Some(*request),
             _ => None,
         }
     }
@@ -133,5 +193,59 @@ impl PipelineChange {
         let mut bytes = Vec::new();
         encoding::encode_into(self, &mut bytes);
         bytes.len()
+    }
+}
+
+impl BackfillChange {
+    pub fn into_command(self, namespace: Namespace) -> Command {
+        Command::Backfill {
+            namespace,
+            change: self,
+        }
+    }
+
+    pub fn encoded_size(&self) -> usize {
+        let mut bytes = Vec::new();
+        encoding::encode_into(self, &mut bytes);
+        bytes.len()
+    }
+}
+
+impl ReleaseChange {
+    pub fn into_command(self, namespace: Namespace) -> Command {
+        Command::Release {
+            namespace,
+            change: Box::new(self),
+        }
+    }
+
+    /// The new versions, by the names of their pipelines.
+    pub fn activations(&self) -> BTreeMap<&str, &Activation> {
+        self.updates
+            .iter()
+            .filter_map(|(name, update)| Some((&**name, update.activation.as_ref()?)))
+            .collect()
+    }
+
+    pub fn encoded_size(&self) -> usize {
+        let mut bytes = Vec::new();
+        encoding::encode_into(self, &mut bytes);
+        bytes.len()
+    }
+}
+
+impl ReleaseAction {
+    /// Tells a repeated request from another one that reuses its id.
+    pub(crate) fn request_content(&self) -> Digest {
+        let mut bytes = Vec::new();
+        encoding::encode_into(self, &mut bytes);
+        Digest::of(&bytes)
+    }
+}
+
+impl PipelineUpdate {
+    pub fn is_change(&self) -> bool {
+        let membership = self.before.map(|before| before.membership);
+        self.activation.is_some() || membership != Some(self.membership)
     }
 }

@@ -1,30 +1,66 @@
-//! Deployed pipelines: their versions, the events that make runs due, and the admission of runs.
+//! Deployed pipelines: their versions, the records of their builds, and the admission of runs.
 //!
-//! An event enters the state once and becomes a [`DueRun`] with a ticket. The leader submits the
-//! stored version with that ticket, and `apply` removes the ticket as it creates the run. So each
-//! event starts one run, whichever leader is lost in between.
+//! A pipeline without partitions gets one run for each event (`due_runs`). For a pipeline with
+//! partitions, the state holds only facts: the latest build and the objects of each partition
+//! (`partition_rows`). The leader derives from them what to start, and `apply` checks that they
+//! have not changed since (`inputs`).
 //!
-//! Only `planner` and `ObjectPattern` use a calendar. They run in the leader, outside `apply`.
+//! `apply` has no calendar. Whatever needs one here is called by the leader, or by a restore.
 
 mod backfill;
+mod build;
+mod build_record;
 mod change;
+mod due_runs;
+mod expectations;
+mod forgotten_inputs;
+mod input_planner;
+mod inputs;
+mod launch;
+mod object_pattern;
+mod object_watch;
 mod objects;
+mod observations;
+mod partition_rows;
 mod pipeline;
 mod planner;
+mod release;
+mod release_check;
 mod restore;
+mod retired;
 mod table;
 
-pub use backfill::{Backfill, BackfillFilter, BackfillPlan, BackfillState};
+pub use backfill::{
+    Backfill, BackfillCounts, BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope,
+    BackfillState, BackfillTarget, Backfills, ClosedTarget, PipelineProgress, PipelineTargets,
+    TargetOutcome,
+};
+pub use build::{Build, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
+pub use build_record::{is_compared_parameter, open_parameters, parameters_digest};
 pub use change::{
-    Activation, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, ScheduleTick,
+    Activation, BackfillChange, MissedTimes, NewVersion, PipelineChange, PipelineRefusal,
+    PipelineUpdate, ReleaseAction, ReleaseChange, ScheduleTick,
 };
-pub use objects::{NewObject, ObjectBatch, ObjectId, ObjectPattern, ObjectWatch};
-pub(crate) use pipeline::{AdmittedRun, TriggerEvent};
+pub use due_runs::{DueEvent, DueRun};
+pub(crate) use expectations::has_conditions;
+pub use expectations::{Expectation, Expectations, first_expected};
+pub use input_planner::{InputWork, inputs_of};
+pub use inputs::SOURCES_MAX;
+pub(crate) use launch::LAUNCHES_MAX;
+pub use launch::{BackfillStart, Launch, LaunchTarget, PartitionStart, StepRetry};
+pub use object_pattern::ObjectPattern;
+pub use object_watch::{ObjectId, ObjectWatch};
+pub use objects::{NewObject, ObjectBatch};
+pub use observations::{Finding, Observation, Observations};
+pub use partition_rows::{PartitionObjects, PartitionRow, PartitionRows};
 pub use pipeline::{
-    Condition, DeployedPipeline, DueRun, LatestResults, LatestSuccess, MetConditions, MetObject,
-    PartitionRow, PipelineRun, PipelineVersion, UnassignedSuccess,
+    AdmittedRun, DeployedPipeline, LatestResults, LatestSuccess, PipelineRun, PipelineVersion,
 };
-pub use planner::{Launch, ON_TIME, TriggerWork};
+pub use planner::{ON_TIME, TriggerWork};
+pub use release::{
+    Membership, Release, ReleaseOrigin, Releases, Rollout, RolloutState, Transition,
+};
 pub use restore::HandledEvent;
+pub(crate) use retired::decode_retired_rows;
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, Templates};

@@ -8,12 +8,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use dagmar_common::graph::ObjectTrigger;
+use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::WallTime;
 
-use super::DeployedPipeline;
+use super::backfill::Backfills;
+use super::build::Stamp;
+use super::pipeline::{DeployedPipeline, is_triggered_by, upstream_pipelines};
+use super::release::Releases;
 use crate::ruleset::Ruleset;
 
 /// The blobs from which the runs of deployed pipelines start, in each namespace.
@@ -30,8 +33,13 @@ pub struct Deployments {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DeploymentRows {
     pub pipelines: BTreeMap<Arc<str>, Arc<DeployedPipeline>>,
+    /// The latest change to any pipeline.
+    pub stamp: Stamp,
+    /// When a pipeline was last removed.
+    pub last_removal: Stamp,
     pub last_ticket: u64,
-    pub last_backfill: u64,
+    pub backfills: Backfills,
+    pub releases: Releases,
     /// Pipelines that have changed since their runs were last admitted.
     pub unsettled: BTreeSet<Arc<str>>,
 }
@@ -40,15 +48,16 @@ pub(crate) struct DeploymentRows {
 struct DeploymentIndex {
     /// The schedules that are not paused.
     by_next_time: BTreeSet<(WallTime, Arc<str>)>,
-    /// Pipelines with due runs or unassigned successes.
+    by_change: BTreeSet<(Stamp, Arc<str>)>,
+    /// Pipelines with due runs.
     with_work: BTreeSet<Arc<str>>,
-    /// Pipelines with `on.objects` that are not paused.
+    /// Pipelines with `on.objects` that the leader polls.
     watching: BTreeSet<Arc<str>>,
-    /// Pairs of an upstream pipeline, which need not be deployed, and one that it triggers.
+    /// Pairs of an upstream pipeline, which need not be deployed, and another that depends on it.
     edges: BTreeSet<(Arc<str>, Arc<str>)>,
     /// Pipelines with active or queued runs.
     with_runs: BTreeSet<Arc<str>>,
-    /// The sum of [`DeployedPipeline::due_count`].
+    /// The number of due runs.
     due: usize,
     queued: usize,
 }
@@ -60,34 +69,38 @@ impl DeploymentIndex {
         {
             self.by_next_time.insert((time, name.clone()));
         }
-        if !pipeline.due.is_empty() || !pipeline.unassigned.is_empty() {
+        self.by_change.insert((pipeline.changed, name.clone()));
+        if !pipeline.due.is_empty() {
             self.with_work.insert(name.clone());
         }
-        if pipeline.objects.is_some() && pipeline.paused_by.is_none() {
+        if pipeline.is_polled() {
             self.watching.insert(name.clone());
         }
         if pipeline.run_count() > 0 {
             self.with_runs.insert(name.clone());
         }
 
-        self.due += pipeline.due_count();
+        self.due += pipeline.due.len();
         self.queued += pipeline.queued.len();
-        let upstream = pipeline.settings.triggers.success.iter();
-        self.edges
-            .extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
+        for upstream in upstream_pipelines(&pipeline.settings) {
+            if *upstream != **name {
+                self.edges.insert((upstream.into(), name.clone()));
+            }
+        }
     }
 
     fn remove(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
         if let Some(time) = pipeline.next_time {
             self.by_next_time.remove(&(time, name.clone()));
         }
+        self.by_change.remove(&(pipeline.changed, name.clone()));
         self.with_work.remove(name);
         self.watching.remove(name);
         self.with_runs.remove(name);
-        self.due -= pipeline.due_count();
+        self.due -= pipeline.due.len();
         self.queued -= pipeline.queued.len();
-        for upstream in &pipeline.settings.triggers.success {
-            self.edges.remove(&(upstream.as_str().into(), name.clone()));
+        for upstream in upstream_pipelines(&pipeline.settings) {
+            self.edges.remove(&(upstream.into(), name.clone()));
         }
     }
 }
@@ -108,6 +121,37 @@ impl Deployments {
         self.rows.pipelines.iter()
     }
 
+    /// The latest change to any pipeline.
+    pub fn stamp(&self) -> Stamp {
+        self.rows.stamp
+    }
+
+    /// Takes a stamp that is later than all others.
+    pub(crate) fn next_stamp(&mut self) -> Stamp {
+        self.rows.stamp.0 += 1;
+        self.rows.stamp
+    }
+
+    /// When a pipeline was last removed.
+    pub fn last_removal(&self) -> Stamp {
+        self.rows.last_removal
+    }
+
+    /// The pipelines that have changed after `stamp`.
+    pub fn changed_since(
+        &self,
+        stamp: Stamp,
+    ) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
+        let newest_first = self.index.by_change.iter().rev();
+        newest_first
+            .take_while(move |(changed, _)| *changed > stamp)
+            .filter_map(|(_, name)| self.rows.pipelines.get_key_value(name))
+    }
+
+    pub fn backfills(&self) -> &Backfills {
+        &self.rows.backfills
+    }
+
     /// The templates of all kept versions.
     pub fn templates(&self) -> BTreeSet<Digest> {
         let versions = self
@@ -116,7 +160,7 @@ impl Deployments {
         versions.map(|version| version.template).collect()
     }
 
-    /// The pipelines that have `upstream` under `on.success`.
+    /// The other pipelines that depend on `upstream`.
     pub fn downstream<'a>(&'a self, upstream: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
         let edges = self
             .index
@@ -125,6 +169,15 @@ impl Deployments {
         edges
             .take_while(move |(from, _)| **from == *upstream)
             .map(|(_, to)| to)
+    }
+
+    /// The pipelines in which a success of `upstream` can make a run due.
+    pub(crate) fn triggered_by<'a>(
+        &'a self,
+        upstream: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<str>> {
+        self.downstream(upstream)
+            .filter(move |name| self.triggers(upstream, name))
     }
 
     /// The pipelines that the leader polls for new objects.
@@ -151,12 +204,18 @@ impl Deployments {
         self.index.with_work.iter()
     }
 
+    /// The pipelines with active or queued runs.
+    pub(super) fn with_runs(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
+        let names = self.index.with_runs.iter();
+        names.filter_map(|name| self.rows.pipelines.get_key_value(name))
+    }
+
     /// The runs that wait for a slot in their pipelines.
     pub(crate) fn queued_runs(&self) -> usize {
         self.index.queued
     }
 
-    /// How many more runs schedules, objects and backfills may make due. They may fill only half of
+    /// How many more runs schedules and objects may make due. They may fill only half of
     /// the limit, because their events can be picked up later. The other half is kept for upstream
     /// successes, which must be recorded when they happen.
     pub(crate) fn shared_room(&self, ruleset: &Ruleset) -> usize {
@@ -181,29 +240,34 @@ impl Deployments {
     /// Triggers have no cycles, so every backlog drains unless a pipeline is paused.
     pub(crate) fn has_room_for_success(&self, name: &str, is_due: bool, ruleset: &Ruleset) -> bool {
         let has_caught_up = self
-            .downstream(name)
+            .triggered_by(name)
             .all(|other| !self.has_trigger_backlog(other));
-        let downstream_count = self.downstream(name).count();
+        let downstream_count = self.triggered_by(name).count();
         if downstream_count == 0 || (has_caught_up && self.run_count(name) == 0) {
             return true;
         }
         self.has_room_for(downstream_count - usize::from(is_due), ruleset)
     }
 
-    /// Whether a new version of `name` may have these upstream pipelines. Each run in progress of a
-    /// newly added one can make a run of `name` due.
-    pub(crate) fn has_room_for_triggers(
-        &self,
-        name: &str,
-        upstream: &[String],
-        ruleset: &Ruleset,
-    ) -> bool {
-        let known = self
-            .get(name)
-            .map_or(&[][..], |pipeline| &pipeline.settings.triggers.success);
-        let added = upstream.iter().filter(|other| !known.contains(other));
-        let successes = added.map(|other| self.run_count(other)).sum();
-        successes == 0 || self.has_room_for(successes, ruleset)
+    /// How many more runs of `name` may become due under new settings: one for each run in progress
+    /// of a pipeline that does not trigger it yet.
+    pub(crate) fn added_successes(&self, name: &str, settings: &PipelineSettings) -> usize {
+        let upstream: BTreeSet<&str> = settings
+            .dependencies()
+            .map(|dependency| dependency.pipeline.as_str())
+            .collect();
+        upstream
+            .into_iter()
+            .filter(|other| is_triggered_by(settings, other) && !self.triggers(other, name))
+            .map(|other| self.run_count(other))
+            .sum()
+    }
+
+    /// A withdrawn pipeline collects no due runs, because its backlog would never drain.
+    fn triggers(&self, upstream: &str, name: &str) -> bool {
+        self.get(name).is_some_and(|pipeline| {
+            !pipeline.rollout.is_withdrawn() && is_triggered_by(&pipeline.settings, upstream)
+        })
     }
 
     /// Whether more due runs fit beside those that exist, and those that runs in progress may trigger.
@@ -212,7 +276,7 @@ impl Deployments {
             .index
             .with_runs
             .iter()
-            .map(|name| self.run_count(name) * self.downstream(name).count())
+            .map(|name| self.run_count(name) * self.triggered_by(name).count())
             .sum();
         self.index.due + expected + added <= ruleset.due_runs as usize
     }
@@ -221,22 +285,24 @@ impl Deployments {
         self.get(name).map_or(0, |pipeline| pipeline.run_count())
     }
 
-    /// Whether events under a pipeline's `on` still wait for their runs. Backfills do not count.
+    /// Whether events under a pipeline's `on` still wait for their runs.
     fn has_trigger_backlog(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|pipeline| {
-            !pipeline.unassigned.is_empty() || pipeline.due.iter().any(|due| due.backfill.is_none())
-        })
+        self.get(name)
+            .is_some_and(|pipeline| !pipeline.due.is_empty())
     }
 
     /// Lets `change` modify a pipeline and the counter of tickets. None if there is no such pipeline.
+    /// The stamp of the change is already in `DeployedPipeline::changed` when `change` is called.
     pub(crate) fn change<T>(
         &mut self,
         name: &str,
         change: impl FnOnce(&mut DeployedPipeline, &mut u64) -> T,
     ) -> Option<T> {
         let name = self.rows.pipelines.get_key_value(name)?.0.clone();
+        let stamp = self.next_stamp();
         let pipeline = Arc::make_mut(self.rows.pipelines.get_mut(&name)?);
         self.index.remove(&name, pipeline);
+        pipeline.changed = stamp;
         let result = change(pipeline, &mut self.rows.last_ticket);
         self.index.add(&name, pipeline);
         self.rows.unsettled.insert(name);
@@ -246,48 +312,9 @@ impl Deployments {
     pub(crate) fn remove(&mut self, name: &str) -> Option<Arc<DeployedPipeline>> {
         let (name, pipeline) = self.rows.pipelines.remove_entry(name)?;
         self.index.remove(&name, &pipeline);
+        self.rows.releases.forget_pipeline(&name);
+        self.rows.last_removal = self.next_stamp();
         Some(pipeline)
-    }
-
-    /// The cycle that a new version of `name` would close with these upstream pipelines and
-    /// children, such as `[name, a, b, name]`. A pipeline starts its children, and the pipelines
-    /// that its success triggers. This searches along both kinds of edge for a way back to `name`.
-    pub(crate) fn find_cycle(
-        &self,
-        name: &str,
-        upstream: &[String],
-        children: &[String],
-    ) -> Option<Vec<String>> {
-        // Each pipeline that was reached, with the one that starts it.
-        let mut started_by: BTreeMap<&str, &str> = BTreeMap::new();
-        let mut open = vec![name];
-        while let Some(from) = open.pop() {
-            // For `name` itself, use the edges of the new version instead of the stored ones.
-            let stored = self
-                .get(from)
-                .map_or(&[][..], |pipeline| &pipeline.children);
-            let children = if from == name { children } else { stored };
-            let triggered = self
-                .downstream(from)
-                .map(|to| &**to)
-                .filter(|to| *to != name);
-            let closing = upstream.iter().any(|other| other == from).then_some(name);
-            let started = children
-                .iter()
-                .map(String::as_str)
-                .chain(triggered)
-                .chain(closing);
-            for to in started {
-                if to == name {
-                    return Some(trace_cycle(name, from, &started_by));
-                }
-                if !started_by.contains_key(to) {
-                    started_by.insert(to, from);
-                    open.push(to);
-                }
-            }
-        }
-        None
     }
 
     pub(crate) fn from_rows(rows: DeploymentRows) -> Self {
@@ -310,17 +337,4 @@ impl Deployments {
             index: DeploymentIndex::default(),
         }
     }
-}
-
-/// The cycle `[first, …, last, first]`. `started_by` leads back from `last` to `first`, for which it
-/// has no entry.
-fn trace_cycle(first: &str, last: &str, started_by: &BTreeMap<&str, &str>) -> Vec<String> {
-    let mut cycle = vec![first.to_owned()];
-    let mut current = Some(last);
-    while let Some(name) = current {
-        cycle.push(name.to_owned());
-        current = started_by.get(name).copied();
-    }
-    cycle.reverse();
-    cycle
 }

@@ -1,15 +1,23 @@
 //! Deployed pipelines: which events start runs, and when those runs are admitted.
 
-use std::collections::BTreeMap;
+mod backfills;
+mod builds;
+mod status;
 
-use dagmar_common::context::{ExecutorConfig, RunContext, TriggerKind};
-use dagmar_common::graph::{self, Graph, Partitioning, PipelineSettings, ScheduleTrigger};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::context::{ExecutorConfig, RunContext, RunDeployment, TriggerKind};
+use dagmar_common::graph::{
+    self, Dependency, Graph, Partitioning, PipelineSettings, ScheduleTrigger,
+};
 use dagmar_common::ids::{ClusterId, RequestId, RunId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
 
 use super::budgets::refused_limit;
 use super::builder::{graph, task};
@@ -17,12 +25,13 @@ use super::harness::{Harness, snapshot};
 use super::waits::{child_request, child_step, submit_child};
 use crate::command::{Command, HistoryLookup, Payload, SubmitRun};
 use crate::deployment::{
-    Activation, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, DueRun, Launch,
-    MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
+    Activation, DeployedPipeline, DueEvent, HandledEvent, Launch, MissedTimes, NewVersion,
+    PipelineChange, PipelineRefusal, PipelineVersion, first_expected, parameters_digest,
 };
 use crate::effect::{Refusal, Reply};
 use crate::exceeded::NamespaceLimit;
 use crate::namespaces::NamespaceSetting;
+use crate::status::Reconciler;
 use crate::{State, stored};
 
 const HARNESS_START: WallTime = WallTime(1_700_000_000_000_000);
@@ -54,29 +63,29 @@ fn daily() -> Settings {
 
 impl Settings {
     fn partition(mut self, period: Period, zone: &str) -> Self {
-        let name = period.as_str().to_owned();
+        let name = period.to_string();
         let first = day(1);
         self.0.partition = Some(Partitioning {
             name,
             period,
             first,
             time_zone: zone.into(),
+            dimension: None,
         });
         self
     }
 
     fn schedule(mut self, cron: &str, catch_up: Option<&str>) -> Self {
-        let catch_up = catch_up.map(|text| Span::parse(text).expect("a duration"));
+        self.0.triggers.catch_up = catch_up.map(|text| Span::parse(text).expect("a duration"));
         self.0.triggers.schedule = Some(ScheduleTrigger {
             cron: cron.into(),
             time_zone: None,
-            catch_up,
         });
         self
     }
 
     fn after(mut self, upstream: &[&str]) -> Self {
-        self.0.triggers.success = upstream.iter().map(|name| (*name).to_owned()).collect();
+        self.0.triggers.success = upstream.iter().copied().map(Dependency::on).collect();
         self
     }
 
@@ -94,6 +103,8 @@ struct Cluster {
     /// The context of the runs that are submitted next.
     context: RunContext,
     idempotency_key: Option<String>,
+    /// The parameters of the next manual runs. No pipeline is deployed with any.
+    arguments: Vec<(Arc<str>, Value)>,
     /// The runs that only the history has.
     history: BTreeMap<RunId, (RunStatus, WallTime)>,
 }
@@ -113,6 +124,7 @@ impl Cluster {
             last_request: 1 << 64,
             context,
             idempotency_key: None,
+            arguments: Vec::new(),
             history: BTreeMap::new(),
         };
         cluster.set_time(time);
@@ -158,6 +170,8 @@ impl Cluster {
         let schedule = settings.0.cluster_schedule().expect("it is valid");
         Activation {
             objects: None,
+            reset: true,
+            first_expected: first_expected(&settings.0, self.now()).expect("it is valid"),
             request: self.request(),
             replaces: self
                 .harness
@@ -175,9 +189,15 @@ impl Cluster {
     }
 
     fn deploy(&mut self, name: &str, settings: Settings) -> Reply {
-        let mut graph = graph(&[task("work")]);
+        self.deploy_graph(name, settings, graph(&[task("work")]))
+    }
+
+    fn deploy_graph(&mut self, name: &str, settings: Settings, mut graph: Graph) -> Reply {
         graph.settings = settings.0.clone();
-        let version = NewVersion::Deployed(PipelineVersion::default());
+        let version = NewVersion::Deployed(PipelineVersion {
+            parameters: Some(parameters_digest(&settings.0, &[])),
+            ..PipelineVersion::default()
+        });
         let activation = self.activation(name, version, settings);
         let reply = self.change(name, PipelineChange::Activate(activation));
         if let Reply::Created(number) = reply {
@@ -203,71 +223,85 @@ impl Cluster {
         }
     }
 
-    /// Submits a launch. One with the ticket 0 stands for a manual run.
-    fn submit(&mut self, launch: &Launch) -> Reply {
-        let request = self.request();
-        let graph = &self.graphs[&(launch.name.to_string(), launch.version)];
-        let mut submission = Submission {
-            request,
-            run: RunId::new(&launch.name),
-            is_id_generated: false,
+    fn template(&mut self, name: &str) -> Submission {
+        Submission {
+            request: self.request(),
+            run: RunId::new(name),
+            is_id_generated: true,
             tag: String::new(),
             graph: Default::default(),
             parameters: Vec::new(),
             context: self.context.clone(),
-        };
+        }
+    }
+
+    fn graph_of(&self, name: &str, version: u32) -> &Graph {
+        &self.graphs[&(name.to_owned(), version)]
+    }
+
+    fn submit(&mut self, launch: &Launch) -> Reply {
+        let mut submission = self.template(&launch.name);
+        let graph = self.graph_of(&launch.name, launch.version);
         launch
             .prepare(&mut submission, graph, self.now())
             .expect("the launch is valid");
-        let deployment = submission
-            .context
-            .deployment
-            .as_mut()
-            .expect("it was prepared");
-        deployment.idempotency_key.clone_from(&self.idempotency_key);
-        deployment.ticket.take_if(|ticket| *ticket == 0);
-        let run = self.history.get(&submission.run).copied();
-        let position = self.harness.state.within_default().history_position();
-        self.apply(Command::Submit(SubmitRun {
+        self.apply(Command::Submit(self.encode(submission, graph)))
+    }
+
+    fn encode(&self, submission: Submission, graph: &Graph) -> SubmitRun {
+        SubmitRun {
             history: HistoryLookup {
-                position,
-                run,
+                position: self.harness.state.within_default().history_position(),
+                run: self.history.get(&submission.run).copied(),
                 last_suffix: 0,
             },
-            request,
+            request: submission.request,
             run: submission.run,
             is_generated_id: submission.is_id_generated,
             tag: submission.tag,
             graph: Payload::Inline(graph::encode(graph)),
             parameters: Payload::Inline(stored::encode_parameters(&submission.parameters)),
             context: submission.context.to_bytes().to_vec(),
-        }))
+        }
+    }
+
+    /// What a new leader would derive from the state.
+    fn reconciler(&self) -> Reconciler {
+        let mut reconciler = Reconciler::default();
+        let changes = self
+            .harness
+            .state
+            .within_default()
+            .changes_since(reconciler.seen());
+        reconciler.update(changes, self.now());
+        reconciler
+    }
+
+    fn launches(&self) -> Vec<Launch> {
+        let mut launches = self.reconciler().launches();
+        launches.extend(self.harness.state.within_default().launches());
+        launches
+    }
+
+    fn plan_inputs(&mut self) {
+        for work in self.harness.state.within_default().input_work() {
+            assert_eq!(
+                self.apply(work.command().expect("the zones exist")),
+                Reply::Done
+            );
+        }
     }
 
     /// Does all the work of the launcher, and returns the ids of the new runs.
     fn launch(&mut self) -> Vec<String> {
         self.handle_triggers();
+        self.plan_inputs();
         let mut started = Vec::new();
-        while let Some(launch) = self
-            .harness
-            .state
-            .within_default()
-            .launches()
-            .into_iter()
-            .next()
-        {
+        while let Some(launch) = self.launches().into_iter().next() {
             if let Reply::Submitted { run, .. } = self.submit(&launch) {
                 started.push(run.to_string());
             }
-            assert!(
-                !self
-                    .harness
-                    .state
-                    .within_default()
-                    .launches()
-                    .contains(&launch),
-                "{launch:?} is stuck"
-            );
+            assert!(!self.launches().contains(&launch), "{launch:?} is stuck");
         }
         started
     }
@@ -278,23 +312,26 @@ impl Cluster {
     }
 
     fn try_start(&mut self, name: &str, partition: Option<PartitionNo>) -> Reply {
-        let trigger = TriggerKind::Manual;
-        let met = MetConditions::default();
-        let launch = Launch {
-            name: name.into(),
-            version: self.pipeline(name).current,
-            template: self.pipeline(name).current_version().template,
-            due: DueRun {
-                ticket: 0,
-                trigger,
-                partition,
-                met,
-                backfill: None,
-            },
-            retry: None,
-            backfill_author: None,
-        };
-        self.submit(&launch)
+        let mut submission = self.template(name);
+        let version = self.pipeline(name).current;
+        let graph = self.graph_of(name, version);
+        let calendar = graph.settings.calendar().expect("the zone exists");
+        if let Some((calendar, number)) = calendar.zip(partition) {
+            let id = number.into();
+            submission.context.partition = calendar.partition(&id);
+            submission.run = RunId::new(&format!("{name}-{}", calendar.short_name(&id)));
+        }
+        submission.parameters.clone_from(&self.arguments);
+        submission.context.deployment = Some(RunDeployment {
+            pipeline: name.to_owned(),
+            version,
+            trigger: TriggerKind::Manual.into(),
+            idempotency_key: self.idempotency_key.clone(),
+            ..RunDeployment::default()
+        });
+        let reply = self.apply(Command::Submit(self.encode(submission, graph)));
+        self.plan_inputs();
+        reply
     }
 
     fn start(&mut self, name: &str, partition: Option<PartitionNo>) -> String {
@@ -358,47 +395,6 @@ impl Cluster {
             .context
     }
 
-    fn backfill(&mut self, days: (i32, i32), filter: BackfillFilter, max_runs: u32) -> u64 {
-        let plan = BackfillPlan {
-            version: self.pipeline("p").current,
-            first: day(days.0),
-            last: day(days.1),
-            keys: Default::default(),
-            filter,
-            steps: Vec::new(),
-            max_runs,
-            author: "anna".into(),
-        };
-        let change = PipelineChange::CreateBackfill {
-            request: self.request(),
-            plan,
-        };
-        let reply = self.change("p", change.clone());
-        assert_eq!(
-            self.change("p", change),
-            reply,
-            "a repeated request creates nothing"
-        );
-
-        match reply {
-            Reply::Created(id) => id,
-            other => panic!("unexpected reply: {other:?}"),
-        }
-    }
-
-    fn set_backfill(&mut self, id: u64, state: BackfillState) -> Reply {
-        self.change("p", PipelineChange::UpdateBackfill { id, state })
-    }
-
-    /// The state, and the partitions that have succeeded, have failed and were skipped.
-    fn progress(&self, id: u64) -> (BackfillState, [u32; 3]) {
-        let backfill = &self.pipeline("p").backfills[&id];
-        (
-            backfill.state,
-            [backfill.succeeded, backfill.failed, backfill.skipped],
-        )
-    }
-
     fn missed(&self) -> Option<MissedTimes> {
         self.trigger_commands()
             .into_iter()
@@ -411,17 +407,32 @@ impl Cluster {
             })
     }
 
-    /// Restores the state as from a backup, after which the old cluster had run `archived`.
-    fn restore(&mut self, archived: &[&str]) {
+    fn backup(&mut self) -> State {
+        State::restore(snapshot(&mut self.harness.state)).expect("it can be restored")
+    }
+
+    /// Returns to a backup. The history has the runs that have ended in the present state.
+    fn restore(&mut self, backup: State) {
+        let runs = self.harness.state.runs();
+        let mut ended: Vec<_> = runs.map(|run| run.record()).collect();
+        ended.retain(|record| record.ended_at.is_some());
+        self.harness.state = backup;
+        self.harness.replica = self.backup();
         self.apply(Command::Restored {
             cluster: ClusterId(5),
         });
+
         let now = self.now();
         let state = &mut self.harness.state;
         state.skip_history_until(now);
-        for run in archived.iter().map(|run| RunId::new(run)) {
-            state.mark_archived_after_backup(&Namespace::DEFAULT, &run, 0, RunStatus::Succeeded);
-            self.history.insert(run, (RunStatus::Succeeded, now));
+        state.skip_stamps_until(now);
+        for record in &ended {
+            state.mark_archived_after_backup(&Namespace::DEFAULT, &record.run_id, 0, record.status);
+            self.history
+                .insert(record.run_id.clone(), (record.status, now));
+        }
+        for event in ended.iter().filter_map(HandledEvent::of) {
+            state.mark_handled(&Namespace::DEFAULT, &event);
         }
 
         assert_eq!(state.check(), Ok(()));
@@ -563,8 +574,9 @@ fn upstream_runs_wait_rather_than_lose_their_successes() {
         .pipeline("p")
         .due
         .iter()
-        .map(|due| due.met.successes["a"].to_string());
-    assert_eq!(Vec::from_iter(due), runs);
+        .map(|due| due.event.clone());
+    let successes = runs.map(|run| DueEvent::Successes(vec![RunId::new(&run)]));
+    assert_eq!(Vec::from_iter(due), successes);
     assert_eq!(
         refused_limit(cluster.try_start("a", None)),
         NamespaceLimit::DueRuns(3)
@@ -602,35 +614,6 @@ fn a_schedule_waits_for_room_without_losing_a_time_or_holding_up_others() {
         active = format!("p-20240110-0{hour}00");
         assert_eq!(cluster.launch(), [active.as_str()]);
     }
-}
-
-#[test]
-fn a_backfill_completes_within_the_limit_on_due_runs() {
-    let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
-    cluster
-        .harness
-        .change_ruleset(|ruleset| ruleset.due_runs = 2);
-    let id = cluster.backfill((1, 5), BackfillFilter::All, 5);
-    assert_eq!(cluster.pipeline("p").due.len(), 1);
-
-    let plan = cluster.pipeline("p").backfills[&id].plan.clone();
-    let second = PipelineChange::CreateBackfill {
-        request: cluster.request(),
-        plan,
-    };
-    assert_eq!(
-        refused_limit(cluster.change("p", second)),
-        NamespaceLimit::DueRuns(2)
-    );
-
-    for _ in 0..5 {
-        let started = cluster.launch();
-        cluster.succeed(&started[0]);
-    }
-    assert_eq!(
-        cluster.pipeline("p").backfills[&id].state,
-        BackfillState::Finished
-    );
 }
 
 #[test]
@@ -814,7 +797,6 @@ fn without_partitions_each_run_needs_a_new_success_of_every_upstream() {
 fn a_partition_starts_once_when_all_conditions_hold_for_it() {
     let all = daily().after(&["a", "b"]).schedule("0 2 * * *", None);
     let mut cluster = Cluster::with(&[("a", daily()), ("b", daily()), ("p", all)]);
-    cluster.run("a", Some(day(8)));
     cluster.run("b", Some(day(8)));
     cluster.run("a", Some(day(9)));
     assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
@@ -845,20 +827,6 @@ fn a_run_before_the_end_of_its_partition_does_not_replace_the_scheduled_one() {
 }
 
 #[test]
-fn a_success_without_a_partition_counts_for_the_last_complete_one_at_its_start() {
-    let mut cluster = Cluster::with(&[("a", plain()), ("p", daily().after(&["a"]))]);
-    let run = cluster.start("a", None);
-    cluster.set_time(utc(11, 1, 0));
-    cluster.succeed(&run);
-    let monthly = plain().partition(Period::Month, "UTC").after(&["a"]);
-    assert_eq!(
-        cluster.deploy("p", monthly),
-        refused(PipelineRefusal::PeriodInUse)
-    );
-    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
-}
-
-#[test]
 fn a_mocked_run_triggers_nothing_and_fills_no_partition() {
     let mut cluster = Cluster::with(&[("a", daily()), ("p", daily().after(&["a"]))]);
     cluster.context.executor = Some(ExecutorConfig {
@@ -867,11 +835,11 @@ fn a_mocked_run_triggers_nothing_and_fills_no_partition() {
     });
     cluster.run("a", Some(day(9)));
     assert_eq!(cluster.launch(), NOTHING);
-    assert_eq!(cluster.pipeline("a").latest_run(day(9)), None);
+    assert!(cluster.pipeline("a").partitions.is_empty());
 }
 
 #[test]
-fn cycles_and_different_periods_are_refused() {
+fn cycles_are_refused() {
     let mut cluster = Cluster::with(&[("b", daily().after(&["a"])), ("c", plain().after(&["b"]))]);
     let cycle = |names: &[&str]| {
         refused(PipelineRefusal::Cycle(
@@ -895,16 +863,6 @@ fn cycles_and_different_periods_are_refused() {
         cluster.change("c", PipelineChange::Activate(parent)),
         cycle(&["c", "b", "c"])
     );
-
-    let mismatch = PipelineRefusal::PeriodMismatch {
-        upstream: "a".into(),
-        downstream: "b".into(),
-    };
-    assert_eq!(
-        cluster.deploy("a", plain().partition(Period::Hour, "UTC")),
-        refused(mismatch)
-    );
-    assert_eq!(cluster.deploy("a", daily()), Reply::Created(1));
 }
 
 #[test]
@@ -964,71 +922,6 @@ fn a_partition_has_one_active_run() {
 }
 
 #[test]
-fn a_backfill_keeps_its_limit_and_can_be_paused() {
-    let mut cluster = Cluster::with(&[("p", daily())]);
-    let id = cluster.backfill((1, 3), BackfillFilter::All, 2);
-    assert_eq!(cluster.launch(), ["p-2024-01-01", "p-2024-01-02"]);
-    cluster.end("p-2024-01-02", TrialStatus::Failed(ExitReason::Code(1)));
-    cluster.set_backfill(id, BackfillState::Paused);
-    cluster.succeed("p-2024-01-01");
-    assert_eq!(cluster.launch(), NOTHING);
-    cluster.set_backfill(id, BackfillState::Running);
-    assert_eq!(cluster.launch(), ["p-2024-01-03"]);
-    cluster.succeed("p-2024-01-03");
-    assert_eq!(cluster.progress(id), (BackfillState::Finished, [2, 1, 0]));
-}
-
-#[test]
-fn a_backfill_selects_missing_or_failed_partitions_as_they_are_at_their_turn() {
-    let mut cluster = Cluster::with(&[("p", daily())]);
-    cluster.run("p", Some(day(1)));
-    cluster.run_and_fail("p", Some(day(2)));
-    let missing = cluster.backfill((1, 4), BackfillFilter::Missing, 9);
-    cluster.run("p", Some(day(3)));
-    assert_eq!(cluster.launch(), ["p-2024-01-04"]);
-
-    cluster.succeed("p-2024-01-04");
-    assert_eq!(
-        cluster.progress(missing),
-        (BackfillState::Finished, [1, 0, 3])
-    );
-
-    cluster.backfill((1, 5), BackfillFilter::Failed, 9);
-    assert_eq!(cluster.launch(), ["p-2024-01-02-2"]);
-}
-
-#[test]
-fn a_cancelled_backfill_cancels_its_runs_and_starts_no_more() {
-    let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
-    let id = cluster.backfill((1, 5), BackfillFilter::All, 2);
-    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
-    assert_eq!(
-        cluster.set_backfill(id, BackfillState::Cancelled),
-        Reply::Done
-    );
-    assert_eq!(cluster.harness.cancels.len(), 1);
-
-    cluster.end("p-2024-01-01", TrialStatus::Cancelled);
-    assert_eq!(cluster.launch(), NOTHING);
-    assert_eq!(cluster.progress(id), (BackfillState::Cancelled, [0, 1, 1]));
-
-    let ended = refused(PipelineRefusal::BackfillEnded(id));
-    assert_eq!(cluster.set_backfill(id, BackfillState::Running), ended);
-}
-
-#[test]
-fn a_backfill_yields_to_a_scheduled_run() {
-    let mut cluster = Cluster::with(&[("p", daily().schedule("0 2 * * *", None).max_runs(1))]);
-    cluster.backfill((1, 5), BackfillFilter::All, 3);
-    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
-    assert_eq!(cluster.launch_at(utc(10, 2, 0)), NOTHING);
-    cluster.succeed("p-2024-01-01");
-    assert_eq!(cluster.launch(), ["p-2024-01-09"]);
-    cluster.succeed("p-2024-01-09");
-    assert_eq!(cluster.launch(), ["p-2024-01-02"]);
-}
-
-#[test]
 fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
     let first = plain().schedule("0 6 * * *", None);
     let mut cluster = Cluster::with(&[("p", first.clone())]);
@@ -1074,8 +967,8 @@ fn a_snapshot_keeps_everything_that_is_pending() {
         .after(&["a"])
         .max_runs(1);
     let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
-    cluster.backfill((1, 5), BackfillFilter::All, 2);
-    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-01"]);
+    cluster.start("p", Some(day(1)));
+    cluster.set_time(utc(10, 2, 0));
 
     let queued = cluster.start("p", Some(day(7)));
     cluster.run("a", None);
@@ -1094,22 +987,15 @@ fn a_snapshot_keeps_everything_that_is_pending() {
 #[test]
 fn a_restored_cluster_does_not_repeat_what_ran_after_the_backup() {
     let hourly = plain().schedule("0 * * * *", Some("1d"));
-    let mut cluster = Cluster::with(&[("p", daily()), ("s", hourly)]);
-    let id = cluster.backfill((1, 3), BackfillFilter::All, 1);
-    assert_eq!(cluster.launch(), ["p-2024-01-01"]);
+    let nightly = daily().schedule("0 1 * * *", None);
+    let mut cluster = Cluster::with(&[("p", nightly), ("s", hourly)]);
+    let backup = cluster.backup();
+    for run in cluster.launch_at(utc(10, 1, 0)) {
+        cluster.succeed(&run);
+    }
 
-    cluster.restore(&["p-2024-01-01", "p-2024-01-02", "s-20240110-0100"]);
-    assert_eq!(
-        cluster.launch_at(utc(10, 2, 0)),
-        ["p-2024-01-03", "s-20240110-0200"]
-    );
-    assert_eq!(cluster.progress(id), (BackfillState::Running, [2, 0, 0]));
-
-    let status = cluster
-        .pipeline("p")
-        .latest_run(day(2))
-        .map(|run| run.status);
-    assert_eq!(status, Some(RunStatus::Succeeded));
+    cluster.restore(backup);
+    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["s-20240110-0200"]);
 }
 
 #[test]
@@ -1123,28 +1009,6 @@ fn an_idempotency_key_starts_one_run() {
         Reply::Refused(Refusal::RunIdTaken { run })
     );
     assert_eq!(cluster.start("other", Some(day(1))), "other-2024-01-01");
-}
-
-#[test]
-fn a_partition_that_was_run_before_its_end_is_still_missing() {
-    let mut cluster = Cluster::with(&[("p", daily())]);
-    cluster.run("p", Some(day(9)));
-    cluster.run("p", Some(day(10)));
-    cluster.set_time(utc(11, 12, 0));
-    cluster.backfill((9, 10), BackfillFilter::Missing, 3);
-    assert_eq!(cluster.launch(), ["p-2024-01-10-2"]);
-}
-
-#[test]
-fn a_backfill_skips_the_partitions_that_a_new_version_removes() {
-    let mut cluster = Cluster::with(&[("p", daily())]);
-    let id = cluster.backfill((1, 5), BackfillFilter::All, 2);
-    let mut later = daily();
-    later.0.partition.as_mut().expect("it has partitions").first = day(5);
-    assert_eq!(cluster.deploy("p", later), Reply::Created(2));
-    assert_eq!(cluster.launch(), ["p-2024-01-05"]);
-    cluster.succeed("p-2024-01-05");
-    assert_eq!(cluster.progress(id), (BackfillState::Finished, [1, 0, 4]));
 }
 
 #[test]

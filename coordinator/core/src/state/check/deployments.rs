@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::namespace::Namespace;
 
 use super::holds;
-use crate::deployment::{BackfillState, DeployedPipeline};
+use crate::deployment::{DeployedPipeline, Deployments};
 use crate::state::State;
 use crate::state::run_quota::RunQuotaStatus;
 
@@ -18,14 +18,15 @@ impl State {
         );
         let mut tickets = BTreeSet::new();
         for (name, pipeline) in pipelines.iter() {
-            let checked = self
-                .check_admission(name, pipeline)
-                .and(check_backfills(pipeline));
+            let checked = self.check_admission(name, pipeline);
             checked.map_err(|violation| format!("pipeline {name}: {violation}"))?;
             let has_version = pipeline.versions.contains_key(&pipeline.current);
             holds!(has_version, "pipeline {name} lacks its current version");
-            let due = pipeline.due.iter().map(|due| due.ticket);
-            for ticket in due.chain(pipeline.unassigned.iter().map(|success| success.id)) {
+            holds!(
+                pipeline.changed <= pipelines.stamp(),
+                "the stamp of pipeline {name} was never issued"
+            );
+            for ticket in pipeline.due.iter().map(|due| due.ticket) {
                 holds!(
                     ticket <= pipelines.rows.last_ticket,
                     "ticket {ticket} was never issued"
@@ -33,6 +34,7 @@ impl State {
                 holds!(tickets.insert(ticket), "ticket {ticket} was issued twice");
             }
         }
+        check_backfills(pipelines)?;
         self.check_runs_awaiting_admission(namespace)
     }
 
@@ -83,50 +85,75 @@ impl State {
         }
 
         let mut partitions = BTreeSet::new();
-        for partition in pipeline.active.values().filter_map(|run| run.partition) {
+        for partition in pipeline
+            .active
+            .values()
+            .filter_map(|run| run.partition.as_ref())
+        {
             holds!(
                 partitions.insert(partition),
                 "{partition:?} has two active runs"
+            );
+        }
+        self.check_builds(pipeline)
+    }
+
+    /// An active run that counts is the running build of its partition.
+    fn check_builds(&self, pipeline: &DeployedPipeline) -> Result<(), String> {
+        if pipeline.settings.partition.is_none() {
+            holds!(
+                pipeline.partitions.is_empty(),
+                "it has rows but no partitions"
+            );
+            return Ok(());
+        }
+        holds!(
+            pipeline.due.is_empty(),
+            "it has both partitions and due runs"
+        );
+
+        for (number, admitted) in &pipeline.active {
+            let (Some(slot), Some(partition)) = (self.runs.slot(*number), &admitted.partition)
+            else {
+                continue;
+            };
+            let run = self.runs.get(slot);
+            let counts = run.context.fields.build().is_some_and(|build| build.counts);
+            let latest = pipeline.partitions.build(partition);
+            let running = latest.filter(|build| build.ended.is_none());
+            holds!(
+                running.map(|build| &build.run) == counts.then_some(&run.id),
+                "run {number} and the record of {partition:?} disagree"
             );
         }
         Ok(())
     }
 }
 
-fn check_backfills(pipeline: &DeployedPipeline) -> Result<(), String> {
-    // A partition is open while its run is due or active. `open` has the backfill id of each.
-    let due = pipeline.due.iter().filter_map(|due| due.backfill);
-    let open: Vec<u64> = due
-        .chain(
-            pipeline
-                .active
-                .values()
-                .filter_map(|admitted| admitted.backfill),
-        )
-        .collect();
-    holds!(
-        open.iter().all(|id| pipeline.backfills.contains_key(id)),
-        "a run's backfill is gone"
-    );
-    for (id, backfill) in &pipeline.backfills {
-        let count = open.iter().filter(|other| *other == id).count() as u32;
+fn check_backfills(pipelines: &Deployments) -> Result<(), String> {
+    for backfill in pipelines.backfills().unfinished() {
+        let id = backfill.id;
+        let mut open = 0;
+        for progress in &backfill.pipelines {
+            let count = progress.open_targets().count();
+            let is_deployed = pipelines.get(&progress.name).is_some();
+            holds!(
+                count == 0 || is_deployed,
+                "backfill {id} waits for a removed pipeline"
+            );
+            open += count;
+        }
+        holds!(open > 0, "backfill {id} should have finished");
         holds!(
-            backfill.open == count,
-            "backfill {id} has {count} open partitions, not as counted"
+            open == backfill.counts.open() as usize,
+            "backfill {id} has {open} open partitions, not as counted"
         );
+
+        let runs = pipelines.runs_of_backfill(backfill).len();
         holds!(
-            count <= backfill.plan.max_runs,
+            runs <= backfill.request.max_runs as usize,
             "backfill {id} exceeds its limit"
         );
-        let considered = backfill.next.0.abs_diff(backfill.plan.first.0);
-        let counted = count + backfill.succeeded + backfill.failed + backfill.skipped;
-        holds!(
-            counted == considered,
-            "backfill {id} counts {counted} of {considered} partitions"
-        );
-        let is_early = backfill.state == BackfillState::Finished
-            && (count > 0 || considered < backfill.total());
-        holds!(!is_early, "backfill {id} has finished with partitions left");
     }
     Ok(())
 }

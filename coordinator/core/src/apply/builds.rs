@@ -1,0 +1,354 @@
+//! The moment at which a run of a deployed pipeline leaves the queue.
+//!
+//! Every such run passes through [`State::start_build`], whoever has started or retried it. There it
+//! is decided whether the run counts as a *build* of its pipeline, and which upstream builds and
+//! objects it reads. Both are written into the context of the run, and never change afterwards.
+
+use std::sync::Arc;
+
+use dagmar_common::context::{RunBuild, RunContext, RunDeployment, TriggerKind};
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::partition::PartitionId;
+use dagmar_common::step_path::format_step_path;
+use dagmar_common::time::WallTime;
+
+use crate::deployment::{
+    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest,
+};
+use crate::effect::Reply;
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::run::{RunRow, StoredContext};
+use crate::state::run_quota::RunQuotaStatus;
+
+/// Why the state machine cancels a run that the leader has started from facts that no longer hold.
+const SUPERSEDED: &str = "its pipeline or its inputs changed while it was queued";
+
+/// Why a run does not count as a build.
+#[derive(Debug, thiserror::Error)]
+enum NotCounted {
+    #[error("its pipeline has been removed")]
+    PipelineRemoved,
+    #[error("its steps are mocked")]
+    Mocked,
+    #[error("the deployed version does not have its partition")]
+    UnknownPartition,
+    #[error("it started before the end of its period")]
+    Early,
+    #[error("its parameters differ from the deployed ones")]
+    OtherParameters,
+}
+
+/// What becomes of a run that has got its slot.
+enum Verdict {
+    Start(Box<Start>),
+    /// A deploy has changed which partitions it reads, so it needs another plan from the leader.
+    Replan,
+    /// The leader would not start it now.
+    Superseded,
+}
+
+/// What a run records when it starts.
+#[derive(Default)]
+struct Start {
+    partition: Option<PartitionId>,
+    build: RunBuild,
+    inputs_digest: Option<Digest>,
+    upstream_runs: Vec<String>,
+    object: Option<String>,
+}
+
+impl State {
+    /// Stores the plan of a queued run, which may then be admitted.
+    pub(super) fn on_input_plan(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+        run: RunNo,
+        plan: InputPlan,
+    ) -> Reply {
+        let deployments = &mut self.deployments[namespace];
+        let is_awaited = deployments.get(name).is_some_and(|pipeline| {
+            let queued = pipeline.queued.get(&run);
+            queued.is_some_and(|queued| pipeline.needs_plan(queued))
+                && deployments.has_definitions_of(pipeline, &plan)
+        });
+        if !is_awaited {
+            return Reply::Dropped;
+        }
+        deployments.change(name, |pipeline, _| {
+            if let Some(queued) = pipeline.queued.get_mut(&run) {
+                queued.plan = Some(plan);
+            }
+        });
+        Reply::Done
+    }
+
+    /// Fixes what a run is built from. Returns false if the run has gone back into the queue.
+    pub(super) fn start_build(&mut self, slot: u32, entry: EntryContext) -> bool {
+        let run = self.runs.get(slot);
+        let Some(deployment) = &run.context.fields.deployment else {
+            return true;
+        };
+        // A run that was cancelled in the queue has touched no data, so it is no build.
+        if run.stop.is_some() || !run.is_live() {
+            return true;
+        }
+
+        match judge(
+            &self.deployments[&run.namespace],
+            run,
+            deployment,
+            entry.wall,
+        ) {
+            Verdict::Replan => {
+                self.requeue(slot);
+                return false;
+            }
+            Verdict::Superseded => {
+                self.cancel_unless_stopping(run.number, SUPERSEDED);
+                self.detach_from_backfill(slot);
+            }
+            Verdict::Start(start) => {
+                // A retry was planned for the inputs of that time, and may have queued for long.
+                let has_same_inputs = start.inputs_digest == deployment.inputs_digest;
+                if has_same_inputs || self.discard_kept_steps(slot) {
+                    self.record_start(slot, *start, entry.wall);
+                }
+            }
+        }
+        true
+    }
+
+    fn requeue(&mut self, slot: u32) {
+        self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
+        let run = self.runs.get_mut(slot);
+        run.awaits_admission = true;
+        self.deployments[&run.namespace].change(run.context.fields.pipeline(), |pipeline, _| {
+            if let Some(mut admitted) = pipeline.active.remove(&run.number) {
+                admitted.plan = None;
+                pipeline.queued.insert(run.number, admitted);
+            }
+        });
+    }
+
+    fn record_start(&mut self, slot: u32, mut start: Start, now: WallTime) {
+        let namespace = &self.runs.get(slot).namespace;
+        start.build.start_stamp = self.deployments[namespace].next_stamp().0;
+        start.build.start_time = Some(now);
+
+        self.update_deployment(slot, |deployment| {
+            deployment.build = Some(start.build);
+            deployment.inputs_digest = start.inputs_digest;
+            if let Some(plan) = &mut deployment.plan {
+                plan.inputs.clear();
+            }
+            // Without a partition, these two name the event that made the run due.
+            if start.partition.is_some() {
+                deployment.upstream_runs = start.upstream_runs;
+                deployment.object = start.object;
+            }
+        });
+        self.copy_build_to_pipeline(slot, start.partition.as_ref());
+    }
+
+    /// Records the outcome of a run in its pipeline. Returns false if the run is no build.
+    pub(super) fn end_build(&mut self, slot: u32, partition: Option<&PartitionId>) -> bool {
+        let namespace = &self.runs.get(slot).namespace;
+        let stamp = self.deployments[namespace].next_stamp();
+        self.update_deployment(slot, |deployment| {
+            if let Some(build) = &mut deployment.build {
+                build.end_stamp = Some(stamp.0);
+            }
+        });
+        self.copy_build_to_pipeline(slot, partition)
+    }
+
+    /// Returns false if the run is no build.
+    fn copy_build_to_pipeline(&mut self, slot: u32, partition: Option<&PartitionId>) -> bool {
+        let run = self.runs.get(slot);
+        let record = self.run(run.number).map(|view| view.record());
+        let Some(build) = record.as_ref().and_then(Build::from_record) else {
+            return false;
+        };
+        self.deployments[&run.namespace].change(run.context.fields.pipeline(), |pipeline, _| {
+            pipeline.record_build(partition, build);
+            if let Some(ended) = run.ended {
+                pipeline.results.record(run.status, run.submitted, ended);
+            }
+        });
+        true
+    }
+
+    /// Makes a retry that has not started yet run all of its steps again. If that would repeat a
+    /// step with `idempotent: false`, this cancels the run instead, and returns false.
+    pub(super) fn discard_kept_steps(&mut self, slot: u32) -> bool {
+        let run = self.runs.get(slot);
+        let Some(imported) = &run.imported else {
+            return true;
+        };
+        if let Some(path) = imported.first_non_idempotent_result(&run.graph.graph) {
+            let reason = format!(
+                "its inputs changed while it was queued, and {} must not run twice; retry it again",
+                format_step_path(&path)
+            );
+            self.cancel_unless_stopping(run.number, &reason);
+            return false;
+        }
+
+        let attempts = imported.without_results();
+        let growth = attempts.footprint().saturating_sub(imported.footprint());
+        self.runs.get_mut(slot).imported = Some(Arc::new(attempts));
+        self.charge_run(slot, growth);
+        true
+    }
+
+    fn update_deployment(&mut self, slot: u32, update: impl FnOnce(&mut RunDeployment)) {
+        self.update_context(slot, |context| {
+            if let Some(deployment) = &mut context.deployment {
+                update(deployment);
+            }
+        });
+    }
+
+    /// Changes the context of a run, and charges the run for what that adds.
+    pub(super) fn update_context(&mut self, slot: u32, update: impl FnOnce(&mut RunContext)) {
+        let stored = &mut self.runs.get_mut(slot).context;
+        let before = stored.footprint();
+        let mut fields = RunContext::clone(&stored.fields);
+        update(&mut fields);
+        *stored = StoredContext {
+            encoded: Arc::from(&*fields.to_bytes()),
+            fields: Arc::new(fields),
+        };
+        let growth = stored.footprint().saturating_sub(before);
+        self.charge_run(slot, growth);
+    }
+
+    fn charge_run(&mut self, slot: u32, bytes: u64) {
+        let (run, usage) = self.runs.get_with_usage(slot);
+        usage[&run.namespace].remove(run);
+        run.footprint += bytes;
+        usage[&run.namespace].add(run);
+    }
+}
+
+fn judge(
+    deployments: &Deployments,
+    run: &RunRow,
+    deployment: &RunDeployment,
+    now: WallTime,
+) -> Verdict {
+    let mut start = Box::<Start>::default();
+    let pipeline = deployments.get(&deployment.pipeline);
+    let admitted = pipeline.and_then(|pipeline| pipeline.active.get(&run.number));
+    let Some((pipeline, admitted)) = pipeline.zip(admitted) else {
+        start.build.reason = NotCounted::PipelineRemoved.to_string();
+        return Verdict::Start(start);
+    };
+
+    match check_counts(pipeline, run, deployment, now) {
+        Ok(()) => start.build.counts = true,
+        Err(reason) => start.build.reason = reason.to_string(),
+    }
+    let Some(partition) = &admitted.partition else {
+        return Verdict::Start(start);
+    };
+
+    let plan = admitted.plan.as_ref();
+    let inputs = plan.map_or(&[][..], |plan| &plan.inputs);
+    let is_outdated = match plan {
+        Some(plan) => !deployments.has_definitions_of(pipeline, plan),
+        None => pipeline.needs_plan(admitted),
+    };
+    let period_end = period_end(run);
+    let unready = deployments.first_unready(inputs, period_end);
+
+    // The plan of the leader's own run was checked at its submission, but the run may have waited
+    // for the namespace's quota since. Only a person may build on an input that is not ready.
+    if deployment.plan.is_some() {
+        let has_changed =
+            plan.is_none_or(|plan| !deployments.has_facts_of(pipeline, partition, plan));
+        if is_outdated || !start.build.counts || (has_changed && unready.is_some()) {
+            return Verdict::Superseded;
+        }
+    } else if is_outdated {
+        return Verdict::Replan;
+    }
+
+    let objects = pipeline.partitions.latest_objects(partition);
+    start.partition = Some(partition.clone());
+    start.inputs_digest = deployments.inputs_digest(inputs, objects, period_end <= now);
+    start.upstream_runs = deployments.newest_runs_of(inputs);
+    start.object = pipeline
+        .partitions
+        .objects(partition)
+        .map(|objects| objects.url.clone());
+    start.build.inputs = inputs.iter().map(Input::to_message).collect();
+    start.build.sources = deployments.sources_of(inputs);
+    start.build.unready_input = unready.as_ref().map(Input::to_message);
+    start.build.object_ids = objects.iter().map(ToString::to_string).collect();
+    Verdict::Start(start)
+}
+
+fn period_end(run: &RunRow) -> WallTime {
+    let partition = run.context.fields.partition.as_ref();
+    partition
+        .and_then(|partition| partition.end_time)
+        .unwrap_or_default()
+}
+
+fn check_counts(
+    pipeline: &DeployedPipeline,
+    run: &RunRow,
+    deployment: &RunDeployment,
+    now: WallTime,
+) -> Result<(), NotCounted> {
+    let context = &run.context.fields;
+    if context.is_mocked() {
+        return Err(NotCounted::Mocked);
+    }
+    if !pipeline.has_periods_of(&run.graph.graph.settings) {
+        return Err(NotCounted::UnknownPartition);
+    }
+    if let Some(partitioning) = &pipeline.settings.partition {
+        let partition = context.partition.as_ref();
+        if !partition.is_some_and(|partition| partitioning.contains(&partition.id())) {
+            return Err(NotCounted::UnknownPartition);
+        }
+        if now < period_end(run) {
+            return Err(NotCounted::Early);
+        }
+    }
+    if !has_deployed_parameters(pipeline, run, deployment) {
+        return Err(NotCounted::OtherParameters);
+    }
+    Ok(())
+}
+
+fn has_deployed_parameters(
+    pipeline: &DeployedPipeline,
+    run: &RunRow,
+    deployment: &RunDeployment,
+) -> bool {
+    let version = pipeline.current_version();
+    let settings = &run.graph.graph.settings;
+    let is_open = |name: &str| version.open_parameters.iter().any(|open| open == name);
+
+    // A version that 0.1.0 has deployed has no digest, but most runs need none: they have taken
+    // their values from the current version, and have no arguments that change one.
+    let has_no_overrides = deployment.matching_version == Some(version.number)
+        || (deployment.arguments.is_empty() && deployment.trigger() != TriggerKind::Manual);
+    if deployment.version == version.number && has_no_overrides {
+        return true;
+    }
+
+    let mut parameters = Vec::new();
+    run.initial_scope.overlay.for_each(&mut |name, _, value| {
+        parameters.push((name.clone(), value.clone()));
+    });
+    let mut parameters = run.context.fields.with_references(&parameters);
+    parameters.retain(|(name, _)| !is_open(name));
+    version.parameters == Some(parameters_digest(settings, &parameters))
+}

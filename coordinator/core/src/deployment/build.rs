@@ -1,0 +1,147 @@
+//! The record of a build: which run has made some data, and from what.
+//!
+//! A *build* is one generation of a run of a deployed pipeline that counts as that pipeline's data.
+//! Its *inputs* are fixed when it leaves the queue. The record does not name the upstream builds one
+//! by one. It has ranges of partitions and the [`Stamp`] of that moment: whatever has a later stamp
+//! in those ranges is something that the build has not seen.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::ids::RunId;
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
+
+/// The number of a change to the pipelines of a namespace. Stamps order events without a clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct Stamp(pub u64);
+
+/// When something has happened. Use the stamp to compare it with another event, and the time to
+/// compare it with a calendar.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Moment {
+    pub stamp: Stamp,
+    pub time: WallTime,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Build {
+    pub run: RunId,
+    /// Tells the run from others with its id. None for a build of 0.1.0, whose generation is
+    /// unknown too.
+    pub uid: Option<Arc<str>>,
+    pub generation: u32,
+    pub version: u32,
+    pub status: RunStatus,
+    /// When it left the queue.
+    pub started: Moment,
+    pub ended: Option<Moment>,
+    /// When a user marked its results as bad.
+    pub invalidated: Option<Stamp>,
+    pub inputs: Box<[Input]>,
+    pub flaw: Option<Box<InputFlaw>>,
+}
+
+/// What a build reads from one pipeline, which may be its own.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Input {
+    pub pipeline: Arc<str>,
+    /// None if that pipeline has no partitions, or is not deployed.
+    pub partitions: Option<InputPartitions>,
+}
+
+/// Each of the periods from `first` to `last`, with each of the keys.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct InputPartitions {
+    pub first: PartitionNo,
+    pub last: PartitionNo,
+    /// Empty if the pipeline has no keys.
+    pub keys: Box<[PartitionKey]>,
+}
+
+/// A reason why a build is stale that the present records of its inputs need not show.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum InputFlaw {
+    /// Somebody started the build although this input was not built, was running or had failed.
+    NotReady {
+        pipeline: Arc<str>,
+        partition: Option<PartitionId>,
+    },
+    /// An input had changed or was stale when the records of its pipeline were removed or reset.
+    Forgotten { pipeline: Arc<str> },
+    /// It was built, directly or not, from this run, which a user has invalidated.
+    Recalled { run: RunId },
+}
+
+/// The inputs of a run, as the leader has worked them out with the calendars.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct InputPlan {
+    /// The latest change that the leader had seen.
+    pub seen: Stamp,
+    pub inputs: Vec<Input>,
+}
+
+impl Build {
+    /// Whether others may build on it. It may still be stale.
+    pub fn has_succeeded(&self) -> bool {
+        self.status == RunStatus::Succeeded && self.invalidated.is_none()
+    }
+
+    /// When it started, ended or was invalidated, whichever came last.
+    pub fn last_change(&self) -> Stamp {
+        let progress = self.ended.unwrap_or(self.started).stamp;
+        self.invalidated
+            .map_or(progress, |invalidated| invalidated.max(progress))
+    }
+
+    /// Puts this build into `latest`, unless that holds one that started later.
+    pub(super) fn replace_earlier(self, latest: &mut Option<Build>) {
+        match latest {
+            Some(known) if known.started.stamp > self.started.stamp => {}
+            // It is the same build. Keep what has been found out about it since its start.
+            Some(known) if known.started.stamp == self.started.stamp => {
+                known.status = self.status;
+                known.ended = self.ended;
+                known.invalidated = known.invalidated.or(self.invalidated);
+                known.flaw = known.flaw.take().or(self.flaw);
+            }
+            _ => *latest = Some(self),
+        }
+    }
+}
+
+impl InputPartitions {
+    pub fn single(partition: PartitionId) -> Self {
+        InputPartitions {
+            first: partition.number,
+            last: partition.number,
+            keys: partition.key.into_iter().collect(),
+        }
+    }
+
+    pub fn numbers(&self) -> RangeInclusive<PartitionNo> {
+        self.first..=self.last
+    }
+
+    /// The keys as a [`PartitionId`] has them: a single None for a pipeline without keys.
+    pub fn id_keys(&self) -> impl Iterator<Item = Option<PartitionKey>> {
+        let no_key = self.keys.is_empty().then_some(None);
+        self.keys.iter().cloned().map(Some).chain(no_key)
+    }
+
+    /// All partitions, oldest period first.
+    pub fn ids(&self) -> impl Iterator<Item = PartitionId> {
+        let numbers = PartitionNo::each(self.numbers());
+        numbers.flat_map(|number| self.id_keys().map(move |key| PartitionId { number, key }))
+    }
+
+    pub fn contains(&self, id: &PartitionId) -> bool {
+        let has_key = match &id.key {
+            Some(key) => self.keys.contains(key),
+            None => self.keys.is_empty(),
+        };
+        has_key && self.numbers().contains(&id.number)
+    }
+}

@@ -1,0 +1,137 @@
+//! Converts between the record of a build in the state and its copy in the context of its run.
+//!
+//! The context is archived with the run. A restore can therefore recreate the records of the builds
+//! that have ended after its backup was taken.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::context::{BuildInput, BuildPlan};
+use dagmar_common::encoding;
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
+use dagmar_common::ids::Digest;
+use dagmar_common::parameter;
+use dagmar_common::partition::{PartitionKey, PartitionNo};
+use dagmar_common::record::RunRecord;
+use dagmar_common::value::Value;
+
+use super::build::{Build, Input, InputFlaw, InputPartitions, InputPlan, Moment, Stamp};
+
+impl Build {
+    /// None unless this generation of the run has left the queue, and counts.
+    pub fn from_record(record: &RunRecord) -> Option<Build> {
+        let deployment = record.context.deployment.as_ref()?;
+        let build = deployment.build.as_ref().filter(|build| build.counts)?;
+
+        // A retry without a partition keeps steps however old they are, so its data is only as
+        // recent as its first generation.
+        let start_time = if record.context.partition.is_none() && record.generation > 0 {
+            record.first_submitted_at()
+        } else {
+            build.start_time?
+        };
+        let started = Moment {
+            stamp: Stamp(build.start_stamp),
+            time: start_time,
+        };
+        let ended = build.end_stamp.map(|stamp| Moment {
+            stamp: Stamp(stamp),
+            // A restore ends a run without knowing when it really ended.
+            time: record.ended_at.unwrap_or(start_time),
+        });
+        let unready_input = build.unready_input.as_ref().map(Input::from_message);
+        let flaw = unready_input.map(|input| InputFlaw::NotReady {
+            partition: input.partitions.as_ref().and_then(|one| one.ids().next()),
+            pipeline: input.pipeline,
+        });
+
+        Some(Build {
+            run: record.run_id.clone(),
+            uid: Some(record.uid().into()),
+            generation: record.generation,
+            version: deployment.version,
+            status: record.status,
+            started,
+            ended,
+            invalidated: None,
+            inputs: build.inputs.iter().map(Input::from_message).collect(),
+            flaw: flaw.map(Box::new),
+        })
+    }
+}
+
+impl Input {
+    pub fn from_message(message: &BuildInput) -> Input {
+        let periods = message.first.zip(message.last);
+        let keys = message.keys.iter().filter_map(|key| PartitionKey::new(key));
+        Input {
+            pipeline: message.pipeline.as_str().into(),
+            partitions: periods.map(|(first, last)| InputPartitions {
+                first: PartitionNo(first),
+                last: PartitionNo(last),
+                keys: keys.collect(),
+            }),
+        }
+    }
+
+    pub fn to_message(&self) -> BuildInput {
+        let mut message = BuildInput {
+            pipeline: self.pipeline.to_string(),
+            ..BuildInput::default()
+        };
+        if let Some(partitions) = &self.partitions {
+            message.first = Some(partitions.first.0);
+            message.last = Some(partitions.last.0);
+            message.keys = partitions.keys.iter().map(ToString::to_string).collect();
+        }
+        message
+    }
+}
+
+impl InputPlan {
+    pub fn from_message(message: &BuildPlan) -> InputPlan {
+        InputPlan {
+            seen: Stamp(message.seen_stamp),
+            inputs: message.inputs.iter().map(Input::from_message).collect(),
+        }
+    }
+
+    pub fn to_message(&self) -> BuildPlan {
+        BuildPlan {
+            seen_stamp: self.seen.0,
+            inputs: self.inputs.iter().map(Input::to_message).collect(),
+        }
+    }
+}
+
+/// Hashes the parameters in which a run must equal the deployed version in order to count.
+pub fn parameters_digest(settings: &PipelineSettings, parameters: &[(Arc<str>, Value)]) -> Digest {
+    let compared: BTreeMap<&str, &str> = parameters
+        .iter()
+        .filter(|(name, _)| is_compared_parameter(settings, name))
+        .map(|(name, value)| (&**name, value.raw_json()))
+        .collect();
+    let mut bytes = Vec::new();
+    encoding::encode_into(&compared, &mut bytes);
+    Digest::of(&bytes)
+}
+
+/// The parameters that a version declares, but for which it was deployed without a value.
+pub fn open_parameters(graph: &Graph, deployed: &[(Arc<str>, Value)]) -> Vec<String> {
+    let declared = graph.parameters.iter().map(|parameter| &parameter.name);
+    declared
+        .filter(|name| is_compared_parameter(&graph.settings, name))
+        .filter(|name| deployed.iter().all(|(other, _)| **other != ***name))
+        .cloned()
+        .collect()
+}
+
+/// False for the parameters that say what a run is for, and for hidden ones, which hold the
+/// constants of a Python program and so belong to its code.
+pub fn is_compared_parameter(settings: &PipelineSettings, name: &str) -> bool {
+    let names_data = match &settings.partition {
+        Some(partitioning) => partitioning.determines(name),
+        None => settings.triggers.objects.is_some() && name == OBJECT_PARAMETER,
+    };
+    !names_data && !settings.binds(name) && !parameter::is_hidden(name)
+}

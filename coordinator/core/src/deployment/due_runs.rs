@@ -1,0 +1,54 @@
+//! Due runs: how a pipeline without partitions gets one run for each event.
+//!
+//! An event enters the state once, and becomes a due run with a number, its *ticket*. The leader
+//! submits the stored version with that ticket, and `apply` removes the ticket as it creates the
+//! run. So each event starts one run, whichever leader is lost in between.
+
+use bincode::{Decode, Encode};
+use dagmar_common::context::TriggerKind;
+use dagmar_common::ids::RunId;
+use dagmar_common::time::WallTime;
+
+use super::object_watch::ObjectId;
+
+/// A run that the leader has yet to submit.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DueRun {
+    pub ticket: u64,
+    pub trigger: TriggerKind,
+    pub event: DueEvent,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum DueEvent {
+    Time(WallTime),
+    /// One successful run of each upstream pipeline.
+    Successes(Vec<RunId>),
+    /// A backup of 0.1.0 has no id for the object.
+    Object {
+        url: String,
+        id: Option<ObjectId>,
+    },
+}
+
+impl DueRun {
+    pub(super) fn new(ticket: u64, event: DueEvent) -> Self {
+        let trigger = match event {
+            DueEvent::Time(_) => TriggerKind::Schedule,
+            DueEvent::Successes(_) => TriggerKind::Success,
+            DueEvent::Object { .. } => TriggerKind::Object,
+        };
+        DueRun {
+            ticket,
+            trigger,
+            event,
+        }
+    }
+
+    pub(super) fn object_id(&self) -> Option<ObjectId> {
+        match self.event {
+            DueEvent::Object { id, .. } => id,
+            DueEvent::Time(_) | DueEvent::Successes(_) => None,
+        }
+    }
+}

@@ -1,0 +1,514 @@
+//! The leader's side of `on.objects`: which paths of a listing match, and for which partition.
+
+use dagmar_common::error::Error;
+use dagmar_common::graph::PipelineSettings;
+use dagmar_common::limits::PARTITION_KEY_BYTES_MAX;
+use dagmar_common::partition::{Calendar, PartitionId, PartitionKey, PartitionNo, Period};
+use dagmar_common::time::{Span, WallTime};
+
+use super::change::PipelineChange;
+use super::object_watch::ObjectId;
+use super::objects::{NewObject, ObjectBatch, watched_url};
+
+/// How long after its modification time an object may first appear in a listing. S3 dates a
+/// multipart upload by its start.
+const LISTING_DELAY_MAX: Span = Span::from_secs(7 * 24 * 3_600);
+const BATCH_OBJECTS_MAX: usize = 64;
+/// How far ahead of its period an object is reported. Each partition with an object takes up
+/// memory, and whoever can write to the bucket could name millions of future ones.
+const PERIODS_AHEAD_MAX: i32 = 400;
+
+/// The URL of `on.objects`, split before the first name with a placeholder. For example,
+/// `s3://b/in/d=${day}/_OK` has the directory `s3://b/in/`, and the pieces `d=`, the period and `/_OK`.
+#[derive(Clone, Debug)]
+pub struct ObjectPattern<'a> {
+    url: &'a str,
+    directory: &'a str,
+    /// What a path below the directory must start with.
+    pieces: Vec<Piece<'a>>,
+    calendar: Option<Calendar<'a>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Piece<'a> {
+    Text(&'a str),
+    Period,
+    Key,
+}
+
+/// What a path has in the places of the placeholders.
+#[derive(Default)]
+struct PathMatch {
+    number: Option<PartitionNo>,
+    key: Option<PartitionKey>,
+}
+
+impl<'a> ObjectPattern<'a> {
+    /// None for a pipeline without `on.objects`.
+    pub fn of(settings: &'a PipelineSettings) -> Result<Option<Self>, Error> {
+        let Some(url) = watched_url(settings) else {
+            return Ok(None);
+        };
+        let mut pieces = vec![Piece::Text(url)];
+        if let Some(partitioning) = &settings.partition {
+            split_at_placeholder(&mut pieces, &partitioning.name, Piece::Period);
+            if let Some(name) = partitioning.key_parameter() {
+                split_at_placeholder(&mut pieces, name, Piece::Key);
+            }
+        }
+
+        let directory_length = match pieces[..] {
+            [Piece::Text(start), _, ..] => start.rfind('/').map_or(0, |at| at + 1),
+            _ => url.len(),
+        };
+        if let Piece::Text(start) = pieces[0] {
+            pieces[0] = Piece::Text(&start[directory_length..]);
+        }
+        Ok(Some(ObjectPattern {
+            url,
+            directory: &url[..directory_length],
+            pieces,
+            calendar: settings.calendar()?,
+        }))
+    }
+
+    /// The URL to list.
+    pub fn directory(&self) -> &'a str {
+        self.directory
+    }
+
+    /// The object at `path` below the directory; None if the path does not match.
+    pub fn select(&self, path: &str, id: ObjectId) -> Option<NewObject> {
+        let mut partition = None;
+        if let Some(calendar) = &self.calendar {
+            let PathMatch { number, key } = match_path(calendar, &self.pieces, path)?;
+            // An object with a key that is not listed is reported too, but for no partition. It is
+            // then known to be old if a later deploy adds that key.
+            if key.is_none() || calendar.partitioning().has_key(key.as_ref()) {
+                // If the path names no period, the modification time decides.
+                let number = number.unwrap_or_else(|| calendar.last_complete(id.modified()));
+                partition = Some(PartitionId { number, key });
+            }
+        }
+
+        let separator = if self.directory.ends_with('/') {
+            ""
+        } else {
+            "/"
+        };
+
+        Some(NewObject {
+            id,
+            url: format!("{}{separator}{path}", self.directory),
+            partition,
+            was_absent: false,
+        })
+    }
+
+    /// The changes that report all new `objects` of a complete listing, which started at `now`.
+    /// Propose them one by one, and stop at the first that is not applied. Objects beyond the
+    /// `room` of the pipeline wait in the bucket.
+    pub fn changes(
+        &self,
+        mut objects: Vec<NewObject>,
+        room: usize,
+        now: WallTime,
+    ) -> Vec<PipelineChange> {
+        if let Some(calendar) = &self.calendar {
+            let last = calendar.containing(now).plus(PERIODS_AHEAD_MAX);
+            let periods = calendar.partitioning().first..=last;
+            objects.retain(|object| {
+                let partition = object.partition.as_ref();
+                partition.is_none_or(|partition| periods.contains(&partition.number))
+            });
+        }
+        objects.sort_unstable_by_key(|object| object.id);
+        objects.truncate(room);
+        objects
+            .chunks(BATCH_OBJECTS_MAX)
+            .map(|chunk| self.batch(chunk, now))
+            .collect()
+    }
+
+    fn batch(&self, objects: &[NewObject], now: WallTime) -> PipelineChange {
+        // Use the earlier of the bucket's time and the leader's. A clock that is ahead would
+        // otherwise move `since` past objects that have yet to arrive.
+        let newest = objects.last().map_or(now, |object| object.id.modified());
+        PipelineChange::Objects(ObjectBatch {
+            url: self.url.to_owned(),
+            partitioning: self
+                .calendar
+                .as_ref()
+                .map(|calendar| calendar.partitioning().clone()),
+            objects: objects.to_vec(),
+            since: newest.min(now).minus(LISTING_DELAY_MAX),
+        })
+    }
+}
+
+/// Replaces the first `${name}` in the texts among `pieces` by `placeholder`.
+fn split_at_placeholder<'a>(pieces: &mut Vec<Piece<'a>>, name: &str, placeholder: Piece<'a>) {
+    let written = format!("${{{name}}}");
+    for index in 0..pieces.len() {
+        if let Piece::Text(text) = pieces[index]
+            && let Some((before, after)) = text.split_once(&written)
+        {
+            pieces.splice(
+                index..=index,
+                [Piece::Text(before), placeholder, Piece::Text(after)],
+            );
+            return;
+        }
+    }
+}
+
+/// None unless `path` starts with the `pieces`.
+fn match_path(calendar: &Calendar<'_>, pieces: &[Piece<'_>], path: &str) -> Option<PathMatch> {
+    match pieces.split_first() {
+        None => Some(PathMatch::default()),
+        Some((Piece::Text(text), rest)) => match_path(calendar, rest, path.strip_prefix(text)?),
+        Some((Piece::Period, rest)) => match_period(calendar, rest, path),
+        Some((Piece::Key, rest)) => match_key(calendar, rest, path),
+    }
+}
+
+/// Matches a path that starts with the label of a period, and continues with the pieces in `rest`.
+fn match_period(calendar: &Calendar<'_>, rest: &[Piece<'_>], path: &str) -> Option<PathMatch> {
+    // Only the lengths of these examples matter. The longest is tried first.
+    let spellings: &[&str] = match calendar.partitioning().period {
+        Period::Minutes(_) | Period::Hour | Period::Hours(_) => &[
+            "2026-12-01T14:00:00+01:00",
+            "2026-12-01T13:00:00Z",
+            "2026-12-01T14:00",
+            "2026-12-01T1400",
+            "2026-12-01T14",
+        ],
+        Period::Day | Period::Week => &["2026-12-01"],
+        Period::Month => &["2026-12-01", "2026-12"],
+    };
+    spellings.iter().find_map(|spelling| {
+        let (label, remainder) = path.split_at_checked(spelling.len())?;
+        // In `2026-12-01T14-03.csv`, the parser would take `-03` for an offset.
+        let is_spelled_so = |(actual, example): (u8, u8)| example != b':' || actual == b':';
+        if !label.bytes().zip(spelling.bytes()).all(is_spelled_so) {
+            return None;
+        }
+        let mut found = match_path(calendar, rest, remainder)?;
+        found.number = Some(calendar.parse(label).ok()?);
+        Some(found)
+    })
+}
+
+/// Matches a path that starts with a key, and continues with the pieces in `rest`. The longest
+/// key that the pipeline lists wins. Failing that, anything that could be a key matches.
+fn match_key(calendar: &Calendar<'_>, rest: &[Piece<'_>], path: &str) -> Option<PathMatch> {
+    let ends_pattern = matches!(rest, [Piece::Text("")]);
+    let mut unlisted = None;
+    for length in (1..=PARTITION_KEY_BYTES_MAX).rev() {
+        let Some((text, remainder)) = path.split_at_checked(length) else {
+            continue;
+        };
+        // No text marks the end of the key, so do not take the start of `acme2` for `acme`.
+        if ends_pattern && !remainder.is_empty() && !remainder.starts_with(['/', '.']) {
+            continue;
+        }
+        if let Some(mut found) = match_path(calendar, rest, remainder)
+            && let Some(key) = PartitionKey::new(text)
+        {
+            found.key = Some(key);
+            if calendar.partitioning().has_key(found.key.as_ref()) {
+                return Some(found);
+            }
+            unlisted = Some(found);
+        }
+    }
+    unlisted
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::graph::{ObjectTrigger, Partitioning};
+    use dagmar_common::partition::KeyDimension;
+
+    use super::*;
+    use crate::deployment::{DeployedPipeline, DueEvent, ObjectWatch};
+
+    const DAY: i64 = 86_400_000_000;
+    /// 2026-12-01.
+    const DEPLOY_DAY: i32 = 20_788;
+
+    /// Noon, that many days after the deploy.
+    fn day(number: i64) -> WallTime {
+        WallTime((i64::from(DEPLOY_DAY) + number) * DAY + DAY / 2)
+    }
+
+    fn settings(url: &str, period: Option<Period>) -> PipelineSettings {
+        let partition = period.map(|period| Partitioning {
+            name: "day".to_owned(),
+            period,
+            first: PartitionNo(0),
+            time_zone: "UTC".to_owned(),
+            dimension: url.contains("${shop}").then(|| KeyDimension {
+                name: "shop".to_owned(),
+                keys: ["a", "a-b"]
+                    .map(|key| PartitionKey::new(key).unwrap())
+                    .into(),
+            }),
+        });
+        let mut settings = PipelineSettings {
+            partition,
+            ..PipelineSettings::default()
+        };
+        settings.triggers.objects = Some(ObjectTrigger {
+            url: url.to_owned(),
+            poll_interval: Span::from_secs(60),
+        });
+        settings
+    }
+
+    type Listing<'a> = &'a [(&'a str, WallTime)];
+
+    fn deploy(pipeline: &mut DeployedPipeline, settings: PipelineSettings, listing: Listing<'_>) {
+        let ids = listing
+            .iter()
+            .map(|(path, modified)| ObjectId::new(path, "", *modified));
+        let baseline = ObjectWatch::starting_at(day(0)).with_existing(ids);
+        pipeline.changed.0 += 1;
+        pipeline.adopt_settings(settings, Some(baseline), day(0));
+    }
+
+    fn deployed(url: &str, period: Option<Period>, listing: Listing<'_>) -> DeployedPipeline {
+        let mut pipeline = DeployedPipeline::default();
+        deploy(&mut pipeline, settings(url, period), listing);
+        pipeline
+    }
+
+    fn poll(
+        pipeline: &DeployedPipeline,
+        listing: Listing<'_>,
+        now: WallTime,
+    ) -> Vec<PipelineChange> {
+        let pattern = ObjectPattern::of(&pipeline.settings).unwrap().unwrap();
+        let objects = (listing.iter()).filter_map(|(path, modified)| {
+            pattern.select(path, ObjectId::new(path, "", *modified))
+        });
+        pattern.changes(pipeline.unreported(objects), usize::MAX, now)
+    }
+
+    /// Applies the changes, and takes the objects of the runs that are due.
+    fn apply(pipeline: &mut DeployedPipeline, changes: &[PipelineChange]) -> Vec<String> {
+        for change in changes {
+            let PipelineChange::Objects(batch) = change else {
+                panic!("{change:?}")
+            };
+            pipeline.changed.0 += 1;
+            pipeline.on_objects(batch.clone(), &mut 0, usize::MAX, day(0));
+        }
+        pipeline
+            .due
+            .drain(..)
+            .map(|due| match due.event {
+                DueEvent::Object { url, .. } => url,
+                other => panic!("{other:?}"),
+            })
+            .collect()
+    }
+
+    #[test]
+    fn each_new_object_is_one_event_however_often_it_is_reported() {
+        let existing = [("old", day(-3)), ("recent", day(0))];
+        let mut pipeline = deployed("s3://b/in", None, &existing);
+        assert_eq!(poll(&pipeline, &existing, day(0)), []);
+
+        // The clock of the bucket is a minute behind, and `old` has been replaced.
+        let behind = day(0).minus(Span::from_secs(60));
+        let listing = [("old", day(1)), ("recent", day(0)), ("new", behind)];
+        let changes = poll(&pipeline, &listing, day(1));
+        assert_eq!(
+            apply(&mut pipeline, &changes),
+            ["s3://b/in/new", "s3://b/in/old"]
+        );
+        assert!(apply(&mut pipeline, &changes).is_empty());
+        assert_eq!(poll(&pipeline, &listing, day(1)), []);
+
+        let later = poll(&pipeline, &[("later", day(30))], day(30));
+        assert_eq!(apply(&mut pipeline, &later), ["s3://b/in/later"]);
+        assert_eq!(pipeline.objects.as_ref().unwrap().seen.len(), 1);
+        assert!(apply(&mut pipeline, &changes).is_empty());
+    }
+
+    #[test]
+    fn a_poll_that_is_cut_short_after_a_long_pause_loses_nothing() {
+        let mut pipeline = deployed("s3://b/", None, &[]);
+        let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+        let listing: Vec<_> = names
+            .iter()
+            .map(String::as_str)
+            .zip((1..).map(day))
+            .collect();
+        let changes = poll(&pipeline, &listing, day(200));
+        assert_eq!(apply(&mut pipeline, &changes[..1]).len(), BATCH_OBJECTS_MAX);
+
+        let changes = poll(&pipeline, &listing, day(200));
+        assert_eq!(
+            apply(&mut pipeline, &changes).len(),
+            100 - BATCH_OBJECTS_MAX
+        );
+    }
+
+    #[test]
+    fn objects_that_find_no_room_stay_new() {
+        let mut pipeline = deployed("s3://b/", None, &[]);
+        let listing = [("a", day(1)), ("b", day(2)), ("c", day(30))];
+        let changes = poll(&pipeline, &listing, day(30));
+        let [PipelineChange::Objects(batch)] = &changes[..] else {
+            panic!("{changes:?}")
+        };
+        assert!(!pipeline.on_objects(batch.clone(), &mut 0, 1, day(30)));
+        assert_eq!(apply(&mut pipeline, &[]), ["s3://b/a"]);
+
+        let changes = poll(&pipeline, &listing, day(30));
+        assert_eq!(apply(&mut pipeline, &changes), ["s3://b/b", "s3://b/c"]);
+    }
+
+    #[test]
+    fn one_clock_that_is_ahead_hides_no_objects() {
+        for (modified, now) in [(day(900), day(1)), (day(1), day(900))] {
+            let mut pipeline = deployed("s3://b/", None, &[]);
+            let changes = poll(&pipeline, &[("a", modified)], now);
+            apply(&mut pipeline, &changes);
+            assert_eq!(poll(&pipeline, &[("b", day(2))], day(2)).len(), 1);
+        }
+    }
+
+    #[test]
+    fn only_a_deploy_with_another_url_starts_a_new_watch() {
+        let listing = [("a", day(0))];
+        for (url, expected) in [("s3://b/in/", 1), ("s3://b/other/", 0)] {
+            let mut pipeline = deployed("s3://b/in/", None, &[]);
+            let changes = poll(&pipeline, &listing, day(0));
+            deploy(&mut pipeline, settings(url, None), &listing);
+            assert_eq!(apply(&mut pipeline, &changes).len(), expected);
+        }
+    }
+
+    #[test]
+    fn a_large_baseline_is_bounded_and_still_covers_every_object() {
+        let id = |n: u64| ObjectId::new(&n.to_string(), "", day(0).minus(Span(n * 10_000)));
+        let watch = ObjectWatch::starting_at(day(0)).with_existing((0..21_000).map(id));
+        assert!(watch.seen.len() <= 20_000 && !(0..21_000).any(|n| watch.is_new(id(n))));
+        assert!(watch.is_new(ObjectId::new("new", "", day(0))));
+    }
+
+    #[test]
+    fn the_placeholder_or_the_modification_time_names_the_partition() {
+        for (url, period, path, expected) in [
+            (
+                "s3://b/in/${day}/",
+                Period::Day,
+                "2026-11-03/a/b",
+                Some("2026-11-03"),
+            ),
+            ("s3://b/in/${day}/", Period::Day, "2026-11-03.csv", None),
+            ("s3://b/in/${day}/", Period::Day, "2026-13-03/a", None),
+            ("s3://b/in/${day}/", Period::Day, "ünknöwnnäme/a", None),
+            (
+                "s3://b/in/d=${day}/_OK",
+                Period::Day,
+                "d=2026-11-03/_OK",
+                Some("2026-11-03"),
+            ),
+            (
+                "s3://b/in/d=${day}/_OK",
+                Period::Day,
+                "d=2026-11-03/part",
+                None,
+            ),
+            (
+                "s3://b/in/${day}.csv",
+                Period::Month,
+                "2026-11.csv",
+                Some("2026-11-01"),
+            ),
+            (
+                "s3://b/in/${day}/",
+                Period::Hour,
+                "2026-11-03T14/a",
+                Some("2026-11-03T14:00:00+00:00"),
+            ),
+            ("s3://b/in/", Period::Day, "a", Some("2026-11-30")),
+            (
+                "s3://b/in/${shop}-${day}",
+                Period::Day,
+                "a-b-2026-11-03.csv",
+                Some("2026-11-03/a-b"),
+            ),
+            (
+                "s3://b/in/${day}/${shop}",
+                Period::Day,
+                "2026-11-03/a-b.csv",
+                Some("2026-11-03/a-b"),
+            ),
+            (
+                "s3://b/in/${day}/${shop}",
+                Period::Day,
+                "2026-11-03/abc.csv",
+                None,
+            ),
+            (
+                "s3://b/in/${shop}/",
+                Period::Day,
+                "a/x",
+                Some("2026-11-30/a"),
+            ),
+            ("s3://b/in/${shop}/", Period::Day, "c/x", None),
+        ] {
+            let settings = settings(url, Some(period));
+            let pattern = ObjectPattern::of(&settings).unwrap().unwrap();
+            assert_eq!(pattern.directory(), "s3://b/in/");
+            let object = pattern.select(path, ObjectId::new(path, "", day(0)));
+            let calendar = settings.calendar().unwrap().unwrap();
+            let key = object.and_then(|object| Some(calendar.name(&object.partition?)));
+            assert_eq!(key.as_deref(), expected, "{url} {path}");
+        }
+    }
+
+    #[test]
+    fn an_object_from_before_the_deploy_exists_but_only_a_later_one_arrives() {
+        let partition = PartitionNo(DEPLOY_DAY).into();
+        let changed = |pipeline: &DeployedPipeline| {
+            pipeline.partitions.get(&partition).unwrap().objects_changed
+        };
+        let existing = [("2026-12-01/a", day(0)), ("2026-12-01/b", day(0))];
+        let mut pipeline = deployed("s3://b/${day}/", Some(Period::Day), &existing);
+        let changes = poll(&pipeline, &existing, day(0));
+        assert!(apply(&mut pipeline, &changes).is_empty());
+        assert!(pipeline.partitions.objects(&partition).is_some());
+        assert_eq!(changed(&pipeline), None);
+        assert_eq!(poll(&pipeline, &existing, day(0)), []);
+
+        // The replacement was moved there, and has kept its old modification time.
+        let changes = poll(&pipeline, &[("2026-12-01/a", day(-30))], day(1));
+        apply(&mut pipeline, &changes);
+        let replaced = pipeline.changed;
+        apply(&mut pipeline, &changes);
+        assert_eq!(changed(&pipeline), Some(replaced));
+
+        // Another URL has other objects, but a build that was stale stays so.
+        deploy(
+            &mut pipeline,
+            settings("s3://c/${day}/", Some(Period::Day)),
+            &[],
+        );
+        assert!(pipeline.partitions.objects(&partition).is_none());
+        assert_eq!(changed(&pipeline), Some(replaced));
+    }
+
+    #[test]
+    fn an_object_of_the_distant_future_waits_in_the_bucket() {
+        let pipeline = deployed("s3://b/${day}/", Some(Period::Day), &[]);
+        let listing = [("2030-01-01/a", day(1))];
+        assert_eq!(poll(&pipeline, &listing, day(1)), []);
+        assert_eq!(poll(&pipeline, &listing, day(1_100)).len(), 1);
+    }
+}
