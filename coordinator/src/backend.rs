@@ -4,6 +4,7 @@
 //! supplies what is specific to a cluster, such as the checks before a run may start.
 
 mod deletion;
+mod results;
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
@@ -11,14 +12,16 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
-use dagmar_common::context::RunDeployment;
+use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::decode_settings;
-use dagmar_common::ids::RunId;
+use dagmar_common::graph::{PipelineSettings, decode_settings};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::deployment::DeployedPipeline;
+use dagmar_daemon::clock;
 use dagmar_evaluator::Evaluator;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
@@ -54,6 +57,7 @@ pub struct ClusterBackend {
     destinations: Arc<Destinations>,
     /// Runs share this lock while they start.
     submissions: Arc<RwLock<()>>,
+    registry_access: Arc<results::RegistryAccess>,
 }
 
 impl ClusterBackend {
@@ -75,6 +79,7 @@ impl ClusterBackend {
             backup_files,
             destinations,
             submissions: Arc::default(),
+            registry_access: Arc::default(),
         }
     }
 
@@ -258,6 +263,30 @@ impl RunBackend for ClusterBackend {
         template::latest_for(&self.live.scoped(), &self.blobs, record, deployment)
     }
 
+    fn deployed_pipeline(&self, name: &str) -> Result<Option<Arc<DeployedPipeline>>, Error> {
+        let name = name.to_owned();
+        let driver = self.live.scoped();
+        Ok(driver.read(move |state| state.deployments().get(&name).cloned())?)
+    }
+
+    fn current_inputs_digest(
+        &self,
+        context: &RunContext,
+        settings: &PipelineSettings,
+    ) -> Result<Option<Digest>, Error> {
+        let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
+            return Ok(None);
+        };
+        let name = deployment.pipeline.clone();
+        let partition = partition.clone();
+        let settings = settings.clone();
+        let now = clock::wall();
+        self.live.scoped().read(move |state| {
+            let deployments = state.deployments();
+            deployments.expected_inputs_digest(&name, &settings, &partition, now)
+        })?
+    }
+
     fn evaluator(&self) -> Evaluator {
         Evaluator::for_request(&self.live.namespace)
     }
@@ -286,6 +315,10 @@ impl RunBackend for ClusterBackend {
 
     fn live(&self) -> Result<Vec<RunSummary>, Error> {
         self.live.list()
+    }
+
+    fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
+        self.live.runs_without_worker()
     }
 
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {

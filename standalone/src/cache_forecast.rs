@@ -198,5 +198,6 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }

@@ -285,6 +285,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }
 

@@ -54,5 +54,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }

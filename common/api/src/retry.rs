@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use dagmar_common::context::Submitter;
+use dagmar_common::context::{BuildPlan, Submitter};
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::{MarkSucceeded, RetrySelection};
@@ -40,9 +40,9 @@ pub enum RetrySource {
 }
 
 /// Identifies a run that a backfill has called for, and that a retry provides instead of a new run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct DueTicket {
-    pub ticket: u64,
+    pub plan: BuildPlan,
     pub backfill: u64,
 }
 

@@ -308,6 +308,9 @@ pub struct StartTrial {
     pub may_have_checkpoint: bool,
     /// The root of a checkpoint that a retry has discarded, and that may still be stored.
     pub outdated_checkpoint: Option<Digest>,
+    /// Identifies the upstream builds and objects of the run's partition. A step may read those in
+    /// ways that no trace shows, so it reuses no result or checkpoint that was made from others.
+    pub build_inputs: Option<Digest>,
     /// For a trial with a share of a GPU: the trials on this worker that have the same number share
     /// a device. The worker chooses which one.
     pub shared_gpu: Option<u32>,

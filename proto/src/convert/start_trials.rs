@@ -195,6 +195,7 @@ fn trial_to_wire(start: &StartTrial, task_slot: u32, base_slot: Option<u32>) -> 
         may_have_checkpoint: start.may_have_checkpoint,
         shared_gpu: start.shared_gpu,
         outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
+        build_inputs: optional_digest_bytes(start.build_inputs),
         reuse: i32::from(match start.reuse {
             Reuse::Cache => v1::Reuse::Unspecified,
             Reuse::OwnResult => v1::Reuse::OwnResult,
@@ -316,6 +317,7 @@ impl StartDecoder {
             may_have_checkpoint: trial.may_have_checkpoint,
             shared_gpu: trial.shared_gpu,
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
+            build_inputs: optional_digest(&trial.build_inputs)?,
             reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
                 Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,

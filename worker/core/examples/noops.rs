@@ -137,5 +137,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }

@@ -257,6 +257,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }
 

@@ -289,6 +289,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         may_have_checkpoint: false,
         shared_gpu: None,
         outdated_checkpoint: None,
+        build_inputs: None,
     }
 }
 

@@ -44,6 +44,8 @@ pub enum KeyPart {
     HostCpus,
     /// A key of the step that says how it is executed, such as `resources.cpus`.
     Setting(String),
+    /// The upstream builds and objects from which the partition of a deployed pipeline is built.
+    BuildInputs,
 }
 
 /// Keeps anybody who reads a trace from guessing a secret from its hash. Each catalog has its own,
@@ -101,6 +103,7 @@ impl KeyPart {
             | KeyPart::Setting(_) => true,
             KeyPart::Definition(_)
             | KeyPart::Image
+            | KeyPart::BuildInputs
             | KeyPart::Value(_)
             | KeyPart::ValueNames
             | KeyPart::Artifacts(_) => false,
@@ -121,6 +124,7 @@ impl KeyPart {
             KeyPart::Directory => ("directory", ""),
             KeyPart::HostCpus => ("host cpus", ""),
             KeyPart::Setting(name) => ("setting", name),
+            KeyPart::BuildInputs => ("build inputs", ""),
         }
     }
 }
@@ -137,6 +141,7 @@ impl fmt::Display for KeyPart {
             KeyPart::Variable(name) => write!(f, "variable {name}"),
             KeyPart::Secret(name) => write!(f, "secret {name}"),
             KeyPart::Directory => f.write_str("the project's directory"),
+            KeyPart::BuildInputs => f.write_str("an input of the partition"),
             KeyPart::HostCpus => f.write_str("the number of CPUs of the machine"),
         }
     }

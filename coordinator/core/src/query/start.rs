@@ -80,6 +80,7 @@ impl State {
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             outdated_checkpoint,
+            build_inputs: context.inputs_digest(),
             shared_gpu: self.workers.get(lease.worker).gpu_shares.device_of(fence),
             project,
             in_place_snapshot: context.in_place_snapshot,

@@ -138,6 +138,13 @@ impl GraphChanges {
         changes
     }
 
+    /// Makes every step run again, because of something that concerns the run as a whole.
+    pub fn rerun_all(&mut self, reason: PlanReason) {
+        for reasons in self.reasons.values_mut() {
+            reasons.insert(0, reason.clone());
+        }
+    }
+
     /// The non-idempotent steps of `earlier` that `changed` lacks now, but may generate again.
     fn find_regenerated(&self, earlier: &Graph, changed: &Graph) -> BTreeSet<String> {
         // `may_contain` takes no wildcards, so item 0 stands for all items.

@@ -6,6 +6,7 @@
 //! which step names alternate with the keys of frames: `each.3.fit` is `fit` in item 3 of `each`.
 
 mod changes;
+mod discard;
 mod marks;
 mod outcomes;
 mod plan;

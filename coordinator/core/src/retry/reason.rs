@@ -33,6 +33,12 @@ pub enum PlanReason {
     NotSynced,
     /// Several steps write the value with this name, and their order, which decides, has changed.
     WritersReordered(Arc<str>),
+    /// An upstream partition or an object has changed, or the period of the run has ended since.
+    BuildInputsChanged,
+    /// This reference, such as `churn@prod`, now means other runs.
+    ReferenceMoved(String),
+    /// This run was invalidated. It is the earlier run, or one that the earlier run was built from.
+    Invalidated(String),
     NewStep,
     NewItem,
     GeneratedSection,
@@ -98,6 +104,9 @@ impl fmt::Display for PlanReason {
                 write!(f, "order of the steps that write {value} changed")
             }
             Self::NotSynced => f.write_str("files not synced before a reboot"),
+            Self::BuildInputsChanged => f.write_str("inputs of the partition changed"),
+            Self::Invalidated(run) => write!(f, "{run} was invalidated"),
+            Self::ReferenceMoved(reference) => write!(f, "{reference} has another result"),
             Self::NewStep => f.write_str("new step"),
             Self::NewItem => f.write_str("new item"),
             Self::GeneratedSection => f.write_str("section is generated at run time"),

@@ -19,15 +19,18 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
+use dagmar_common::results::{BuildId, BuildSummary, RegistryChange};
 use dagmar_common::step_path::format_step_path;
-use dagmar_coordinator_core::retry::RetryPlanner;
+use dagmar_coordinator_core::retry::{PlanReason, RetryPlanner};
 use dagmar_integrations::mlflow;
 use dagmar_proto::v1;
 use plan::{Listing, ReusePlan};
 
 use crate::archive::Archive;
 use crate::recorded_run::RecordedRun;
-use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, reproduce};
+use crate::{
+    ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, references, reproduce,
+};
 
 pub fn retry(
     backend: &impl RunBackend,
@@ -77,6 +80,11 @@ pub fn retry(
     };
 
     // The retry has started, so later failures are only warnings.
+    if !next.follows_recall
+        && let Err(error) = check_not_invalidated_meanwhile(backend, &archive.manifest.record)
+    {
+        warnings.push(error.to_string());
+    }
     if let Err(error) = next.outdated_checkpoints.free(backend) {
         warnings.push(format!("cannot delete the discarded checkpoints: {error}"));
     }
@@ -94,6 +102,24 @@ pub fn retry(
         warnings,
         ..started
     })
+}
+
+/// If a run was invalidated while its retry was starting, that retry has kept bad results. This
+/// marks it as stale, and returns an error that says why.
+fn check_not_invalidated_meanwhile(
+    backend: &impl RunBackend,
+    previous: &RunRecord,
+) -> Result<(), Error> {
+    let registry = backend.registry()?;
+    let Some(invalidation) = registry.invalidation(&previous.run_id, previous.generation) else {
+        return Ok(());
+    };
+    let retry = BuildSummary::new(&previous.run_id, previous.generation + 1, &previous.context);
+    backend.change_registry(RegistryChange::MarkStale {
+        cause: invalidation.build.id.clone(),
+        builds: vec![retry],
+    })?;
+    Err(invalidation.error())
 }
 
 fn already_retried_error(run: &RunId) -> Error {
@@ -121,6 +147,8 @@ struct NextGeneration<'a> {
     submission: Submission,
     plan: ReusePlan,
     outdated_checkpoints: OutdatedCheckpoints,
+    /// Whether the generation before it was invalidated or stale at the time of the plan.
+    follows_recall: bool,
 }
 
 impl<'a> NextGeneration<'a> {
@@ -148,12 +176,13 @@ impl<'a> NextGeneration<'a> {
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
+        references::prepare_with_values(backend, &mut submission)?;
 
         // Find what has changed, and from that, which steps run again.
         let recorded = RecordedRun::open(backend, archive)?;
         let graph = keep_generated_sections(&mut submission, &recorded.graph)?;
 
-        let (changes, findings) = changes::find(
+        let (mut changes, findings) = changes::find(
             backend,
             &recorded,
             &submission,
@@ -161,6 +190,18 @@ impl<'a> NextGeneration<'a> {
             scope,
             SecretLookups::Forbidden,
         )?;
+        let has_new_inputs = update_inputs_digest(backend, &mut submission.context, &graph)?;
+        if has_new_inputs || is_early_without_digest(record) {
+            changes.rerun_all(PlanReason::BuildInputsChanged);
+        }
+        if let Some(reference) = references::first_moved(&record.context, &submission.context)? {
+            changes.rerun_all(PlanReason::ReferenceMoved(reference));
+        }
+        let previous = BuildId::new(&record.run_id, record.generation);
+        let recall = backend.registry()?.cause_of(&previous).cloned();
+        if let Some(cause) = &recall {
+            changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
+        }
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         let steps = plan::build(archive, planner)?;
@@ -192,6 +233,7 @@ impl<'a> NextGeneration<'a> {
             submission,
             plan,
             outdated_checkpoints,
+            follows_recall: recall.is_some(),
         })
     }
 
@@ -207,6 +249,34 @@ impl<'a> NextGeneration<'a> {
         }
         described
     }
+}
+
+/// Notes the inputs for which a retry of a partition is planned, and returns whether they differ
+/// from those of its results. The state machine compares them again when the retry leaves the queue.
+fn update_inputs_digest(
+    backend: &impl RunBackend,
+    context: &mut RunContext,
+    graph: &Graph,
+) -> Result<bool, Error> {
+    let current = backend.current_inputs_digest(context, &graph.settings)?;
+    let Some(deployment) = &mut context.deployment else {
+        return Ok(false);
+    };
+    let has_changed = deployment.inputs_digest != current;
+    deployment.inputs_digest = current;
+    Ok(has_changed)
+}
+
+/// Whether 0.1.0, which recorded no inputs, has run a deployed partition before its end.
+fn is_early_without_digest(record: &RunRecord) -> bool {
+    let context = &record.context;
+    let period_end = context
+        .partition
+        .as_ref()
+        .and_then(|partition| partition.end_time);
+    context.deployment.is_some()
+        && context.build().is_none()
+        && Some(record.submitted_at) < period_end
 }
 
 fn invalidation_scope(source: &RetrySource, ignores_inputs: bool) -> InvalidationScope {
@@ -273,7 +343,7 @@ fn keep_generated_sections(submission: &mut Submission, recorded: &Graph) -> Res
     Ok(extended)
 }
 
-/// The deployment of the next generation. The ticket and the backfill of the last generation are
+/// The deployment of the next generation. The plan and the backfill of the last generation are
 /// not inherited: they are set only if a backfill has requested this retry.
 fn next_deployment(
     record: &RunRecord,
@@ -293,12 +363,14 @@ fn next_deployment(
                 "dagmar retry {run} --latest    after a `dagmar deploy`"
             )));
         }
-        RetrySource::Latest(due) => *due,
+        RetrySource::Latest(due) => due.as_ref(),
         RetrySource::Recorded | RetrySource::Original => None,
     };
 
     Ok(Some(RunDeployment {
-        ticket: due.map(|due| due.ticket),
+        ticket: None,
+        build: None,
+        plan: due.map(|due| due.plan.clone()),
         backfill: due.map(|due| due.backfill),
         ..recorded
     }))
@@ -317,17 +389,14 @@ fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Err
     let Some(partition) = &record.context.partition else {
         return Ok(());
     };
-    if next
-        .partition
-        .as_ref()
-        .is_some_and(|next| next.key == partition.key)
-    {
+    // Compare the times too: with another period or time zone, the same date covers other data.
+    if next.partition.as_ref() == Some(partition) {
         return Ok(());
     }
 
     let run = &record.run_id;
-    let key = &partition.key;
-    let message = format!("{run} is for {key}, and a retry cannot change its partition");
+    let name = partition.name();
+    let message = format!("{run} is for {name}, and a retry cannot change its partition");
     Err(Error::new(Code::Usage, message)
         .with_help(format!(
             "dagmar run --from {run} -p NAME=VALUE    runs another partition"

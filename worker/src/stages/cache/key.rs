@@ -161,6 +161,9 @@ impl<'a> Trial<'a> {
         let environment = workspaces.worker_variables();
         let mut parts = definition(task);
         parts.extend(execution_parts(task));
+        if let Some(inputs) = start.build_inputs {
+            parts.insert(KeyPart::BuildInputs, inputs);
+        }
 
         // A copy has another path in every attempt, so no result can rely on that path.
         if self.is_in_place() {

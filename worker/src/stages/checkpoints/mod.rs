@@ -372,5 +372,8 @@ fn hash_inputs(start: &StartTrial) -> Digest {
     for artifact in start.scope.artifacts() {
         text += &format!("{} {}\n", artifact.path(), artifact.hash());
     }
+    if let Some(inputs) = start.build_inputs {
+        text += &format!("built from {inputs}\n");
+    }
     Digest::of(text.as_bytes())
 }

@@ -1,0 +1,60 @@
+//! Takes the results away from a retry whose inputs have changed after it was planned.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dagmar_common::graph::Graph;
+use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry};
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
+
+use super::{encode, without_result};
+use crate::state::imported::ImportedSteps;
+
+impl ImportedSteps {
+    /// Keeps only the attempts of the steps, so that their numbering continues.
+    pub fn without_results(&self) -> ImportedSteps {
+        let mut attempts = ImportedSteps::default();
+        self.for_each_step(|step| {
+            if !step.attempts.is_empty() {
+                let path = step.path.clone();
+                attempts
+                    .records
+                    .insert(path, encode(without_result(step)).into());
+            }
+        });
+        attempts
+    }
+
+    /// The path of a step with `idempotent: false` that has run, and that was to keep its result.
+    pub fn first_non_idempotent_result(&self, graph: &Graph) -> Option<Arc<str>> {
+        let non_idempotent: BTreeSet<String> = graph
+            .steps()
+            .filter(|(_, task)| task.guarantees.at_most_once)
+            .map(|(path, _)| wildcard_path(&path))
+            .collect();
+        let mut first = None;
+        self.for_each_step(|step| {
+            let has_run = step.status.has_ended() && !step.attempts.is_empty();
+            if has_run && non_idempotent.contains(&wildcard_path(&step.path)) {
+                first.get_or_insert(step.path);
+            }
+        });
+        first
+    }
+
+    fn for_each_step(&self, mut visit: impl FnMut(NodeRecord)) {
+        let mut visit_entry = |entry| -> Result<(), ArchiveDecodeError> {
+            if let RunLogEntry::Node(step) = entry {
+                visit(step);
+            }
+            Ok(())
+        };
+        for record in self.records.values() {
+            // A record that cannot be decoded gives no step a result, so it can be skipped.
+            if let Ok((entry, _)) = decode_entry(record) {
+                let _ = unfold(entry, &mut visit_entry);
+            }
+        }
+    }
+}
