@@ -102,10 +102,11 @@ impl RestoredCluster {
         // This ends all leases, since the old cluster may still be running somewhere.
         apply(&mut state, vec![Command::Restored { cluster }]);
 
-        // The old cluster may have issued more fencing tokens and history positions than this state
-        // knows. Jump ahead of both, so that none is used twice.
+        // The old cluster may have issued more fencing tokens, history positions and stamps than
+        // this state knows. Jump ahead of them, so that none is used twice.
         state.skip_fences_until(clock::wall());
         state.skip_history_until(clock::wall());
+        state.skip_stamps_until(clock::wall());
 
         end_finished_runs(&mut state, &evidence);
         if let Some(successor) = successor {
@@ -117,6 +118,8 @@ impl RestoredCluster {
             state.restrict_members(later.members());
         }
         state.restrict_members(&evidence.audited_members);
+        // This comes after the builds have been restored, because it marks some of them as bad.
+        state.restore_results(&evidence.registries);
 
         // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot
         // tell whether they did: a worker forgets a trial once its outcome has been recorded.

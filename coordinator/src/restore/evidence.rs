@@ -4,12 +4,14 @@
 //! There are three sources: the history of finished runs, a later backup, and the audit log. A
 //! coordinator without `--store` has the first and the last in its data directory.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
+use dagmar_common::results::ResultRegistry;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::HandledEvent;
@@ -35,6 +37,8 @@ pub struct Evidence {
     pub(super) later_state: Option<State>,
     /// The members of the backup, after the revocations in the audit log.
     pub(super) audited_members: MemberTable,
+    /// The latest aliases and invalidations of the namespaces that have any.
+    pub(super) registries: BTreeMap<Namespace, ResultRegistry>,
     /// Describes each object that could not be read, so that its evidence is missing.
     pub damage: Vec<String>,
 }
@@ -107,7 +111,29 @@ impl Evidence {
 
         let history = SegmentStore::new(store.clone(), runtime.clone());
         for namespace in state.namespaces().names() {
-            self.read_history(state.within(namespace), &history.for_namespace(namespace))?;
+            let history = history.for_namespace(namespace);
+            self.read_history(state.within(namespace), &history)?;
+            self.read_registry(namespace, &history)?;
+        }
+        Ok(())
+    }
+
+    fn read_registry(
+        &mut self,
+        namespace: &Namespace,
+        history: &SegmentStore,
+    ) -> Result<(), Error> {
+        match history.load_registry() {
+            Ok(Some(registry)) => {
+                self.registries.insert(namespace.clone(), registry);
+            }
+            Ok(None) => {}
+            Err(error) if error.code == Code::Damaged => {
+                self.damage.push(format!(
+                    "the aliases of {namespace} may be out of date: {error}"
+                ));
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -139,8 +165,7 @@ impl Evidence {
             let Some(mut finished) = FinishedRun::unless_known(state, &entry) else {
                 continue;
             };
-            // An event starts only the first generation of a run. Later ones are retries.
-            if has_pipelines && entry.generation == 0 && finished.ended_at.is_some() {
+            if has_pipelines && finished.ended_at.is_some() {
                 let archive = self.unless_damaged(open_archive(history, segment, &entry, &read))?;
                 finished.event =
                     archive.and_then(|archive| HandledEvent::of(&archive.manifest.record));

@@ -59,6 +59,12 @@ fn a_cluster_of_0_1_0_upgrades_through_a_backup() {
     assert!(succeed(&cluster, "namespace ls").contains("vision"));
     assert!(succeed(&cluster, "pool ls").contains("warehouse"));
     assert!(succeed(&cluster, "pipeline ls").contains("nightly"));
+    let day = succeed(
+        &cluster,
+        "pipeline show nightly --partitions 2026-10-01 -o json",
+    );
+    let day: serde_json::Value = serde_json::from_str(&day).unwrap();
+    assert_eq!(day["partitions"][0]["state"], "succeeded");
 }
 
 #[test]

@@ -108,6 +108,7 @@ impl State {
             let repeated = repeated.remove(namespace).unwrap_or_default();
             for (name, later_pipeline) in later.deployments[namespace].iter() {
                 deployments.change(name, |pipeline, _| {
+                    pipeline.adopt_builds(later_pipeline);
                     pipeline.adopt_handled(later_pipeline, &repeated, kept_keys);
                 });
             }
@@ -119,7 +120,8 @@ impl State {
     fn prevent_repetition(&mut self, lost: &RunRow, event: &HandledEvent) -> Option<String> {
         let name = event.deployment.pipeline.clone();
         self.within(&lost.namespace).deployments().get(&name)?;
-        // A schedule or a backfill is only a position, so it cannot skip a single run.
+        // A schedule is only a position, so it cannot skip a single run. A partition without a
+        // build would be started again.
         let must_pause = lost.context.fields.scheduled_time.is_some() || event.partition.is_some();
         if !must_pause {
             self.mark_handled(&lost.namespace, event);
@@ -137,6 +139,16 @@ impl State {
     pub fn skip_fences_until(&mut self, now: WallTime) {
         let seconds = (now.0 / 1_000_000).unsigned_abs();
         self.leases.last_fence += seconds * FENCES_PER_SECOND;
+    }
+
+    /// Continues the stamps of pipelines above all that the old cluster can have given to its
+    /// builds. Only for a state that is not replicated yet.
+    pub fn skip_stamps_until(&mut self, now: WallTime) {
+        for namespace in self.namespaces.names() {
+            // No cluster changes its pipelines every microsecond.
+            let stamp = &mut self.deployments[namespace].rows.stamp;
+            stamp.0 = stamp.0.max(now.0.unsigned_abs());
+        }
     }
 
     /// Makes every earlier index of the history stale, since the old cluster may have archived runs

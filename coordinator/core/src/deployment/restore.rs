@@ -1,26 +1,32 @@
-//! Keeps a restored pipeline from handling again the events that the old cluster has handled.
+//! Keeps a restored pipeline from handling again the events that the old cluster has handled, and
+//! from forgetting the builds that it has made.
 //!
 //! Two things can be newer than a backup: the finished runs in the history, which record what
 //! started them, and a later backup. All of this happens before the restored state is replicated.
 
 use std::collections::BTreeSet;
 
-use dagmar_common::context::{RunContext, RunDeployment, TriggerKind};
+use dagmar_common::context::{Partition, RunContext, RunDeployment};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::partition::PartitionNo;
+use dagmar_common::partition::PartitionId;
 use dagmar_common::record::{RunRecord, RunStatus};
 use dagmar_common::time::WallTime;
 
-use super::{DeployedPipeline, ObjectId, PipelineRun};
+use super::build::{Build, Moment};
+use super::due_runs::{DueEvent, DueRun};
+use super::object_watch::ObjectId;
+use super::pipeline::DeployedPipeline;
 
-/// The first generation of a run of a deployed pipeline, with the event that started it.
+/// One generation of a run of a deployed pipeline, with the event that started the run.
 #[derive(Clone, Debug)]
 pub struct HandledEvent {
     pub run: RunId,
-    pub status: RunStatus,
+    pub generation: u32,
     pub submitted: WallTime,
     pub deployment: RunDeployment,
-    pub partition: Option<PartitionNo>,
+    pub partition: Option<Partition>,
+    /// None if it does not count.
+    pub build: Option<Build>,
 }
 
 impl HandledEvent {
@@ -33,12 +39,11 @@ impl HandledEvent {
         } = &record.context;
         Some(HandledEvent {
             run: record.run_id.clone(),
-            status: record.status,
+            generation: record.generation,
             submitted: record.submitted_at,
             deployment: deployment.clone()?,
-            partition: partition
-                .as_ref()
-                .map(|partition| PartitionNo(partition.number)),
+            partition: partition.clone(),
+            build: Build::from_record(record),
         })
     }
 
@@ -52,6 +57,11 @@ impl DeployedPipeline {
     pub(crate) fn mark_handled(&mut self, event: &HandledEvent, kept_keys: usize) {
         // The run belongs to an earlier pipeline of the same name.
         if event.submitted < self.created {
+            return;
+        }
+        self.adopt_finished_build(event);
+        // An event starts only the first generation of a run. Later ones are retries.
+        if event.generation > 0 {
             return;
         }
         let is_after_backup = self
@@ -70,13 +80,91 @@ impl DeployedPipeline {
         }
 
         // A retried upstream run triggers again under its old id, so an old run proves nothing.
-        let is_triggered = event.deployment.ticket.is_some() && event.deployment.backfill.is_none();
-        if is_triggered && is_after_backup {
-            match event.partition {
-                Some(partition) => self.mark_partition_handled(partition, event),
-                None => self.mark_successes_handled(&event.deployment.upstream_runs),
+        if event.deployment.ticket.is_some() && is_after_backup {
+            self.mark_successes_handled(&event.deployment.upstream_runs);
+        }
+    }
+
+    /// Records a build from the history. It has the stamps that the old cluster gave it, so it is
+    /// stale, and makes others stale, exactly as it did there.
+    fn adopt_finished_build(&mut self, event: &HandledEvent) {
+        let Some(build) = event.build.as_ref().filter(|build| build.ended.is_some()) else {
+            return;
+        };
+        let partition = event.partition.as_ref().map(Partition::id);
+        if !self.has_period_of(event) || !self.may_adopt(partition.as_ref(), build) {
+            return;
+        }
+        self.record_build(partition.as_ref(), build.clone());
+
+        // The next poll finds the objects that this build has read. They must not make it stale.
+        let deployment = &event.deployment;
+        if let Some(partition) = &partition
+            && let Some((recorded, url)) = deployment.build.as_ref().zip(deployment.object.as_ref())
+        {
+            for id in recorded
+                .object_ids
+                .iter()
+                .filter_map(|id| ObjectId::parse(id))
+            {
+                if !self.partitions.latest_objects(partition).contains(&id) {
+                    self.add_object(partition, id, url, build.started);
+                }
             }
         }
+    }
+
+    /// False if the old cluster was reset to another period or time zone after the backup.
+    fn has_period_of(&self, event: &HandledEvent) -> bool {
+        match (self.settings.calendar(), &event.partition) {
+            (Ok(Some(calendar)), Some(partition)) => {
+                calendar.partition(&partition.id()).as_ref() == Some(partition)
+            }
+            (Ok(None), None) => true,
+            _ => false,
+        }
+    }
+
+    fn may_adopt(&self, partition: Option<&PartitionId>, build: &Build) -> bool {
+        // A build that is still running here will be the last to write the data of its partition.
+        let own = partition.and_then(|partition| self.partitions.build(partition));
+        let is_running = own.is_some_and(|own| own.ended.is_none());
+        build.started.stamp >= self.reset && !is_running
+    }
+
+    /// Adopts the builds in a later state of this pipeline. This also covers runs that have left
+    /// the history, and those that were lost with the old cluster.
+    pub(crate) fn adopt_builds(&mut self, later: &DeployedPipeline) {
+        if later.created != self.created || later.reset != self.reset {
+            return;
+        }
+        for build in later.last_success.iter().chain(&later.last_build) {
+            self.record_build(None, build.clone());
+        }
+        for (partition, row) in later.partitions.iter() {
+            if let Some(build) = &row.build
+                && self.may_adopt(Some(&partition), build)
+            {
+                self.adopt_later_build(&partition, build.clone());
+            }
+        }
+    }
+
+    fn adopt_later_build(&mut self, partition: &PartitionId, mut build: Build) {
+        if build.ended.is_none() {
+            // Either the history has told how it ended, or it was a first build, which starts anew.
+            let own = self.partitions.build(partition);
+            if own.is_none_or(|own| own.started.stamp >= build.started.stamp) {
+                return;
+            }
+            // A lost rebuild may have overwritten a part of the data, so that is no longer done.
+            build.status = RunStatus::Cancelled;
+            build.ended = Some(Moment {
+                stamp: self.changed,
+                time: build.started.time,
+            });
+        }
+        self.record_build(Some(partition), build);
     }
 
     /// Adopts the keys and objects that a later state of this pipeline remembers. This also covers
@@ -93,14 +181,14 @@ impl DeployedPipeline {
             }
         }
 
-        // With partitions, a seen object may still wait for other conditions.
+        // With partitions, objects stay new, so that the next poll enters them in their rows.
         let Some(later_watch) = &later.objects else {
             return;
         };
         if self.settings.partition.is_some() || !self.watches_same_objects(later) {
             return;
         }
-        let due = later.due.iter().filter_map(|due| due.met.object.id());
+        let due = later.due.iter().filter_map(DueRun::object_id);
         let open: BTreeSet<ObjectId> = due
             .chain(repeated.iter().filter_map(HandledEvent::object))
             .collect();
@@ -116,34 +204,17 @@ impl DeployedPipeline {
         if let Some(watch) = &mut self.objects {
             watch.seen.extend(objects);
         }
-        self.skip_due(|due| due.met.object.id().is_some_and(|id| objects.contains(&id)));
+        self.due
+            .retain(|due| due.object_id().is_none_or(|id| !objects.contains(&id)));
     }
 
     fn mark_successes_handled(&mut self, upstream_runs: &[String]) {
         let is_handled = |run: &RunId| upstream_runs.contains(&run.to_string());
         self.successes.retain(|_, run| !is_handled(run));
-        self.skip_due(|due| {
-            due.trigger == TriggerKind::Success && due.met.successes.values().all(is_handled)
+        self.due.retain(|due| match &due.event {
+            DueEvent::Successes(runs) => !runs.iter().all(is_handled),
+            DueEvent::Time(_) | DueEvent::Object { .. } => true,
         });
-    }
-
-    fn mark_partition_handled(&mut self, partition: PartitionNo, event: &HandledEvent) {
-        // Under another period, the number of the partition means another time.
-        let version = self.versions.get(&event.deployment.version);
-        if version.is_none_or(|version| version.period != self.settings.period()) {
-            return;
-        }
-        let row = self.partitions.entry(partition).or_default();
-        row.is_triggered = true;
-        row.met = Default::default();
-        row.latest = Some(PipelineRun {
-            id: event.run.clone(),
-            status: event.status,
-            version: event.deployment.version,
-            submitted: event.submitted,
-            is_early: false,
-        });
-        self.skip_due(|due| due.partition == Some(partition) && due.backfill.is_none());
     }
 
     fn add_key(&mut self, key: Digest, run: &RunId, kept_keys: usize) {
@@ -160,7 +231,7 @@ impl DeployedPipeline {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::deployment::{ObjectWatch, TriggerEvent};
+    use crate::deployment::ObjectWatch;
 
     fn object(name: &str) -> ObjectId {
         ObjectId::new(name, "", WallTime(0))
@@ -173,11 +244,11 @@ mod tests {
             ..DeployedPipeline::default()
         };
         for name in names {
-            let event = TriggerEvent::Object {
+            let event = DueEvent::Object {
                 url: (*name).to_owned(),
-                id: object(name),
+                id: Some(object(name)),
             };
-            pipeline.on_event(event, None, &mut 0);
+            pipeline.on_event(event, &mut 0);
         }
         pipeline
     }
@@ -186,7 +257,7 @@ mod tests {
     fn event(name: &str) -> HandledEvent {
         HandledEvent {
             run: RunId::new(name),
-            status: RunStatus::Succeeded,
+            generation: 0,
             submitted: WallTime(1),
             deployment: RunDeployment {
                 idempotency_key: Some(name.to_owned()),
@@ -196,22 +267,19 @@ mod tests {
                 ..RunDeployment::default()
             },
             partition: None,
+            build: None,
         }
     }
 
     #[test]
     fn a_finished_run_consumes_its_own_events_only() {
         let mut pipeline = with_due_objects(&["a", "b"]);
-        let success = TriggerEvent::Success {
-            upstream: "up".to_owned(),
-            run: RunId::new("c"),
-        };
-        pipeline.on_event(success, None, &mut 0);
+        pipeline.on_event(DueEvent::Successes(vec![RunId::new("c")]), &mut 0);
         pipeline.mark_handled(&event("a"), 9);
         pipeline.mark_handled(&event("c"), 9);
 
-        let due = Vec::from_iter(pipeline.due.iter().map(|due| due.met.object.url()));
-        assert_eq!(due, [Some("b")]);
+        let due = Vec::from_iter(pipeline.due.iter().map(DueRun::object_id));
+        assert_eq!(due, [Some(object("b"))]);
         assert_eq!(pipeline.run_with_key("c"), Some(&RunId::new("c")));
         assert!(!pipeline.objects.unwrap().is_new(object("c")));
     }

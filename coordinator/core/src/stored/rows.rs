@@ -15,6 +15,8 @@ use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::pool::PoolId;
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
+use dagmar_common::results::{RegistryRefusal, ResultRegistry};
+use dagmar_common::rule_level::RETIRED_LEVEL;
 use dagmar_common::scope::Scope;
 use dagmar_common::usage::{Enforcement, ResourceUsage};
 
@@ -23,7 +25,7 @@ use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::alerts::Alerts;
 use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
-use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
+use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal, decode_retired_rows};
 use crate::effect::{Refusal, Reply};
 use crate::exceeded::LimitExceeded;
 use crate::members::{MemberRefusal, MemberTable};
@@ -109,6 +111,9 @@ numbered!(EndReason {
     BlockedBeforeFail = 28,
 });
 
+type SharedRegistry = Arc<ResultRegistry>;
+
+encoded!(SharedRegistry, RegistryRefusal);
 encoded!(MemberName, MemberTable, MemberRefusal);
 encoded!(Alerts, DeliveryLedger, LimitExceeded);
 encoded!(DeploymentRows, PipelineRefusal);
@@ -299,6 +304,7 @@ fields!(RunRow {
     waits,
     approvals,
     wait_ends,
+    child_results,
     lists,
     paused_by,
     retried_by,
@@ -329,7 +335,8 @@ fields!(ActiveWait {
     timer,
     ends_at,
     next_poll,
-    child
+    child,
+    awaits_result
 });
 fields!(Avoidance {
     workers,
@@ -471,7 +478,13 @@ impl Pack for Deployments {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Pack::unpack(reader).map(Deployments::from_rows)
+        let rows = if u32::from(reader.version()) == RETIRED_LEVEL {
+            decode_retired_rows(&reader.bytes()?)
+                .ok_or(RestoreError::Malformed("invalid pipelines of 0.1.0"))?
+        } else {
+            Pack::unpack(reader)?
+        };
+        Ok(Deployments::from_rows(rows))
     }
 }
 
@@ -631,6 +644,10 @@ impl Pack for StopReason {
         match self {
             StopReason::TimeLimit => writer.varint(0),
             StopReason::StateLimit { limit } => (2_u8, *limit).pack(writer),
+            StopReason::UnresolvedReference { reason } => {
+                writer.varint(3);
+                reason.pack(writer);
+            }
             StopReason::Cancelled { reason } => {
                 writer.varint(1);
                 reason.pack(writer);
@@ -646,6 +663,9 @@ impl Pack for StopReason {
             }),
             2 => Ok(StopReason::StateLimit {
                 limit: Pack::unpack(reader)?,
+            }),
+            3 => Ok(StopReason::UnresolvedReference {
+                reason: Pack::unpack(reader)?,
             }),
             _ => Err(RestoreError::Malformed("an unknown stop reason")),
         }
@@ -932,6 +952,7 @@ impl Pack for Refusal {
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
             Refusal::UnsupportedByReplicas => writer.varint(9),
             Refusal::StaleHistory => writer.varint(12),
+            Refusal::Results(refusal) => (48_u8, refusal.clone()).pack(writer),
             Refusal::Maintenance => writer.varint(31),
             Refusal::Pipeline(refusal) => (11_u8, refusal.clone()).pack(writer),
             Refusal::StepNotRetryable { path, reason } => {
@@ -975,6 +996,7 @@ impl Pack for Refusal {
             },
             9 => Refusal::UnsupportedByReplicas,
             12 => Refusal::StaleHistory,
+            48 => Refusal::Results(Pack::unpack(reader)?),
             31 => Refusal::Maintenance,
             11 => Refusal::Pipeline(Pack::unpack(reader)?),
             10 => {

@@ -6,7 +6,8 @@ use bincode::error::DecodeError;
 use dagmar_common::delivery::{DeliveryChange, DeliveryKey, DeliveryKind, DestinationId, OwedRun};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
 use dagmar_common::graph::{
-    AlertEvent, AlertRule, ObjectTrigger, Partitioning, PipelineSettings, ScheduleTrigger, Triggers,
+    AlertEvent, AlertRule, Dependency, ObjectTrigger, Partitioning, PipelineSettings,
+    ScheduleTrigger, Triggers,
 };
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
@@ -18,7 +19,7 @@ use dagmar_common::lease::{
 };
 use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::partition::{PartitionNo, Period};
+use dagmar_common::partition::{PartitionId, PartitionNo, Period};
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::record::RunStatus;
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
@@ -34,8 +35,11 @@ use crate::command::{
     StagedPart, SubmitRun, WorkerHello,
 };
 use crate::deployment::{
-    Activation, BackfillFilter, BackfillPlan, BackfillState, MissedTimes, NewVersion, ObjectBatch,
-    ObjectWatch, PipelineChange, PipelineVersion, ScheduleTick,
+    Activation, BackfillChange, BackfillFilter, BackfillPlan, BackfillRequest, BackfillScope,
+    BackfillState, BackfillTarget, ClosedTarget, Finding, Input, InputPartitions, InputPlan,
+    Membership, MissedTimes, NewVersion, ObjectBatch, ObjectWatch, Observation, PipelineChange,
+    PipelineTargets, PipelineUpdate, PipelineVersion, ReleaseAction, ReleaseChange, ReleaseOrigin,
+    RolloutState, ScheduleTick, Stamp, TargetOutcome,
 };
 use crate::effect::Reply;
 use crate::members::{
@@ -71,6 +75,7 @@ fn batch_with_all_commands() -> CommandBatch {
     };
     let mut commands = worker_commands();
     commands.extend(run_commands());
+    commands.extend(backfill_commands());
     commands.extend(team_commands());
     commands.extend(
         pipeline_changes()
@@ -104,6 +109,17 @@ fn batch_with_all_commands() -> CommandBatch {
         synced: LogIndex(7),
     });
     commands.push(Command::Maintenance { enabled: true });
+    commands.extend(release_commands());
+    for outcome in [Ok(Payload::Inline(vec![1])), Err("no alias".to_owned())] {
+        let run = RunNo(4);
+        commands.push(Command::SupplyReferences { run, outcome });
+    }
+    commands.push(Command::Results {
+        namespace: Namespace::DEFAULT,
+        change: Box::new(dagmar_common::results::RegistryChange::Forget(vec![
+            RunId::new("r"),
+        ])),
+    });
     for change in delivery_changes() {
         commands.push(Command::Delivery {
             namespace: Namespace::DEFAULT,
@@ -117,6 +133,32 @@ fn batch_with_all_commands() -> CommandBatch {
         wall: WALL,
         commands,
     }
+}
+
+fn release_commands() -> [Command; 2] {
+    let origin = ReleaseOrigin {
+        author: "anna".into(),
+        project: "elt".into(),
+        directory: "jobs".into(),
+        commit: "c0ffee".into(),
+    };
+    let update = PipelineUpdate {
+        before: Some(RolloutState {
+            version: 2,
+            membership: Membership::Released,
+        }),
+        activation: None,
+        membership: Membership::Withdrawn,
+    };
+    [ReleaseAction::Deploy(origin), ReleaseAction::RollBack(3)].map(|action| {
+        let change = ReleaseChange {
+            request: RequestId(6),
+            action,
+            next_number: 4,
+            updates: [("nightly".into(), update.clone())].into(),
+        };
+        change.into_command(Namespace::DEFAULT)
+    })
 }
 
 fn delivery_changes() -> Vec<DeliveryChange> {
@@ -389,7 +431,6 @@ fn all_pipeline_settings() -> PipelineSettings {
     let schedule = ScheduleTrigger {
         cron: "0 2 * * *".into(),
         time_zone: Some(time_zone.clone()),
-        catch_up: Some(Span(7)),
     };
     PipelineSettings {
         partition: Some(Partitioning {
@@ -397,10 +438,12 @@ fn all_pipeline_settings() -> PipelineSettings {
             period: Period::Day,
             first,
             time_zone,
+            dimension: None,
         }),
         triggers: Triggers {
             schedule: Some(schedule),
-            success: vec!["ingest".into()],
+            success: vec![Dependency::on("ingest")],
+            catch_up: Some(Span(7)),
             objects: Some(ObjectTrigger {
                 url: "s3://in/".into(),
                 poll_interval: Span(8),
@@ -408,6 +451,8 @@ fn all_pipeline_settings() -> PipelineSettings {
         },
         max_runs: Some(3),
         deadline: Some(Span(9)),
+        refresh: Some(Span(10)),
+        referenced: vec![Dependency::on("model")],
         notify: vec![AlertRule {
             events: AlertEvent::ALL.into(),
             notifier: "team".into(),
@@ -422,6 +467,8 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         PipelineChange::Activate(Activation {
             request,
             replaces: Some(1),
+            first_expected: Some(partition),
+            reset: true,
             version,
             description: "d".into(),
             settings: all_pipeline_settings(),
@@ -434,11 +481,12 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         })
     };
 
-    let mut changes = vec![
+    vec![
         activate(NewVersion::Deployed(PipelineVersion {
             number: 2,
             template: Digest([6; 32]),
-            period: Some(Period::Month),
+            parameters: Some(Digest([7; 32])),
+            open_parameters: vec!["order".into()],
             created: WALL,
             author: ("anna".into(), "admin".into()),
             commit: "c0ffee".into(),
@@ -452,10 +500,14 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             by: Some("anna".into()),
         },
         PipelineChange::Remove,
+        PipelineChange::Observe(Observation {
+            seen: Stamp(8),
+            finding: Finding::Ready([(partition.into(), WALL)].into()),
+        }),
         PipelineChange::Tick(ScheduleTick {
             version: 2,
             previous_next_time: Some(WallTime(1)),
-            times: vec![(WallTime(2), Some(partition))],
+            times: vec![WallTime(2)],
             missed: Some(MissedTimes {
                 first: WallTime(1),
                 count: 4,
@@ -463,34 +515,61 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             until: WallTime(3),
             next_time: Some(WallTime(4)),
         }),
-        PipelineChange::Assign {
-            success: 7,
-            partition,
+        PipelineChange::PlanInputs {
+            run: RunNo(7),
+            plan: InputPlan {
+                seen: Stamp(8),
+                inputs: vec![Input {
+                    pipeline: "ingest".into(),
+                    partitions: Some(InputPartitions::single(partition.into())),
+                }],
+            },
         },
-        PipelineChange::Abandon { ticket: 8 },
         PipelineChange::Objects(ObjectBatch {
             url: "s3://b/".into(),
-            period: None,
+            partitioning: None,
             objects: Vec::new(),
             since: WALL,
         }),
-    ];
-    for filter in [
-        BackfillFilter::All,
-        BackfillFilter::Missing,
-        BackfillFilter::Failed,
+    ]
+}
+
+fn backfill_commands() -> Vec<Command> {
+    let partition = PartitionId::from(PartitionNo(20_000));
+    let mut changes = Vec::new();
+    for (filter, scope) in [
+        (BackfillFilter::All, BackfillScope::OnlyDownstream),
+        (BackfillFilter::Missing, BackfillScope::Selected),
+        (BackfillFilter::Failed, BackfillScope::Selected),
+        (BackfillFilter::Stale, BackfillScope::WithDownstream),
     ] {
-        let plan = BackfillPlan {
-            version: 2,
-            first: partition,
-            last: partition.next(),
-            keys: ("a".into(), "b".into()),
+        let request = BackfillRequest {
+            pipeline: Some("daily".into()),
+            periods: Some("a..b".into()),
+            keys: vec!["acme".into()],
             filter,
+            scope,
             steps: vec!["load".into()],
             max_runs: 3,
             author: "anna".into(),
         };
-        changes.push(PipelineChange::CreateBackfill { request, plan });
+        let target = BackfillTarget {
+            partition: partition.clone(),
+            is_selected: true,
+        };
+        let pipelines = vec![PipelineTargets {
+            name: "daily".into(),
+            targets: [target].into(),
+        }];
+        let plan = Box::new(BackfillPlan {
+            request,
+            seen: Stamp(2),
+            pipelines,
+        });
+        changes.push(BackfillChange::Create {
+            request: RequestId(7),
+            plan,
+        });
     }
 
     let states = [
@@ -499,8 +578,28 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         BackfillState::Cancelled,
         BackfillState::Finished,
     ];
-    changes.extend(states.map(|state| PipelineChange::UpdateBackfill { id: 9, state }));
+    changes.extend(states.map(|state| BackfillChange::SetState { id: 9, state }));
+
+    let outcomes = [
+        TargetOutcome::Succeeded,
+        TargetOutcome::Failed,
+        TargetOutcome::Blocked,
+        TargetOutcome::Skipped,
+    ];
+    let targets = outcomes.map(|outcome| ClosedTarget {
+        pipeline: "daily".into(),
+        partition: partition.clone(),
+        outcome,
+        reason: Some("why".into()),
+    });
+    changes.push(BackfillChange::Close {
+        id: 9,
+        targets: targets.into(),
+    });
     changes
+        .into_iter()
+        .map(|change| change.into_command(Namespace::DEFAULT))
+        .collect()
 }
 
 fn certificate() -> MemberName {
