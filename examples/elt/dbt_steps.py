@@ -68,9 +68,12 @@ def checksum(key: str, manifest: dict[str, Any]) -> str:
 
 def dbt(warehouse: str, day: date, *arguments: str) -> Any:
     """Run dbt, and return its manifest. Concurrent runs must not share the files that it writes."""
-    variables = json.dumps({"warehouse": warehouse, "day": str(day)})
+    variables = json.dumps({"day": str(day)})
+    profile = {"target": "main", "outputs": {"main": {"type": "duckdb", "path": warehouse}}}
     with tempfile.TemporaryDirectory() as target:
-        env = os.environ | {"DBT_TARGET_PATH": target, "DBT_LOG_PATH": target}
+        Path(target, "profiles.yml").write_text(json.dumps({"shop": profile}))
+        directories = ["DBT_PROFILES_DIR", "DBT_TARGET_PATH", "DBT_LOG_PATH"]
+        env = os.environ | dict.fromkeys(directories, target)
         command = [Path(sys.executable).with_name("dbt"), *arguments, "--vars", variables]
         if subprocess.call(command, cwd=PROJECT, env=env) != 0:
             raise RuntimeError(f"dbt {arguments[0]} has failed; see its output above")

@@ -1,6 +1,0 @@
-shop:
-  target: default
-  outputs:
-    default:
-      type: duckdb
-      path: "{{ var('warehouse') }}"
