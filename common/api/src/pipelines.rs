@@ -33,6 +33,19 @@ pub trait PipelineService: Send + Sync {
         request: v1::RollBackPipelineRequest,
     ) -> Result<v1::RollBackPipelineResponse, Error>;
 
+    fn deploy_release(
+        &self,
+        request: v1::DeployReleaseRequest,
+    ) -> Result<v1::DeployReleaseResponse, Error>;
+
+    fn roll_back_release(
+        &self,
+        request: v1::RollBackReleaseRequest,
+    ) -> Result<v1::RollBackReleaseResponse, Error>;
+
+    /// Returns the latest releases, newest first.
+    fn list_releases(&self) -> Result<Vec<v1::Release>, Error>;
+
     fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error>;
 
     fn create_backfill(

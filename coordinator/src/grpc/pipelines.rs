@@ -104,6 +104,35 @@ impl PipelineService for PipelineGrpc {
         .await
     }
 
+    async fn deploy_release(
+        &self,
+        request: Request<v1::DeployReleaseRequest>,
+    ) -> Result<Response<v1::DeployReleaseResponse>, Status> {
+        self.call(request, |pipelines, request, author| {
+            let resolve = |submission| submission_blobs::resolve(&*pipelines.runs, submission);
+            pipelines.deploy_release(request, author, &resolve)
+        })
+        .await
+    }
+
+    async fn roll_back_release(
+        &self,
+        request: Request<v1::RollBackReleaseRequest>,
+    ) -> Result<Response<v1::RollBackReleaseResponse>, Status> {
+        self.call(request, |pipelines, request, _| {
+            pipelines.roll_back_release(&request)
+        })
+        .await
+    }
+
+    async fn list_releases(
+        &self,
+        request: Request<v1::ListReleasesRequest>,
+    ) -> Result<Response<v1::ListReleasesResponse>, Status> {
+        self.call(request, |pipelines, _, _| pipelines.list_releases())
+            .await
+    }
+
     async fn remove_pipeline(
         &self,
         request: Request<v1::RemovePipelineRequest>,

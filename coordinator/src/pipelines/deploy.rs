@@ -1,37 +1,60 @@
-//! Deploying and rolling back: the two ways in which a version becomes current.
+//! Deploying a version of a pipeline, by itself or as a part of a release.
 //!
-//! A version is a *template*: a stored submission from which its runs start. Both operations end by
-//! proposing an [`Activation`], which makes the version current and installs its triggers.
-//! Deploying an unchanged pipeline creates no version.
+//! A version is a *template*: a stored submission from which its runs start. Deploying an unchanged
+//! pipeline creates no version.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{
-    Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, PipelineSettings, is_pipeline_name,
-};
-use dagmar_common::ids::RequestId;
+use dagmar_common::graph::{Graph, OBJECT_PARAMETER, PIPELINE_NAME_RULE, is_pipeline_name};
 use dagmar_common::record::Submission;
+use dagmar_common::reference::{ReferenceSource, ResultReference};
 use dagmar_common::value::Value;
 use dagmar_compiler::ParameterSources;
 use dagmar_coordinator_core::deployment::{
-    Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
+    Activation, DeployedPipeline, NewVersion, PipelineChange, PipelineVersion, open_parameters,
+    parameters_digest,
 };
-use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
 use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
 
-use super::{Pipelines, lookup, optional_request_id, start, template, version_diff};
+use super::{Pipelines, lookup, start, template, version_diff};
+use crate::blobs::PinGuard;
 use crate::live_runs::wait_messages::undefined_pool_message;
 use crate::refusals::pipeline_error;
 use crate::submit_yaml;
 
-const DESCRIPTION_CHARS_MAX: usize = 500;
-/// The times of a new schedule that are checked for partitions without a run.
-const CHECKED_TIMES: usize = 200;
+/// The fields that the requests for one pipeline and for a release have in common.
+pub(super) struct DeployOptions {
+    pub author: Submitter,
+    pub unset: Vec<String>,
+    pub replace: bool,
+    pub reset: bool,
+    pub dry_run: bool,
+}
+
+/// A version that is valid by itself, and has been compared with the current one.
+pub(super) struct Candidate {
+    pub name: String,
+    /// None for a new pipeline.
+    pub old: Option<Arc<DeployedPipeline>>,
+    template: Submission,
+    pub version: PipelineVersion,
+    /// It can be proposed once [`Pipelines::store_version`] has stored the template.
+    pub activation: Activation,
+    pub is_changed: bool,
+    pub changes: Vec<String>,
+    /// The values that it takes over from the current version.
+    pub kept: Vec<v1::NamedValue>,
+    /// The parameters to unset that this pipeline does not have.
+    pub unknown_unset: BTreeSet<String>,
+    pub warnings: Vec<String>,
+}
 
 impl Pipelines {
     pub fn deploy(
@@ -39,182 +62,155 @@ impl Pipelines {
         request: v1::DeployPipelineRequest,
         author: Submitter,
     ) -> Result<v1::DeployPipelineResponse, Error> {
+        let options = DeployOptions {
+            author,
+            unset: request.unset_parameters,
+            replace: request.replace,
+            reset: request.reset,
+            dry_run: request.dry_run,
+        };
         let evaluator = Evaluator::for_request(self.driver.namespace());
         let submission = request.submission.unwrap_or_default();
-        let mut new = submit_yaml::compile_template(submission, author, &evaluator)?;
-        let graph = new.decode_graph()?;
-        graph.settings.validate()?;
-        let name = pipeline_name(request.name, &graph)?;
+        let mut candidate =
+            self.compile_version(&request.name, submission, &options, &evaluator)?;
+        let name = candidate.name.clone();
+        check_unset(&candidate.unknown_unset)?;
+        self.check_activation(&candidate)?;
+        let undeployed = self.undeployed_warnings(&name, &candidate.activation)?;
+        candidate.warnings.extend(undeployed);
 
-        let pipeline = lookup(&self.driver, &name)?;
-        let mut warnings = Vec::new();
-        let old = match &pipeline {
-            Some(pipeline) => {
-                check_same_project(&name, pipeline, &new, request.replace)?;
-                match self.load_current(&name, pipeline) {
-                    Err(error) if error.code == Code::FilesMissing => {
-                        warnings.push(format!("{error}, so its parameters are not kept"));
-                        None
-                    }
-                    loaded => Some(loaded?),
-                }
-            }
-            None => None,
-        };
-
-        let unset = &request.unset_parameters;
-        let kept = keep_parameters(old.as_ref(), &mut new, &graph, unset)?;
-        check_startable(&graph, &new)?;
-        self.destinations.check(&new.context)?;
-        self.destinations.check_rules(&graph.settings)?;
-        let changes = old
-            .as_ref()
-            .map(|old| version_diff::between(&self.blobs, old, &new))
-            .transpose()?;
-        let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
-
-        let mut version = describe_version(&new);
-        if is_changed && let Some(pipeline) = &pipeline {
-            warnings.extend(changed_project_warning(&name, pipeline, &version));
-        }
-
-        let mut activation =
-            self.prepare_activation(&name, pipeline.as_deref(), &graph, new.request)?;
-        warnings.extend(self.activation_warnings(&activation, graph)?);
-
-        let summary = if is_changed && request.dry_run {
-            self.summary(&name, &draft(pipeline.as_deref(), version, activation))
+        let summary = if candidate.is_changed && options.dry_run {
+            self.summary(&name, &draft(&candidate))
         } else {
-            if is_changed {
+            if candidate.is_changed {
                 // Until the state refers to the version, nothing else keeps its blobs from
                 // deletion.
                 let _pause = self.blobs.pause_deletions()?;
-                let _pins = self.blobs.pin_submission(&new, None)?;
-                version.template = template::store(&self.blobs, &new)?;
-                activation.version = NewVersion::Deployed(version);
-                self.change(&name, PipelineChange::Activate(activation))?;
+                let _pins = self.store_version(&mut candidate)?;
+                self.change(&name, PipelineChange::Activate(candidate.activation))?;
             }
             self.summary(&name, &*self.find(&name)?)
         };
 
         Ok(v1::DeployPipelineResponse {
             pipeline: Some(summary),
-            is_changed,
-            changes: changes.unwrap_or_default(),
-            kept_parameters: kept
-                .iter()
-                .map(|(name, value)| named_value(name, value))
-                .collect(),
-            warnings,
+            is_changed: candidate.is_changed,
+            changes: candidate.changes,
+            kept_parameters: candidate.kept,
+            warnings: candidate.warnings,
         })
     }
 
-    pub fn roll_back(
+    /// Compiles a submission, and runs the checks that involve no other pipeline.
+    pub(super) fn compile_version(
         &self,
-        request: &v1::RollBackPipelineRequest,
-    ) -> Result<v1::RollBackPipelineResponse, Error> {
-        let name = &request.name;
-        let id = optional_request_id(&request.request_id)?;
-        let pipeline = self.find(name)?;
+        requested_name: &str,
+        submission: v1::SubmitRunRequest,
+        options: &DeployOptions,
+        evaluator: &Evaluator,
+    ) -> Result<Candidate, Error> {
+        let mut new = submit_yaml::compile_template(submission, options.author.clone(), evaluator)?;
+        let graph = new.decode_graph()?;
+        graph.settings.validate()?;
+        let name = pipeline_name(requested_name, &graph)?;
 
-        // A repeated request must not go back twice, or fail because it has reached the first version.
-        if self.driver.read(move |state| state.has_answered(id))? {
-            let pipeline = Some(self.summary(name, &pipeline));
-            return Ok(v1::RollBackPipelineResponse {
-                pipeline,
-                changes: Vec::new(),
-            });
+        let pipeline = lookup(&self.driver, &name)?;
+        let mut warnings = Vec::new();
+        let mut old = None;
+        if let Some(pipeline) = &pipeline {
+            check_same_project(&name, pipeline, &new, options.replace)?;
+            match self.load_current(&name, pipeline) {
+                Err(error) if error.code == Code::FilesMissing => {
+                    warnings.push(format!("{error}, so its parameters are not kept"));
+                }
+                loaded => old = Some(loaded?),
+            }
         }
 
-        let version = rollback_target(name, &pipeline, request.version)?;
-        let new = template::load(&self.blobs, version.template, name, id)?;
-        let changes = match self.load_current(name, &pipeline) {
-            Err(error) if error.code == Code::FilesMissing => Vec::new(),
-            old => version_diff::between(&self.blobs, &old?, &new)?,
-        };
-        let mut activation =
-            self.prepare_activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
-        activation.version = NewVersion::RolledBack(version.number);
-        self.change(name, PipelineChange::Activate(activation))?;
-        let pipeline = Some(self.summary(name, &*self.find(name)?));
-        Ok(v1::RollBackPipelineResponse { pipeline, changes })
-    }
+        let unknown_unset = unknown_parameters(&options.unset, old.as_ref(), &graph);
+        let kept = keep_parameters(old.as_ref(), &mut new, &graph, &options.unset)?;
+        check_startable(&graph, &new)?;
+        check_renaming(&name, &graph, &new)?;
+        self.destinations.check(&new.context)?;
+        self.destinations.check_rules(&graph.settings)?;
 
-    /// The template of the current version. Callers go on without it if its files are missing,
-    /// because replacing the version is the way to repair that.
-    fn load_current(&self, name: &str, pipeline: &DeployedPipeline) -> Result<Submission, Error> {
-        let digest = pipeline.current_version().template;
-        template::load(&self.blobs, digest, name, RequestId::default())
-    }
-
-    /// Builds the activation of a graph, and checks that the state would accept it. Its `version` is
-    /// a placeholder, which the caller must replace before proposing it.
-    fn prepare_activation(
-        &self,
-        name: &str,
-        pipeline: Option<&DeployedPipeline>,
-        graph: &Graph,
-        request: RequestId,
-    ) -> Result<Activation, Error> {
-        let schedule = graph.settings.cluster_schedule()?;
-        let url = |settings: &PipelineSettings| {
-            settings
-                .triggers
-                .objects
-                .as_ref()
-                .map(|objects| objects.url.clone())
+        let changes = match &old {
+            Some(old) => version_diff::between(&self.blobs, old, &new)?,
+            None => Vec::new(),
         };
-        // An `objects` trigger starts from a listing of its URL. If the URL is unchanged, the state
-        // keeps its listing, so that a rollback works even while the bucket is unavailable.
-        let has_same_url =
-            pipeline.is_some_and(|pipeline| url(&pipeline.settings) == url(&graph.settings));
-        let activation = Activation {
-            objects: if has_same_url {
-                None
-            } else {
-                self.objects.baseline(&graph.settings)?
-            },
-            request,
-            replaces: pipeline.map(|pipeline| pipeline.current),
-            version: NewVersion::Deployed(PipelineVersion::default()),
-            description: graph
-                .description
-                .chars()
-                .take(DESCRIPTION_CHARS_MAX)
-                .collect(),
-            settings: graph.settings.clone(),
-            children: graph.child_pipelines(),
-            next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
-        };
-        let name = name.to_owned();
-        let checked = activation.clone();
-        let check =
-            move |state: NamespaceView<'_>| state.deployments().check_activation(&name, &checked);
-        self.driver.read(check)?.map_err(pipeline_error)?;
-        Ok(activation)
-    }
+        let is_withdrawn = pipeline
+            .as_ref()
+            .is_some_and(|pipeline| pipeline.rollout.is_withdrawn());
+        let is_changed = old.is_none() || is_withdrawn || !changes.is_empty();
 
-    fn activation_warnings(
-        &self,
-        activation: &Activation,
-        graph: Graph,
-    ) -> Result<Vec<String>, Error> {
-        let mut warnings = self.undeployed_warnings(activation)?;
-        warnings.extend(skipped_partitions_warning(&graph.settings)?);
+        let version = PipelineVersion {
+            parameters: Some(parameters_digest(&graph.settings, &new.parameters)),
+            open_parameters: open_parameters(&graph, &new.parameters),
+            ..describe_version(&new)
+        };
+        if is_changed && let Some(pipeline) = &pipeline {
+            warnings.extend(changed_project_warning(&name, pipeline, &version));
+        }
+        let activation = self.prepare_activation(
+            pipeline.as_deref(),
+            &graph,
+            new.request,
+            NewVersion::Deployed(version.clone()),
+            options.reset,
+        )?;
         let pools = self
             .driver
             .read(move |state| state.undefined_pools(&graph))?;
         warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
-        Ok(warnings)
+
+        Ok(Candidate {
+            name,
+            old: pipeline,
+            template: new,
+            version,
+            activation,
+            is_changed,
+            changes,
+            kept: kept
+                .iter()
+                .map(|(name, value)| named_value(name, value))
+                .collect(),
+            unknown_unset,
+            warnings,
+        })
+    }
+
+    /// Stores the template. The caller must have paused deletions, and keep the returned pins,
+    /// until the state refers to the version.
+    pub(super) fn store_version(&self, candidate: &mut Candidate) -> Result<PinGuard, Error> {
+        let pins = self.blobs.pin_submission(&candidate.template, None)?;
+        candidate.version.template = template::store(&self.blobs, &candidate.template)?;
+        candidate.activation.version = NewVersion::Deployed(candidate.version.clone());
+        Ok(pins)
+    }
+
+    /// Checks that the state would accept a version by itself.
+    fn check_activation(&self, candidate: &Candidate) -> Result<(), Error> {
+        let name = candidate.name.clone();
+        let activation = candidate.activation.clone();
+        self.driver
+            .read(move |state| state.deployments().check_activation(&name, &activation))?
+            .map_err(pipeline_error)
     }
 
     /// Warns about the pipelines that a version depends on, and that do not exist yet.
-    fn undeployed_warnings(&self, activation: &Activation) -> Result<Vec<String>, Error> {
-        let mut names = [
-            &activation.settings.triggers.success[..],
-            &activation.children,
-        ]
-        .concat();
+    fn undeployed_warnings(
+        &self,
+        name: &str,
+        activation: &Activation,
+    ) -> Result<Vec<String>, Error> {
+        let mut names: BTreeSet<String> = activation.children.iter().cloned().collect();
+        for dependency in activation.settings.dependencies() {
+            names.insert(dependency.pipeline.clone());
+        }
+        // A pipeline can depend on its own earlier partitions.
+        names.remove(name);
+
         let names = self.driver.read(move |state| {
             names.retain(|name| state.deployments().get(name).is_none());
             names
@@ -226,33 +222,12 @@ impl Pipelines {
     }
 }
 
-/// The version with this number. The number 0 stands for the version before the current one.
-fn rollback_target<'a>(
-    name: &str,
-    pipeline: &'a DeployedPipeline,
-    number: u32,
-) -> Result<&'a PipelineVersion, Error> {
-    if number != 0 {
-        let version = pipeline.versions.get(&number);
-        return version.ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchVersion(number)));
-    }
-    let Some((_, previous)) = pipeline.versions.range(..pipeline.current).next_back() else {
-        let message = format!("{name} has no version before {}", pipeline.current);
-        return Err(
-            Error::new(Code::NotFound, message).with_help(format!("dagmar pipeline show {name}"))
-        );
-    };
-    Ok(previous)
-}
-
 /// The pipeline as it would be after the deployment, for a dry run.
-fn draft(
-    pipeline: Option<&DeployedPipeline>,
-    mut version: PipelineVersion,
-    activation: Activation,
-) -> DeployedPipeline {
-    let mut draft = pipeline.cloned().unwrap_or_default();
-    draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
+fn draft(candidate: &Candidate) -> DeployedPipeline {
+    let activation = candidate.activation.clone();
+    let mut version = candidate.version.clone();
+    let mut draft = candidate.old.as_deref().cloned().unwrap_or_default();
+    draft.current = draft.next_version();
     version.number = draft.current;
     version.created = clock::wall();
     draft.versions.insert(draft.current, version);
@@ -273,28 +248,11 @@ fn changed_project_warning(
         .then(|| format!("the previous version of {name} was deployed from {project}"))
 }
 
-/// Warns if a schedule is less frequent than the partitions, because each scheduled run covers only
-/// the last complete partition.
-fn skipped_partitions_warning(settings: &PipelineSettings) -> Result<Option<String>, Error> {
-    let Some((schedule, calendar)) = settings.cluster_schedule()?.zip(settings.calendar()?) else {
-        return Ok(None);
-    };
-    let times = schedule.times_after(clock::wall()).take(CHECKED_TIMES);
-    let numbers: Vec<_> = times.map(|time| calendar.last_complete(time)).collect();
-    let gap = numbers.windows(2).find(|pair| pair[0].next() < pair[1]);
-    Ok(gap.map(|pair| {
-        let key = calendar.key(pair[0].next());
-        format!(
-            "the schedule runs only the last complete partition, so some get no run, such as {key}"
-        )
-    }))
-}
-
-fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
+fn pipeline_name(requested: &str, graph: &Graph) -> Result<String, Error> {
     let name = if requested.is_empty() {
         graph.name.clone()
     } else {
-        requested
+        requested.to_owned()
     };
 
     if is_pipeline_name(&name) {
@@ -306,6 +264,37 @@ fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
     )
     .with_detail(PIPELINE_NAME_RULE)
     .with_help("set `name` in the pipeline, or pass --name"))
+}
+
+/// Refuses another name for a pipeline that builds on its own earlier runs. It names itself to do
+/// so, and a copy would therefore read the results of the original, such as its watermark.
+fn check_renaming(name: &str, graph: &Graph, template: &Submission) -> Result<(), Error> {
+    let original = if graph.name.is_empty() {
+        let stem = Path::new(&template.context.pipeline_file).file_stem();
+        stem.unwrap_or_default().to_string_lossy().into_owned()
+    } else {
+        graph.name.clone()
+    };
+    if name == original {
+        return Ok(());
+    }
+
+    let uses_earlier_partitions = graph
+        .settings
+        .dependencies()
+        .any(|dependency| dependency.pipeline == original && dependency.mapping.is_in_past());
+    let own_latest = ReferenceSource::LatestSuccess(original.clone());
+    let uses_latest = template.parameters.iter().any(|(_, value)| {
+        ResultReference::from_value(value).is_ok_and(|reference| reference.source == own_latest)
+    });
+    if !uses_earlier_partitions && !uses_latest {
+        return Ok(());
+    }
+
+    let message = format!("as {name}, the pipeline would build on the runs of {original}");
+    Err(Error::new(Code::Usage, message)
+        .with_help("--namespace staging    deploys a copy under the same name")
+        .with_help(format!("or set `name: {name}` in the pipeline")))
 }
 
 /// Refuses to overwrite another project's pipeline of the same name, unless `replaces` allows it.
@@ -361,16 +350,6 @@ fn keep_parameters(
         return Ok(Vec::new());
     };
 
-    if let Some(name) = unset
-        .iter()
-        .find(|name| !is_explicit(old, name) && !declares(graph, name))
-    {
-        return Err(Error::new(
-            Code::Usage,
-            format!("cannot unset {}: no such parameter", sanitize(name)),
-        ));
-    }
-
     let old_graph = old.decode_graph()?;
     let is_kept = |name: &str| {
         let was_removed = declares(&old_graph, name) && !declares(graph, name);
@@ -400,6 +379,29 @@ fn keep_parameters(
     Ok(kept)
 }
 
+/// Those of `names` that neither the new graph declares, nor the current version has set.
+fn unknown_parameters(
+    names: &[String],
+    old: Option<&Submission>,
+    graph: &Graph,
+) -> BTreeSet<String> {
+    let is_known =
+        |name: &str| declares(graph, name) || old.is_some_and(|old| is_explicit(old, name));
+    names
+        .iter()
+        .filter(|name| !is_known(name))
+        .cloned()
+        .collect()
+}
+
+pub(super) fn check_unset(unknown: &BTreeSet<String>) -> Result<(), Error> {
+    let Some(name) = unknown.first() else {
+        return Ok(());
+    };
+    let message = format!("cannot unset {}: no such parameter", sanitize(name));
+    Err(Error::new(Code::Usage, message))
+}
+
 fn declares(graph: &Graph, name: &str) -> bool {
     graph
         .parameters
@@ -424,7 +426,7 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
         settings
             .partition
             .as_ref()
-            .is_some_and(|partitioning| partitioning.parameter_names().contains(&name.to_string()))
+            .is_some_and(|partitioning| partitioning.determines(name))
     };
     let fixed = template
         .parameters
@@ -440,9 +442,17 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
         )));
     }
 
+    if settings.partition.is_some() && template.context.is_mocked() {
+        return Err(
+            Error::new(Code::Usage, "a mocked run never builds a partition")
+                .with_help("deploy the pipeline without the `mocked` executor"),
+        );
+    }
+
     // Without triggers, whoever starts a run can supply any missing value.
     let may_be_missing = |name: &str| {
-        settings.triggers.is_empty()
+        (settings.triggers.is_empty() && settings.referenced.is_empty())
+            || is_partition_parameter(name)
             || settings.binds(name)
             || (name == OBJECT_PARAMETER && settings.triggers.objects.is_some())
     };
@@ -453,7 +463,7 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use dagmar_common::context::RunContext;
-    use dagmar_common::ids::RunId;
+    use dagmar_common::ids::{RequestId, RunId};
     use dagmar_common::record::CodeIdentity;
 
     use super::*;
@@ -486,21 +496,5 @@ mod tests {
         assert!(is_allowed(from("laptop:/copy", ""), false));
         assert!(!is_allowed(from("host/b", "https://host/b"), false));
         assert!(is_allowed(from("host/b", "https://host/b"), true));
-    }
-
-    #[test]
-    fn a_schedule_that_skips_partitions_is_reported() {
-        let skips = |every: &str, cron: &str| {
-            let text = format!(
-                "partition: {{p: {{every: {every}, from: 2026-01-01, time_zone: Europe/Oslo}}}}\n\
-                 on: {{schedule: '{cron}'}}\nsteps: {{a: {{type: stub}}}}"
-            );
-            let graph = dagmar_compiler::compile("p.yaml", &text).graph.unwrap();
-            skipped_partitions_warning(&graph.settings)
-                .unwrap()
-                .is_some()
-        };
-        assert!(skips("hour", "0 2 * * *") && skips("day", "0 2 * * MON-FRI"));
-        assert!(!skips("day", "0 2 * * *") && !skips("hour", "*/30 * * * *"));
     }
 }

@@ -6,7 +6,7 @@ use dagmar_common::context::RunContext;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
-    EdgeKind, FieldEffect, Graph, NodeKind, PipelineSettings, TaskField, Wait,
+    Dependency, EdgeKind, FieldEffect, Graph, NodeKind, PipelineSettings, TaskField, Wait,
 };
 use dagmar_common::ids::SectionNo;
 use dagmar_common::parameter;
@@ -28,6 +28,7 @@ pub fn between(
 ) -> Result<Vec<String>, Error> {
     let graphs = [old.decode_graph()?, new.decode_graph()?];
     let mut lines = value_changes("", graphs.each_ref().map(|graph| settings(&graph.settings)));
+    lines.extend(name_changes("key", graphs.each_ref().map(partition_keys)));
     lines.extend(name_changes("step", graphs.each_ref().map(steps)));
     // An empty result makes `deploy` skip the version, so report even changes with no description.
     if lines.is_empty() && old.graph != new.graph {
@@ -80,6 +81,23 @@ fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> V
     lines
 }
 
+fn dependency_list(dependencies: &[Dependency]) -> String {
+    let entries: Vec<String> = dependencies.iter().map(Dependency::to_string).collect();
+    entries.join(", ")
+}
+
+/// The keys of the partitions, such as customers, each with the name of its parameter.
+fn partition_keys(graph: &Graph) -> BTreeMap<String, String> {
+    let partitioning = graph.settings.partition.as_ref();
+    let Some(dimension) = partitioning.and_then(|partitioning| partitioning.dimension.as_ref())
+    else {
+        return BTreeMap::new();
+    };
+    let keys = dimension.keys.iter();
+    keys.map(|key| (key.to_string(), dimension.name.clone()))
+        .collect()
+}
+
 fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
     let PipelineSettings {
         partition,
@@ -87,6 +105,8 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         max_runs,
         deadline,
         notify,
+        refresh,
+        referenced,
     } = settings;
     let schedule = triggers.schedule.as_ref();
     let objects = triggers.objects.as_ref();
@@ -99,16 +119,12 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         (
             "partition",
             partition.as_ref().map(|partitioning| {
-                format!(
-                    "{}, every {}",
-                    partitioning.name,
-                    partitioning.period.as_str()
-                )
+                format!("{}, every {}", partitioning.name, partitioning.period)
             }),
         ),
         (
             "partition.from",
-            calendar.map(|calendar| calendar.key(calendar.partitioning().first)),
+            calendar.map(|calendar| calendar.label(calendar.partitioning().first)),
         ),
         (
             "partition.time_zone",
@@ -124,13 +140,10 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
             "on.schedule.time_zone",
             schedule.and_then(|schedule| schedule.time_zone.clone()),
         ),
-        (
-            "on.schedule.catch_up",
-            schedule
-                .and_then(|schedule| schedule.catch_up)
-                .map(format_span_short),
-        ),
-        ("on.success", Some(triggers.success.join(", "))),
+        ("on.catch_up", triggers.catch_up.map(format_span_short)),
+        ("on.success", Some(dependency_list(&triggers.success))),
+        ("references", Some(dependency_list(referenced))),
+        ("refresh", refresh.map(format_span_short)),
         ("on.objects", objects.map(|objects| objects.url.clone())),
         (
             "on.objects.every",

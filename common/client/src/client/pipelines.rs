@@ -115,6 +115,41 @@ impl PipelineService for Client {
         })
     }
 
+    fn deploy_release(
+        &self,
+        mut request: v1::DeployReleaseRequest,
+    ) -> Result<v1::DeployReleaseResponse, Error> {
+        fill_request_id(&mut request.request_id)?;
+        let count = request.pipelines.len();
+        for pipeline in &mut request.pipelines {
+            if let Some(submission) = pipeline.submission.take() {
+                pipeline.submission = Some(self.fit_into_request(submission, count)?);
+            }
+        }
+        let _pins = self.take_pins();
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.deploy_release(request).await
+        })
+    }
+
+    fn roll_back_release(
+        &self,
+        mut request: v1::RollBackReleaseRequest,
+    ) -> Result<v1::RollBackReleaseResponse, Error> {
+        fill_request_id(&mut request.request_id)?;
+        self.call_pipelines(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+            rpc.roll_back_release(request).await
+        })
+    }
+
+    fn list_releases(&self) -> Result<Vec<v1::Release>, Error> {
+        let request = v1::ListReleasesRequest {};
+        let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
+            rpc.list_releases(request).await
+        })?;
+        Ok(response.releases)
+    }
+
     fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error> {
         // Not repeated: a second call would report that the pipeline does not exist.
         let request = v1::RemovePipelineRequest {

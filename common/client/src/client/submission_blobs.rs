@@ -15,11 +15,20 @@ impl Client {
     /// Returns the same submission in a form that fits into a request.
     pub fn upload_if_large(
         &self,
+        submission: v1::SubmitRunRequest,
+    ) -> Result<v1::SubmitRunRequest, Error> {
+        self.fit_into_request(submission, 1)
+    }
+
+    /// Like [`Self::upload_if_large`], for one of `count` submissions that share a request.
+    pub(super) fn fit_into_request(
+        &self,
         mut submission: v1::SubmitRunRequest,
+        count: usize,
     ) -> Result<v1::SubmitRunRequest, Error> {
         // The owner of a local run serves only its own user, and takes messages of any size.
         let is_coordinator = matches!(self.target.server, Server::Coordinator(..));
-        if !is_coordinator || submission.encoded_len() <= INLINE_BYTES_MAX {
+        if !is_coordinator || submission.encoded_len() <= INLINE_BYTES_MAX / count {
             return Ok(submission);
         }
 

@@ -1,11 +1,15 @@
 //! The state as one namespace sees it.
 
+use std::sync::Arc;
+
 use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{HistoryPosition, LogIndex, RequestId, RunId, RunNo};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::results::ResultRegistry;
 
 use super::RunView;
 use crate::deployment::Deployments;
+use crate::effect::Reply;
 use crate::state::archived::ArchivedRunSummary;
 use crate::state::{RunLocation, State};
 
@@ -89,6 +93,12 @@ impl<'a> NamespaceView<'a> {
             .is_some()
     }
 
+    /// The reply to a request that has been applied, while the state remembers it.
+    pub fn reply_to(self, request: RequestId) -> Option<Reply> {
+        let completed = self.state.requests[self.namespace].log.get(&request)?;
+        Some(completed.reply.clone())
+    }
+
     /// The number of scheduled times or objects that a pipeline accepts now. Further ones wait.
     pub fn trigger_room(self, pipeline: &str) -> usize {
         self.deployments()
@@ -104,6 +114,10 @@ impl<'a> NamespaceView<'a> {
             .map(|(_, lease)| self.state.runs.get(lease.slot))
             .find(|run| run.namespace == *self.namespace)
             .map(|run| &run.id)
+    }
+
+    pub fn results(self) -> &'a Arc<ResultRegistry> {
+        &self.state.results[self.namespace]
     }
 
     pub fn deliveries(self) -> &'a DeliveryLedger {
