@@ -1,11 +1,14 @@
-//! `dagmar deploy`: stores a version of a pipeline on a cluster.
+//! `dagmar deploy`: stores a version of a pipeline on a cluster, or of all in a directory.
 //!
 //! A version is a template for later runs: the compiled graph, the code and the given parameters.
 //! Triggers and `dagmar run NAME` start runs from it without a working tree.
 
+mod release;
+
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::submit_request;
 use dagmar_proto::v1;
 use dagmar_submission::deployment;
@@ -19,7 +22,9 @@ use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct DeployArguments {
-    /// Pipeline file: YAML, `flow.py` or `flow.py:NAME` [default: pipeline.yaml or pipeline.py]
+    /// Pipeline file (YAML, `flow.py` or `flow.py:NAME`), or a directory to deploy all its pipelines
+    /// as one release [default: pipeline.yaml or pipeline.py]
+    #[arg(value_name = "PATH")]
     pub file: Option<PathBuf>,
     /// Name to deploy the pipeline under [default: its `name`, or else its file name without the
     /// extension]
@@ -33,6 +38,12 @@ pub struct DeployArguments {
     /// Replace a pipeline of the same name that was deployed from another project
     #[arg(long)]
     pub replace: bool,
+    /// Allow another period or time zone. The pipeline then forgets which partitions are built
+    #[arg(long)]
+    pub reset: bool,
+    /// Do not search these files of the directory for pipelines, as in .gitignore. Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub exclude: Vec<String>,
     /// Show what would change, without deploying
     #[arg(long)]
     pub dry_run: bool,
@@ -42,6 +53,16 @@ pub struct DeployArguments {
 }
 
 pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult {
+    if let Some(path) = &arguments.file
+        && session.project.working_dir().join(path).is_dir()
+    {
+        return release::execute(session, arguments, path);
+    }
+    if !arguments.exclude.is_empty() {
+        let error = Error::new(Code::Usage, "--exclude only works with a directory");
+        return Err(error.with_help("dagmar deploy . --exclude PATTERN").into());
+    }
+
     let pipelines = session.pipelines("dagmar deploy")?;
     let file = arguments
         .file
@@ -51,9 +72,8 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     let mut source = deployment::template(source::build(session, file, &arguments.parameters));
     let builder = session.submission_builder();
     builder.load(&mut source)?;
-    let pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
-    builder
-        .check_place(&source, &pipeline)
+    let pipeline = builder
+        .compile_deployment(&source)
         .map_err(Failure::Rejected)?;
     session.print_warnings(&pipeline.warnings);
     let name = arguments.name.clone();
@@ -62,6 +82,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
         submission: Some(submit_request(builder.build_deployment(&source, pipeline)?)),
         unset_parameters: arguments.unset.clone(),
         replace: arguments.replace,
+        reset: arguments.reset,
         dry_run: arguments.dry_run,
     })?;
     for warning in response.warnings.iter() {

@@ -1,7 +1,8 @@
 //! Messages for the user that are not the result of a call.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoticeLevel {
@@ -46,6 +47,25 @@ impl Notices {
         Notices {
             on_progress: Some(Arc::new(handler)),
             ..self
+        }
+    }
+
+    /// The same receiver, which gets each message only the first time.
+    #[must_use]
+    pub fn without_repeats(self) -> Notices {
+        let Some(inner) = self.on_message.clone() else {
+            return self;
+        };
+        let seen = Mutex::new(BTreeSet::new());
+        let filtered = Notices::new(move |level, message| {
+            let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+            if seen.insert(message.to_owned()) {
+                inner(level, message);
+            }
+        });
+        Notices {
+            on_progress: self.on_progress,
+            ..filtered
         }
     }
 

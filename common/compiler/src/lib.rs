@@ -155,6 +155,28 @@ pub fn lint(source_name: &str, text: &str) -> Diagnostics {
     compile(source_name, text).diagnostics
 }
 
+/// Whether a YAML text is meant as a pipeline, valid or not: it has `steps` or `dag` at its top
+/// level. A plain value there does not count, such as `steps: 1000` in a file of parameters.
+pub fn is_pipeline(text: &str) -> bool {
+    const KEYS: [&str; 2] = ["steps", "dag"];
+
+    let source = Source::new("", text);
+    let mut report = Report::new(&source);
+    let tree = yaml::load(text, &mut report);
+    if report.has_errors() {
+        // A pipeline with a syntax error must be reported, but not the template of another tool.
+        let mut entries = text.lines().filter_map(|line| line.split_once(':'));
+        return entries.any(|(key, _)| KEYS.contains(&key));
+    }
+
+    let Some(top) = tree.as_ref().and_then(|tree| tree.root().as_map()) else {
+        return false;
+    };
+    KEYS.iter()
+        .filter_map(|key| top.get(key))
+        .any(|(_, value)| !matches!(value.view(), yaml::View::Scalar(scalar) if !scalar.is_null()))
+}
+
 struct CompiledFile {
     graph: Graph,
     /// The location of each parameter.

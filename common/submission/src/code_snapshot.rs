@@ -57,6 +57,17 @@ struct ListedFile {
     link_target: Option<PathBuf>,
 }
 
+/// The paths that an upload would consider, without its limits on size.
+pub(crate) fn uploadable_paths(exclusions: &Exclusions<'_>) -> Result<Vec<PathBuf>, Error> {
+    let root = exclusions.project.root();
+    let checkout = Checkout::try_open(root).map_err(|error| listing_error(&error))?;
+    let found = ProjectFiles::list(exclusions, checkout.as_ref(), Purpose::Upload);
+    if let Some(error) = found.index_error {
+        return Err(listing_error(&error));
+    }
+    Ok(found.files.into_iter().map(|(path, _)| path).collect())
+}
+
 impl CodeSnapshot {
     /// Lists the project of a run, without its secrets and the data of its parameters.
     pub fn list(

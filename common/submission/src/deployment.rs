@@ -2,7 +2,7 @@
 
 use dagmar_common::error::Error;
 use dagmar_common::record::Submission;
-use dagmar_compiler::{CompiledPipeline, PipelineSource};
+use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 
 use crate::{SubmissionBuilder, code_snapshot, pass_env};
 
@@ -31,6 +31,23 @@ pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> Str
 }
 
 impl SubmissionBuilder<'_> {
+    /// For the pipelines of a release, which would otherwise each report the same about their project.
+    #[must_use]
+    pub fn without_repeated_notices(mut self) -> Self {
+        self.notices = self.notices.without_repeats();
+        self
+    }
+
+    /// Compiles a loaded [`template`], and checks that a cluster can run it.
+    pub fn compile_deployment(
+        &self,
+        source: &PipelineSource,
+    ) -> Result<CompiledPipeline, Diagnostics> {
+        let pipeline = self.compile(source)?;
+        self.check_place(source, &pipeline)?;
+        Ok(pipeline)
+    }
+
     /// Uploads the data and the code of a compiled [`template`].
     pub fn build_deployment(
         &self,

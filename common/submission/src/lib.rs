@@ -33,6 +33,7 @@ mod project_files;
 pub mod python;
 pub mod python_packages;
 mod record_trust;
+pub mod release_files;
 mod reproduce;
 mod retry;
 pub mod run_names;

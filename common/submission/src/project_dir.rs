@@ -51,6 +51,11 @@ impl ProjectDir {
         ProjectDir::new(directory, state_name)
     }
 
+    /// Whether a canonical directory is the root of a project.
+    pub(crate) fn is_root(directory: &Path) -> bool {
+        find_root(directory, None, &Boundary::of_process()) == Some(directory)
+    }
+
     /// The project of the working directory. `DAGMAR_DIR` can give the state directory another name,
     /// so that several users can work in one directory.
     pub fn current() -> Result<Self, Error> {

@@ -1,7 +1,8 @@
 //! Loads pipelines from Python programs (decision 0068).
 //!
 //! Loading runs the program with the user's rights, so only a client does it, and only for a file
-//! that the user has named or run before. `sdk/python/src/dagmar/client/load.py` is the other side.
+//! that the user has named, has run before or deploys with its directory.
+//! `sdk/python/src/dagmar/client/load.py` is the other side.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -94,6 +95,37 @@ impl PythonLoader {
             signature.insert(name.clone(), parameter);
         }
         Ok(signature)
+    }
+
+    /// Those of these programs whose source uses `dagmar.pipeline`. None of them is run.
+    pub(crate) fn programs_with_pipelines(&self, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
+        let Some(first) = files.first() else {
+            return Ok(Vec::new());
+        };
+        let request = json!({
+            "action": "search",
+            "directory": "",
+            "file": first.to_string_lossy(),
+            "files": files.iter().map(|file| file.to_string_lossy()).collect::<Json>(),
+        });
+        let found = self.request_names(first, &request)?;
+        Ok(found.into_iter().map(PathBuf::from).collect())
+    }
+
+    /// Runs a program, and returns the names of the pipelines that it defines.
+    pub(crate) fn pipeline_names(&self, source: &PipelineSource) -> Result<Vec<String>, Error> {
+        let mut request = request(source, &PythonPipeline::default());
+        request["action"] = json!("list");
+        self.request_names(&source.file, &request)
+    }
+
+    fn request_names(&self, program: &Path, request: &Json) -> Result<Vec<String>, Error> {
+        let reply = self.run_loader(program, request)?;
+        if let Some(error) = reply.get("error") {
+            return Err(program_error(error));
+        }
+        let names = reply["names"].as_array().into_iter().flatten();
+        Ok(names.filter_map(text).collect())
     }
 
     /// Runs the loader script and returns its reply. The request and the reply are passed as files,

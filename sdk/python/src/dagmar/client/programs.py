@@ -161,15 +161,33 @@ def _main_pipeline(module: ModuleType, file: str) -> str:
 
 
 def _pipelines(module: ModuleType) -> dict[str, Any]:
-    """The pipelines that a module defines, or else those that it imports; each under one name."""
+    """The pipelines that a module defines, or else those that it imports."""
+    pipelines = top_level_pipelines(module)
+    own = {name: it for name, it in pipelines.items() if _is_defined_in(it, module)}
+    return own or pipelines
+
+
+def top_level_pipelines(module: ModuleType) -> dict[str, Any]:
+    """The pipelines among the globals of a module, each under one name."""
     found: dict[int, tuple[str, Any]] = {}
     for name, value in list(vars(module).items()):
         if isinstance(value, PipelineFunction) or _is_compat_pipeline(value):
             found.setdefault(id(value), (name, value))
     # Next to a pipeline object, a function that mentions its class is probably not meant.
-    pipelines = dict(found.values()) or {n: it for n, it in vars(module).items() if _is_factory(it)}
-    own = {name: it for name, it in pipelines.items() if _is_defined_in(it, module)}
-    return own or pipelines
+    return dict(found.values()) or {n: it for n, it in vars(module).items() if _is_factory(it)}
+
+
+def is_imported(pipeline: Any, module: ModuleType) -> bool:
+    """Whether a global of a module belongs to another module, which has it as a global too.
+
+    One that a function of another module has made for this module does not.
+    """
+    if _is_defined_in(pipeline, module):
+        return False
+    if _is_compat_pipeline(pipeline):
+        return True
+    home = sys.modules.get(pipeline.__module__)
+    return home is not None and any(value is pipeline for value in vars(home).values())
 
 
 def _is_defined_in(pipeline: Any, module: ModuleType) -> bool:
