@@ -37,6 +37,7 @@ const MANIFEST_FILE: &str = "cluster.json";
 /// The files to which a coordinator writes its address and its token.
 const ADDRESS_FILE: &str = "address";
 const TOKEN_FILE: &str = "token";
+const FIRST_WORKER: &str = "worker-1";
 /// The directory that several coordinators share.
 const STORE_DIR: &str = "store";
 /// The address with which the system chooses a free port.
@@ -54,6 +55,9 @@ const REAP_INTERVAL: Duration = Duration::from_millis(200);
 pub struct DevManifest {
     pub coordinators: Vec<DevProcess>,
     pub workers: Vec<DevProcess>,
+    /// The labels of the first worker, each as `KEY=VALUE`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<String>,
     /// The file with the token that every call carries.
     pub token_file: PathBuf,
 }
@@ -111,7 +115,13 @@ impl DevCluster {
     }
 
     /// Starts all processes, and waits until the cluster is ready. Catches SIGINT and SIGTERM.
-    pub fn start(&self, coordinators: usize, workers: usize) -> Result<StartedCluster, Error> {
+    /// Only the first worker gets the `labels`, so that steps can select it.
+    pub fn start(
+        &self,
+        coordinators: usize,
+        workers: usize,
+        labels: Vec<String>,
+    ) -> Result<StartedCluster, Error> {
         let _lock = self.lock()?;
         let previous = self.read_manifest()?.unwrap_or_default();
         if previous.processes().any(|process| self.is_running(process)) {
@@ -124,6 +134,7 @@ impl DevCluster {
 
         let mut started = StartedCluster {
             manifest: DevManifest {
+                labels,
                 token_file: self.token_file(),
                 ..DevManifest::default()
             },
@@ -179,7 +190,7 @@ impl DevCluster {
 
         // Only coordinators have an address.
         let (restarted, _child) = if process.address.is_empty() {
-            self.spawn_worker(name, &manifest.addresses())?
+            self.spawn_worker(name, &manifest)?
         } else {
             self.spawn_coordinator(name, &process.address, &manifest.addresses())?
         };
@@ -312,7 +323,12 @@ impl DevCluster {
         }
     }
 
-    fn spawn_worker(&self, name: &str, coordinators: &str) -> Result<(DevProcess, Child), Error> {
+    fn spawn_worker(
+        &self,
+        name: &str,
+        manifest: &DevManifest,
+    ) -> Result<(DevProcess, Child), Error> {
+        let coordinators = manifest.addresses();
         // Steps in a development cluster may write and read whatever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = [
@@ -320,12 +336,18 @@ impl DevCluster {
             "--name",
             name,
             "--join",
-            coordinators,
+            &coordinators,
             "--task-user",
             &user,
         ];
         let grants = ["--allow-any-input", "--allow-write=*:/", "--mix-namespaces"];
-        let child = self.spawn(name, &[&worker[..], &grants].concat())?;
+        let mut arguments = [&worker[..], &grants].concat();
+        if name == FIRST_WORKER {
+            for label in &manifest.labels {
+                arguments.extend(["--label", label.as_str()]);
+            }
+        }
+        let child = self.spawn(name, &arguments)?;
         Ok((
             DevProcess {
                 name: name.to_owned(),
@@ -498,8 +520,7 @@ impl StartedCluster {
         }
 
         for number in 1..=workers {
-            let (worker, child) =
-                cluster.spawn_worker(&format!("worker-{number}"), &manifest.addresses())?;
+            let (worker, child) = cluster.spawn_worker(&format!("worker-{number}"), manifest)?;
             children.push(child);
             manifest.workers.push(worker);
         }
@@ -675,6 +696,7 @@ mod tests {
         let manifest = DevManifest {
             coordinators: vec![coordinator],
             workers: vec![worker],
+            labels: Vec::new(),
             token_file: "t".into(),
         };
         cluster.write_manifest(&manifest).unwrap();

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use dagmar_common::error::shell_quote;
 use dagmar_common::record::display::format_count;
 use dagmar_standalone::dev_cluster::DevCluster;
+use dagmar_worker::resources::parse_label;
 use rustix::process::Signal;
 
 use crate::exit::Exit;
@@ -22,6 +23,9 @@ pub struct DevArguments {
     /// Number of workers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub workers: u32,
+    /// Label for the first worker, which steps can require. Can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    pub label: Vec<(String, String)>,
     /// Data directory of the cluster [default: .dagmar/dev]
     #[arg(long, global = true, value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -94,7 +98,12 @@ pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
 /// Starts all processes, and runs until Ctrl-C unless detached.
 fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> CommandResult {
     let started_at = Instant::now();
-    let started = cluster.start(arguments.nodes as usize, arguments.workers as usize)?;
+    let labels = arguments
+        .label
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let started = cluster.start(arguments.nodes as usize, arguments.workers as usize, labels)?;
     let coordinators = format_count(started.manifest.coordinators.len() as u64, "coordinator");
     let workers = format_count(started.manifest.workers.len() as u64, "worker");
     let seconds = started_at.elapsed().as_secs_f64();
