@@ -9,6 +9,7 @@ import { TextDiff } from "@/components/TextDiff";
 import { Time } from "@/components/Time";
 import { Values } from "@/components/Values";
 import { updateQuery, useRoute, withQuery } from "@/lib/router";
+import { ReleaseCard } from "./ReleaseCard";
 import { RollBackButton } from "./RollBackButton";
 import { useVersionDiff, VersionChanges } from "./VersionChanges";
 import styles from "./Versions.module.css";
@@ -53,6 +54,7 @@ export function VersionsTab({ deployment }: { deployment: GetPipelineResponse })
             ]}
           />
         </Card>
+        {isCurrent && <ReleaseCard name={name} />}
         {isCurrent && deployment.parameters && (
           <Card title="Parameters">
             <Values values={deployment.parameters} />
