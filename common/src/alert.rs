@@ -5,10 +5,10 @@
 use bincode::{Decode, Encode};
 
 use crate::context::RunContext;
-use crate::graph::Partitioning;
+use crate::graph::{AlertEvent, Partitioning};
 use crate::ids::RunId;
 use crate::namespace::Namespace;
-use crate::partition::{Calendar, PartitionNo};
+use crate::partition::{Calendar, PartitionNo, Period};
 use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
 
@@ -33,9 +33,14 @@ pub struct Alert {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum AlertPartition {
     Key(String),
-    /// A partition that has no run from which to take its key. Computing the key needs time zones,
-    /// which the state machine must not use, so [`Alert::partition_key`] does it later.
-    Numbered(Partitioning, PartitionNo),
+    /// Only in a backup of 0.1.0, which stored a partition without a run as its calendar and number.
+    Numbered {
+        name: String,
+        period: Period,
+        first: PartitionNo,
+        time_zone: String,
+        number: PartitionNo,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -61,7 +66,48 @@ pub enum AlertSubject {
         waits_for: String,
     },
     /// `count` scheduled times, starting at `first`, have got no run.
-    Missed { first: WallTime, count: u32 },
+    Missed {
+        first: WallTime,
+        count: u32,
+    },
+    Partitions(PartitionAlert),
+}
+
+/// Partitions of one pipeline that have the same problem.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PartitionAlert {
+    pub problem: PartitionProblem,
+    /// The names of the oldest few, such as `2026-12-01/acme`.
+    pub names: Vec<String>,
+    pub count: u32,
+    /// When the oldest was due.
+    pub due: WallTime,
+    /// Why the oldest is not done.
+    pub reason: String,
+    /// The backfills that solve the problem, as command lines without a namespace.
+    pub commands: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum PartitionProblem {
+    /// No build has succeeded by the deadline.
+    Late,
+    /// No build has started within `catch_up`.
+    Missed,
+    /// It is due, and waits for upstream data that nothing will build by itself.
+    Stuck,
+}
+
+impl PartitionProblem {
+    pub const ALL: [PartitionProblem; 3] = [Self::Late, Self::Missed, Self::Stuck];
+
+    /// The event under `notify` that asks for such alerts.
+    pub fn event(self) -> AlertEvent {
+        match self {
+            PartitionProblem::Late => AlertEvent::Late,
+            PartitionProblem::Missed | PartitionProblem::Stuck => AlertEvent::Missed,
+        }
+    }
 }
 
 /// The first failed steps of a run.
@@ -78,15 +124,30 @@ impl Alert {
         match &self.subject {
             AlertSubject::Ended { summary, .. } => Some(&summary.run_id),
             AlertSubject::Approval { run, .. } | AlertSubject::Late { run, .. } => Some(run),
-            AlertSubject::NotStarted { .. } | AlertSubject::Missed { .. } => None,
+            AlertSubject::NotStarted { .. }
+            | AlertSubject::Missed { .. }
+            | AlertSubject::Partitions(_) => None,
         }
     }
 
     pub fn partition_key(&self) -> Option<String> {
         match self.partition.as_ref()? {
             AlertPartition::Key(key) => Some(key.clone()),
-            AlertPartition::Numbered(partitioning, number) => {
-                Some(Calendar::new(partitioning).ok()?.key(*number))
+            AlertPartition::Numbered {
+                name,
+                period,
+                first,
+                time_zone,
+                number,
+            } => {
+                let partitioning = Partitioning {
+                    name: name.clone(),
+                    period: *period,
+                    first: *first,
+                    time_zone: time_zone.clone(),
+                    dimension: None,
+                };
+                Some(Calendar::new(&partitioning).ok()?.label(*number))
             }
         }
     }
@@ -174,8 +235,8 @@ pub fn run_deadline(
         .as_ref()
         .is_some_and(|deployment| deployment.ticket.is_some());
     let counted_from = match own_scheduled_time(context, generation) {
-        // `run --from` copies the scheduled time of an old run. Counting from that time would make
-        // the new run late before it has started.
+        // `run --from` and the rebuild of a partition have an old scheduled time. Counting from that
+        // time would make the new run late before it has started.
         Some(scheduled) if !is_triggered && scheduled.plus(limit) <= submitted => submitted,
         Some(scheduled) => scheduled,
         None => submitted,

@@ -21,6 +21,7 @@ pub mod retry;
 mod rules;
 pub mod ruleset;
 mod state;
+pub mod status;
 pub mod stored;
 
 pub use apply::restore::LostRun;

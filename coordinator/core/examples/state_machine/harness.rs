@@ -20,6 +20,7 @@ use dagmar_coordinator_core::{State, stored};
 pub struct Bench {
     pub state: State,
     index: u64,
+    pub wall: WallTime,
     pub total_time: Duration,
     pub longest_entry: Duration,
     pub applied: ApplyOutput,
@@ -36,6 +37,7 @@ impl Bench {
         let mut bench = Bench {
             state,
             index: 0,
+            wall: WallTime(1_700_000_000_000_000),
             total_time,
             longest_entry,
             applied,
@@ -75,7 +77,7 @@ impl Bench {
         let batch = CommandBatch {
             term,
             at,
-            wall: WallTime(1_700_000_000_000_000),
+            wall: self.wall,
             commands,
         };
         let position = LogPosition {

@@ -9,6 +9,7 @@
 
 mod graphs;
 mod harness;
+mod partitions;
 mod workers;
 
 use std::time::{Duration, Instant};
@@ -56,6 +57,9 @@ fn main() {
         );
     }
 
+    if is_selected("partitions") {
+        partitions::measure();
+    }
     if is_selected("workers") {
         workers::compare();
     }

@@ -10,16 +10,15 @@ use dagmar_common::alert::{
     Alert, AlertPartition, AlertSubject, StepFailures, is_real_run, own_scheduled_time,
     run_deadline, truncated,
 };
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{Partition, RunContext};
 use dagmar_common::graph::{AlertEvent, PipelineSettings};
 use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 
 use crate::alerts::{Recipient, Watched};
-use crate::deployment::{Condition, DeployedPipeline, ScheduleTick};
+use crate::deployment::{DeployedPipeline, DueEvent, ScheduleTick};
 use crate::effect::{ApplyOutput, Effect, RunEvent};
 use crate::rules::EntryContext;
 use crate::state::State;
@@ -27,13 +26,6 @@ use crate::state::run::{RunRow, StopReason};
 
 /// Each recipient, with the event of its rule if it has one.
 type Recipients = BTreeMap<Recipient, Option<AlertEvent>>;
-
-/// An alert about a scheduled time that has no run.
-struct PipelineAlert {
-    partition: Option<PartitionNo>,
-    event: AlertEvent,
-    subject: AlertSubject,
-}
 
 impl State {
     /// Raises the alerts for what this entry has done, and for the deadlines that have passed.
@@ -81,18 +73,13 @@ impl State {
                 first: missed.first,
                 count: missed.count,
             };
-            let alert = PipelineAlert {
-                partition: None,
-                event: AlertEvent::Missed,
-                subject,
-            };
-            self.raise_for_pipeline(entry, namespace, name, &pipeline, alert);
+            self.raise_for_pipeline(entry, namespace, name, AlertEvent::Missed, subject);
         }
 
         let Some(limit) = pipeline.settings.deadline else {
             return;
         };
-        for (time, _) in &tick.times {
+        for time in &tick.times {
             // A deadline that passed during a pause is not reported afterwards.
             if time.plus(limit) > pipeline.resumed_at {
                 let watched = Watched::Scheduled {
@@ -172,7 +159,8 @@ impl State {
     fn record_result(&mut self, slot: u32) -> bool {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
-        if !is_real_run(context) {
+        // A run with other parameters, for example, neither breaks nor repairs the pipeline's data.
+        if !context.counts() {
             return false;
         }
         let Some(deployment) = &context.deployment else {
@@ -182,14 +170,17 @@ impl State {
         let key = context
             .partition
             .as_ref()
-            .map_or("", |partition| &partition.key);
+            .map(Partition::name)
+            .unwrap_or_default();
         let is_backfill = deployment.backfill.is_some();
         let capacity = self.ruleset.pending_alerts;
         let deployments = &mut self.deployments[&run.namespace];
         let recovered = deployments.change(&deployment.pipeline, |pipeline, _| match run.status {
-            RunStatus::Succeeded => pipeline.failures.record_success(key, is_backfill),
+            RunStatus::Succeeded => pipeline.failures.record_success(&key, is_backfill),
             RunStatus::Failed => {
-                pipeline.failures.record_failure(key, is_backfill, capacity);
+                pipeline
+                    .failures
+                    .record_failure(&key, is_backfill, capacity);
                 false
             }
             RunStatus::Cancelled | RunStatus::Running => false,
@@ -224,7 +215,7 @@ impl State {
         let run = self.runs.get(slot);
         let is_held =
             run.paused_by.is_some() || matches!(run.stop, Some(StopReason::Cancelled { .. }));
-        if is_held {
+        if is_held || self.has_partition_deadline(run) {
             return;
         }
         let Some(deadline) = run.graph.graph.settings.deadline else {
@@ -242,6 +233,24 @@ impl State {
         self.raise_for_run(entry, slot, recipients, subject);
     }
 
+    /// Whether a run is the first delivery of an expected partition. The leader then alerts that the
+    /// partition is late, and an alert about the run would only repeat that.
+    fn has_partition_deadline(&self, run: &RunRow) -> bool {
+        let context = &run.context.fields;
+        let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
+            return false;
+        };
+        let Some(pipeline) = self.deployments[&run.namespace].get(&deployment.pipeline) else {
+            return false;
+        };
+        let id = partition.id();
+        let row = pipeline.partitions.get(&id);
+        context.is_triggered()
+            && deployment.backfill.is_none()
+            && pipeline.expectations.includes(&id)
+            && row.is_none_or(|row| row.first_success.is_none())
+    }
+
     fn alert_not_started(
         &mut self,
         entry: EntryContext,
@@ -257,7 +266,7 @@ impl State {
             return;
         }
 
-        let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else {
+        let Some(waits_for) = pipeline.obstacle(scheduled) else {
             return;
         };
         let subject = AlertSubject::NotStarted {
@@ -265,12 +274,7 @@ impl State {
             deadline: deadline.since(scheduled),
             waits_for,
         };
-        let alert = PipelineAlert {
-            partition,
-            event: AlertEvent::Late,
-            subject,
-        };
-        self.raise_for_pipeline(entry, namespace, name, &pipeline, alert);
+        self.raise_for_pipeline(entry, namespace, name, AlertEvent::Late, subject);
     }
 
     fn raise_for_run(
@@ -294,36 +298,37 @@ impl State {
             partition: context
                 .partition
                 .as_ref()
-                .map(|partition| AlertPartition::Key(truncated(&partition.key))),
+                .map(|partition| AlertPartition::Key(truncated(&partition.name()))),
             subject,
         };
         self.raise(recipients, alert);
     }
 
-    fn raise_for_pipeline(
+    /// Raises an alert that is not about a run.
+    pub(super) fn raise_for_pipeline(
         &mut self,
         entry: EntryContext,
         namespace: &Namespace,
         name: &str,
-        pipeline: &DeployedPipeline,
-        alert: PipelineAlert,
+        event: AlertEvent,
+        subject: AlertSubject,
     ) {
-        let PipelineAlert {
-            partition,
-            event,
-            subject,
-        } = alert;
+        let Some(pipeline) = self.deployments[namespace].get(name) else {
+            return;
+        };
         let mut recipients = named_recipients(&pipeline.settings, &[event]);
         recipients.insert(Recipient::Operator, None);
-        let partition = pipeline.settings.partition.clone().zip(partition);
+        let partition = match &subject {
+            AlertSubject::Partitions(alert) => alert.names.first().cloned(),
+            _ => None,
+        };
         let alert = Alert {
             id: self.next_alert_id(entry),
             time: entry.wall,
             namespace: namespace.clone(),
             pipeline: name.to_owned(),
             version: Some(pipeline.current),
-            partition: partition
-                .map(|(calendar, number)| AlertPartition::Numbered(calendar, number)),
+            partition: partition.map(AlertPartition::Key),
             subject,
         };
         self.raise(recipients, alert);
@@ -419,9 +424,7 @@ impl RunRow {
             },
             ended_at: self.ended,
             counts: self.counts,
-            partition: partition
-                .map(|partition| partition.key.clone())
-                .unwrap_or_default(),
+            partition: partition.map(Partition::name).unwrap_or_default(),
             version: deployment.map_or(0, |deployment| deployment.version),
             trigger: deployment
                 .map(|deployment| deployment.trigger())
@@ -431,43 +434,14 @@ impl RunRow {
 }
 
 impl DeployedPipeline {
-    /// The partition of a scheduled time that still waits for its run, and what it waits for.
-    fn obstacle(&self, time: WallTime) -> Option<(Option<PartitionNo>, String)> {
-        if let Some(due) = self
-            .due
-            .iter()
-            .find(|due| due.met.scheduled_time == Some(time))
-        {
-            let same_partition = due.partition.and_then(|number| {
-                self.active
-                    .values()
-                    .find(|run| run.partition == Some(number))
-            });
-            let waits_for = match (same_partition, self.settings.max_runs) {
-                (Some(run), _) => format!("the end of {}", run.id),
-                (None, Some(limit)) if self.active.len() >= limit as usize => {
-                    format!("a free slot (max_runs is {limit})")
-                }
-                _ => "the coordinator to start it".to_owned(),
-            };
-            return Some((due.partition, waits_for));
+    /// What the run for a scheduled time waits for. None if it no longer waits.
+    fn obstacle(&self, time: WallTime) -> Option<String> {
+        if !self.due.iter().any(|due| due.event == DueEvent::Time(time)) {
+            return None;
         }
-
-        // No run is due for this time, so its partition may still lack another condition.
-        let mut newest_first = self.partitions.iter().rev();
-        let (number, row) = newest_first.find(|(_, row)| row.met.scheduled_time == Some(time))?;
-        let unmet = row
-            .met
-            .unmet(&self.settings)
-            .into_iter()
-            .map(|condition| match condition {
-                Condition::Schedule => "its scheduled time".to_owned(),
-                Condition::Success(upstream) => format!("the success of {upstream}"),
-                Condition::Objects => "a new object".to_owned(),
-            });
-        Some((
-            Some(*number),
-            truncated(&unmet.collect::<Vec<_>>().join(" and ")),
-        ))
+        Some(match self.settings.max_runs {
+            Some(limit) if self.free_slots() == 0 => format!("a free slot (max_runs is {limit})"),
+            _ => "the coordinator to start it".to_owned(),
+        })
     }
 }

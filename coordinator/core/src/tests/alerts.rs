@@ -2,10 +2,9 @@
 
 use dagmar_common::alert::{Alert, AlertSubject};
 use dagmar_common::context::{RunContext, RunDeployment};
-use dagmar_common::graph::{AlertEvent, AlertRule, Graph, Partitioning, PipelineSettings};
+use dagmar_common::graph::{AlertEvent, AlertRule, Graph, PipelineSettings};
 use dagmar_common::ids::{RequestId, RunNo};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use super::builder::{approval, graph, map, task};
@@ -66,6 +65,8 @@ fn change(harness: &mut Harness, change: PipelineChange) {
 fn deploy_and_tick(harness: &mut Harness, settings: PipelineSettings, missed: Option<MissedTimes>) {
     let activation = Activation {
         objects: None,
+        reset: false,
+        first_expected: None,
         request: RequestId(1_000),
         replaces: None,
         version: NewVersion::Deployed(Default::default()),
@@ -78,7 +79,7 @@ fn deploy_and_tick(harness: &mut Harness, settings: PipelineSettings, missed: Op
     let tick = ScheduleTick {
         version: 1,
         previous_next_time: None,
-        times: vec![(START, Some(PartitionNo(5)))],
+        times: vec![START],
         missed,
         until: START,
         next_time: None,
@@ -190,19 +191,10 @@ fn a_scheduled_time_is_late_once_whether_or_not_its_run_has_started() {
 }
 
 #[test]
-fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
+fn a_late_scheduled_time_says_what_it_waits_for_unless_the_pipeline_is_paused() {
     for is_paused in [false, true] {
         let mut harness = Harness::new(1);
-        let mut settings = alerting(graph(&[task("a")])).settings;
-        let name = "day".into();
-        let time_zone = "UTC".into();
-        settings.partition = Some(Partitioning {
-            name,
-            period: Period::Day,
-            first: PartitionNo(0),
-            time_zone,
-        });
-        settings.triggers.success = vec!["ingest".into()];
+        let settings = alerting(graph(&[task("a")])).settings;
         deploy_and_tick(&mut harness, settings, None);
         change(
             &mut harness,
@@ -215,7 +207,7 @@ fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
             .into_iter()
             .map(|(_, alert)| alert.subject)
             .collect();
-        let waits_for = "the success of ingest".into();
+        let waits_for = "the coordinator to start it".into();
         let late = AlertSubject::NotStarted {
             scheduled: START,
             deadline: HOUR,

@@ -1,0 +1,81 @@
+//! Records what the leader has noticed about partitions, and raises the alerts for it.
+//!
+//! Only a calendar can tell that a partition is late, so `apply` takes the leader's word for that.
+//! It raises the alert and notes that it has done so in one step. No later leader raises it again.
+
+use dagmar_common::alert::{AlertSubject, PartitionProblem};
+use dagmar_common::namespace::Namespace;
+
+use crate::deployment::{DeployedPipeline, Finding, Observation};
+use crate::effect::Reply;
+use crate::rules::EntryContext;
+use crate::state::State;
+
+impl State {
+    pub(super) fn on_observation(
+        &mut self,
+        entry: EntryContext,
+        namespace: &Namespace,
+        name: &str,
+        observation: Observation,
+    ) -> Reply {
+        // If any of it still holds, the leader proposes that again in its next round.
+        let pipeline = self.deployments[namespace].get(name);
+        if pipeline.is_none_or(|pipeline| is_outdated(&observation, pipeline)) {
+            return Reply::Dropped;
+        }
+
+        match observation.finding {
+            Finding::Premature(number) => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    pipeline.observations.forget_from(number);
+                });
+            }
+            Finding::Ready(times) => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    for (id, time) in times {
+                        let is_missed = pipeline
+                            .observations
+                            .was_alerted(PartitionProblem::Missed, &id);
+                        if pipeline.partitions.build(&id).is_none() && !is_missed {
+                            pipeline.observations.record_ready(id, time);
+                        }
+                    }
+                });
+            }
+            Finding::Problem { partitions, alert } => {
+                self.deployments[namespace].change(name, |pipeline, _| {
+                    for id in &partitions {
+                        pipeline.observations.record_alert(alert.problem, id);
+                    }
+                });
+                let event = alert.problem.event();
+                self.raise_for_pipeline(
+                    entry,
+                    namespace,
+                    name,
+                    event,
+                    AlertSubject::Partitions(alert),
+                );
+            }
+        }
+        Reply::Done
+    }
+}
+
+fn is_outdated(observation: &Observation, pipeline: &DeployedPipeline) -> bool {
+    if pipeline.activated > observation.seen {
+        return true;
+    }
+    let Finding::Problem { partitions, alert } = &observation.finding else {
+        return false;
+    };
+    partitions.iter().any(|id| {
+        let row = pipeline.partitions.get(id);
+        let is_solved = row.is_some_and(|row| match alert.problem {
+            PartitionProblem::Late => row.first_success.is_some(),
+            PartitionProblem::Missed | PartitionProblem::Stuck => row.build.is_some(),
+        });
+        is_solved || pipeline.observations.was_alerted(alert.problem, id)
+    })
+}

@@ -1,0 +1,122 @@
+//! Which partitions of a pipeline are expected to exist.
+//!
+//! A pipeline's `from` can lie years before its first deploy. The partitions that were already due
+//! at that deploy are its *history*: the passing of time does not start them, and they are never
+//! late. The boundary is stored as a number, so that a later change of the schedule cannot move it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::error::Error;
+use dagmar_common::graph::PipelineSettings;
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::time::WallTime;
+
+use super::build::{Moment, Stamp};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Expectations {
+    /// Each key has its own history, because a later version can add a key.
+    by_key: Arc<BTreeMap<Option<PartitionKey>, Expectation>>,
+    has_had_conditions: bool,
+    /// When a deploy last changed what the partitions wait for.
+    pub conditions_changed: WallTime,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Expectation {
+    /// The first period after the history.
+    pub first: PartitionNo,
+    /// The deploy that ended the history.
+    pub since: Stamp,
+}
+
+/// The first period that is not yet due at `now`, or None for a pipeline without partitions. This
+/// needs a calendar, so the proposer of a deploy calls it.
+pub fn first_expected(
+    settings: &PipelineSettings,
+    now: WallTime,
+) -> Result<Option<PartitionNo>, Error> {
+    let Some(calendar) = settings.calendar()? else {
+        return Ok(None);
+    };
+    // The latest scheduled time has made all periods due that had ended by then.
+    let schedule = settings.cluster_schedule()?;
+    let latest_time = schedule.and_then(|schedule| schedule.latest_time(now));
+    Ok(Some(calendar.containing(latest_time.unwrap_or(now))))
+}
+
+/// Whether a pipeline has a schedule, a dependency or objects. Otherwise only users start its runs.
+pub(crate) fn has_conditions(settings: &PipelineSettings) -> bool {
+    settings.triggers.schedule.is_some()
+        || settings.triggers.objects.is_some()
+        || settings.dependencies().next().is_some()
+}
+
+fn has_same_conditions(old: &PipelineSettings, new: &PipelineSettings) -> bool {
+    let old_url = old.triggers.objects.as_ref().map(|objects| &objects.url);
+    let new_url = new.triggers.objects.as_ref().map(|objects| &objects.url);
+    old.triggers.schedule == new.triggers.schedule
+        && old_url == new_url
+        && old.dependencies().eq(new.dependencies())
+}
+
+impl Expectations {
+    /// None if the pipeline does not have the key of this partition.
+    pub fn get(&self, id: &PartitionId) -> Option<Expectation> {
+        self.by_key.get(&id.key).copied()
+    }
+
+    pub fn includes(&self, id: &PartitionId) -> bool {
+        self.get(id)
+            .is_some_and(|expected| expected.first <= id.number)
+    }
+
+    /// The first period that is expected for any key.
+    pub fn first_period(&self) -> Option<PartitionNo> {
+        self.by_key.values().map(|expected| expected.first).min()
+    }
+
+    /// Follows a deploy from the `old` settings to the `new` ones. `upcoming` is the result of
+    /// [`first_expected`] for the new ones.
+    pub(crate) fn adopt(
+        &mut self,
+        old: &PipelineSettings,
+        new: &PipelineSettings,
+        upcoming: PartitionNo,
+        deploy: Moment,
+    ) {
+        let Some(partitioning) = &new.partition else {
+            return;
+        };
+        if self.by_key.is_empty() || !has_same_conditions(old, new) {
+            self.conditions_changed = deploy.time;
+        }
+
+        let by_key = Arc::make_mut(&mut self.by_key);
+        // A pipeline that was run by hand for a year must not fill its gaps when it gets a schedule.
+        if has_conditions(new) && !self.has_had_conditions {
+            self.has_had_conditions = true;
+            by_key.clear();
+        }
+        by_key.retain(|key, _| partitioning.has_key(key.as_ref()));
+
+        // The past periods that an earlier `from` adds are history too.
+        if let Some(previous) = &old.partition
+            && partitioning.first < previous.first
+        {
+            let end_of_history = previous.first.min(upcoming);
+            for expected in by_key.values_mut() {
+                expected.first = expected.first.max(end_of_history);
+            }
+        }
+
+        for key in partitioning.keys() {
+            by_key.entry(key).or_insert(Expectation {
+                first: upcoming,
+                since: deploy.stamp,
+            });
+        }
+    }
+}
