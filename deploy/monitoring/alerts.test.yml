@@ -633,6 +633,20 @@ tests:
           - labels: '{alertname="DagmarPipelineFailing", severity="info", pipeline="new"}'
             value: 1
 
+  - name: DagmarPartitionsNotCurrent
+    interval: 1m
+    input_series:
+      - series: 'dagmar_pipeline_partitions{pipeline="etl", state="stale"}'
+        values: 3x70
+      - series: 'dagmar_pipeline_partitions{pipeline="etl", state="waiting"}'
+        values: 1x70
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - labels: '{alertname="DagmarPartitionsNotCurrent", severity="info", pipeline="etl", state="stale"}'
+            value: 1
+
   - name: DagmarNotificationsStuck
     interval: 1m
     input_series:

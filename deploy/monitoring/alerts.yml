@@ -403,6 +403,14 @@ groups:
           summary: "Pipeline {{ $labels.pipeline }} has failed since its last success"
           runbook: docs/operations/runbook.md#dagmarpipelinefailing
 
+      - alert: DagmarPartitionsNotCurrent
+        expr: max by (cluster, dagmar_namespace, pipeline, state) (dagmar_pipeline_partitions{state=~"missing|late|stale"})
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "Pipeline {{ $labels.pipeline }} has {{ $labels.state }} partitions"
+          runbook: docs/operations/runbook.md#dagmarpartitionsnotcurrent
+
       - alert: DagmarNotificationsStuck
         expr: max by (cluster) (dagmar_notifications_pending) > 0
         for: 15m

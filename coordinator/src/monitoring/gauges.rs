@@ -16,6 +16,7 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
 use dagmar_coordinator_core::query::{NamespaceStatus, QueueClock, StateTotals, WorkerDemand};
+use dagmar_coordinator_core::status::{PartitionCounts, Reconciler};
 use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
 use dagmar_runs::overview::DeployedPipelines as _;
@@ -50,6 +51,12 @@ struct PipelineResults {
     namespace: Namespace,
     name: Arc<str>,
     results: LatestResults,
+}
+
+struct PartitionedPipeline {
+    namespace: Namespace,
+    name: Arc<str>,
+    counts: PartitionCounts,
 }
 
 impl StateSummary {
@@ -143,6 +150,18 @@ impl Monitor {
                     .get(namespace)
                     .is_some_and(|services| services.pipelines.start_error(name).is_some())
             });
+            let mut partitioned = Vec::new();
+            for (namespace, services) in &services {
+                let read = |reconciler: &Reconciler| partitioned_pipelines(namespace, reconciler);
+                // This fails only while the coordinator stops.
+                partitioned.extend(
+                    services
+                        .pipelines
+                        .with_local_status(read)
+                        .unwrap_or_default(),
+                );
+            }
+            write_partitions(out, &partitioned);
         }
     }
 
@@ -438,6 +457,60 @@ fn write_pipelines(
         "1 for each deployed pipeline whose runs the leader cannot start",
         &|pipeline| is_blocked(&pipeline.namespace, &pipeline.name).then_some(1.0),
     );
+}
+
+/// Leaves out the pipelines that a release has withdrawn, because nobody waits for their data.
+fn partitioned_pipelines(
+    namespace: &Namespace,
+    reconciler: &Reconciler,
+) -> Vec<PartitionedPipeline> {
+    let is_withdrawn = |name: &str| {
+        reconciler
+            .pipeline(name)
+            .is_some_and(|pipeline| pipeline.rollout.is_withdrawn())
+    };
+    reconciler
+        .all_counts()
+        .filter(|(name, _)| !is_withdrawn(name))
+        .map(|(name, counts)| PartitionedPipeline {
+            namespace: namespace.clone(),
+            name: name.clone(),
+            counts,
+        })
+        .collect()
+}
+
+fn write_partitions(out: &mut Gauges, pipelines: &[PartitionedPipeline]) {
+    out.declare(
+        "dagmar_pipeline_partitions",
+        "Number of partitions that are not current, by state",
+    );
+    for PartitionedPipeline {
+        namespace,
+        name,
+        counts,
+    } in pipelines.iter().take(PIPELINE_SERIES_MAX)
+    {
+        for (state, count) in [
+            ("waiting", counts.waiting),
+            ("failed", counts.failed),
+            ("missing", counts.missing),
+            ("stale", counts.stale),
+            ("late", counts.late),
+        ] {
+            // Most pipelines are current, and would otherwise add five series each.
+            if count > 0 {
+                out.sample(
+                    &[
+                        ("dagmar_namespace", &namespace.to_field()),
+                        ("pipeline", name),
+                        ("state", state),
+                    ],
+                    f64::from(count),
+                );
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 //! Any leader can take over at any time: the launcher stores nothing, and the state machine ignores
 //! a proposal that arrives twice or too late.
 //!
-//! When a trigger fires, the state machine records a *due run* with a number, its *ticket*. It
-//! cannot start the run itself, because the pipeline's template is in the blob store. The launcher
-//! loads the template and submits it with the ticket, which the state accepts only once.
+//! The state machine cannot start a run itself, because the pipeline's template is in the blob
+//! store. In each round, the launcher asks the state for the due runs of pipelines without
+//! partitions, and the reconciler for the partitions to build. It loads their templates and submits
+//! them. It also proposes whatever else needs a calendar, such as alerts about late partitions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,10 +20,11 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::deployment::{Launch, ON_TIME, PipelineChange, TriggerWork};
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::deployment::{Launch, ON_TIME, StepRetry};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::query::NamespaceView;
-use dagmar_daemon::clock;
+use dagmar_coordinator_core::status::Reconciler;
 use dagmar_daemon::panics::isolated;
 
 use super::{Pipelines, template};
@@ -108,7 +110,7 @@ impl LauncherThread {
             }
             // One round covers all events that have arrived.
             while events.try_recv().is_ok() {}
-            let has_progressed = self.round().unwrap_or_else(|error| {
+            let has_progressed = isolated(|| self.round()).unwrap_or_else(|error| {
                 tracing::debug!("cannot look for due runs: {error}");
                 false
             });
@@ -124,40 +126,71 @@ impl LauncherThread {
     fn round(&mut self) -> Result<bool, Error> {
         let roster = self.roster.as_ref();
         if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
-            self.last_round_at = None;
+            if self.last_round_at.take().is_some() {
+                self.pipelines.status.clear();
+            }
             self.backoffs.clear();
             self.pipelines.launch_errors.clear();
             return Ok(false);
         }
 
-        let now = trusted_time(
-            clock::wall(),
-            roster.and_then(|roster| roster.quorum_time()),
-        );
+        let now = self.pipelines.status.now();
         // After a change of leader or a clock that went back, the next scheduled times in the state
         // may be too far in the future.
         let may_be_ahead = self
             .last_round_at
             .is_none_or(|last| last.since(now) > ON_TIME);
-        let read = move |state: NamespaceView<'_>| {
-            (state.trigger_work(now, may_be_ahead), state.launches())
-        };
-        let (work, launches) = self.pipelines.driver.monotonic().read(read)?;
-        let has_fired = self.fire_triggers(work, now)?;
+        let mut commands = self.plan_times_and_inputs(now, may_be_ahead)?;
+        commands.extend(self.reconcile()?);
+        let has_proposed = self.propose(commands)?;
         self.last_round_at = Some(now);
+
+        let launches = self.pipelines.launches()?;
         let has_launched = self.launch_all(launches, now)?;
-        Ok(has_fired || has_launched)
+        Ok(has_proposed || has_launched)
     }
 
-    /// Proposes the commands that make runs due. Returns whether the state has accepted any.
-    fn fire_triggers(&self, work: Vec<TriggerWork>, now: WallTime) -> Result<bool, Error> {
+    /// The commands that make scheduled runs due, and tell queued runs which partitions they read.
+    fn plan_times_and_inputs(
+        &self,
+        now: WallTime,
+        may_be_ahead: bool,
+    ) -> Result<Vec<Command>, Error> {
+        let read = move |state: NamespaceView<'_>| {
+            (state.trigger_work(now, may_be_ahead), state.input_work())
+        };
+        let (schedules, queued_runs) = self.pipelines.driver.monotonic().read(read)?;
+
         let mut commands = Vec::new();
-        for pipeline in work {
-            match isolated(|| pipeline.commands(now)) {
+        for schedule in schedules {
+            match isolated(|| schedule.commands(now)) {
                 Ok(planned) => commands.extend(planned),
-                Err(error) => self.report(&pipeline.name, &error),
+                Err(error) => self.report(&schedule.name, &error),
             }
         }
+        for run in queued_runs {
+            match isolated(|| run.command()) {
+                Ok(command) => commands.push(command),
+                Err(error) => self.report(&run.name, &error),
+            }
+        }
+        Ok(commands)
+    }
+
+    /// The commands that follow from the status of partitions.
+    fn reconcile(&self) -> Result<Vec<Command>, Error> {
+        let namespace = self.pipelines.driver.namespace();
+        let read =
+            |reconciler: &Reconciler| (reconciler.commands(namespace), reconciler.errors().clone());
+        let (commands, errors) = self.pipelines.with_local_status(read)?;
+        for (name, error) in &errors {
+            self.report(name, error);
+        }
+        Ok(commands)
+    }
+
+    /// Returns whether the state has accepted any of the commands.
+    fn propose(&self, commands: Vec<Command>) -> Result<bool, Error> {
         if commands.is_empty() {
             return Ok(false);
         }
@@ -185,7 +218,9 @@ impl LauncherThread {
             .iter()
             .any(|outcome| matches!(outcome, LaunchOutcome::Failed { .. }));
         let remaining = if has_failures {
-            self.pipelines.driver.read(|state| state.launches())?
+            // A leader that has been deposed must first catch up with its successor.
+            self.pipelines.driver.read(|_| ())?;
+            self.pipelines.launches()?
         } else {
             Vec::new()
         };
@@ -193,22 +228,31 @@ impl LauncherThread {
         let remaining: BTreeMap<&str, &[Launch]> = group_by_pipeline(&remaining)
             .map(|launches| (&*launches[0].name, launches))
             .collect();
-        let is_due = |launch: &Launch| {
-            remaining
-                .get(&*launch.name)
-                .is_some_and(|due| due.contains(launch))
+        let is_listed = |launch: &Launch| {
+            let others = remaining.get(&*launch.name).copied().unwrap_or_default();
+            match launch.partition() {
+                Some(id) => others.iter().any(|other| other.partition() == Some(id)),
+                None => others.contains(launch),
+            }
         };
 
         let mut has_progressed = false;
         for outcome in outcomes {
             match outcome {
-                LaunchOutcome::Failed { launch, .. } if !is_due(launch) => has_progressed = true,
+                LaunchOutcome::Failed { launch, .. }
+                    if !is_listed(launch) || self.is_outdated(launch)? =>
+                {
+                    has_progressed = true
+                }
                 LaunchOutcome::Failed { launch, error } => {
                     self.report(&launch.name, &error);
                     // A run that cannot be retried must not hold up the other partitions. Any other
                     // failure concerns the whole pipeline, whose runs stay due until it is fixed.
-                    if launch.retry.is_some() && !error.code.is_transient() {
-                        self.abandon(launch)?;
+                    let is_retry = launch
+                        .backfill()
+                        .is_some_and(|backfill| backfill.retry.is_some());
+                    if is_retry && !error.code.is_transient() {
+                        self.pipelines.fail_backfill_target(launch)?;
                         has_progressed = true;
                     } else {
                         self.back_off(launch);
@@ -224,11 +268,9 @@ impl LauncherThread {
         Ok(has_progressed)
     }
 
-    fn abandon(&self, launch: &Launch) -> Result<(), Error> {
-        let ticket = launch.due.ticket;
+    fn is_outdated(&self, launch: &Launch) -> Result<bool, Error> {
         self.pipelines
-            .change(&launch.name, PipelineChange::Abandon { ticket })?;
-        Ok(())
+            .with_local_status(|reconciler| reconciler.has_changed_since(launch))
     }
 
     fn back_off(&mut self, launch: &Launch) {
@@ -258,6 +300,13 @@ impl LauncherThread {
 }
 
 impl Pipelines {
+    /// The runs of all pipelines that may start now.
+    fn launches(&self) -> Result<Vec<Launch>, Error> {
+        let mut launches = self.driver.monotonic().read(|state| state.launches())?;
+        launches.extend(self.with_local_status(Reconciler::launches)?);
+        Ok(launches)
+    }
+
     /// Starts the due runs of one pipeline until one fails or its turn is over. `launches` must not
     /// be empty.
     fn launch_in_order<'a>(&self, launches: &'a [Launch], now: WallTime) -> LaunchOutcome<'a> {
@@ -286,18 +335,19 @@ impl Pipelines {
         )?;
         // A backfill of single steps retries the partition's earlier run. If that run has been
         // removed, start a new one instead.
-        if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
+        if let Some(start) = launch.partition_start()
+            && let Some(backfill) = &start.backfill
+            && let Some(StepRetry { run, steps }) = &backfill.retry
             && !self.is_run_removed(run)
         {
             let selection = RetrySelection::Named(steps.iter().cloned().collect());
-            let author = launch.backfill_author.clone();
             let request = RetryRequest {
                 source: RetrySource::Latest(Some(DueTicket {
-                    ticket: launch.due.ticket,
-                    backfill,
+                    plan: start.plan.to_message(),
+                    backfill: backfill.id,
                 })),
-                submitter: author.map(|name| Submitter {
-                    name,
+                submitter: Some(Submitter {
+                    name: backfill.author.clone(),
                     ..Submitter::default()
                 }),
                 ..RetryRequest::recorded(run.clone(), submission.request, selection)
@@ -319,16 +369,9 @@ impl Pipelines {
     }
 }
 
-/// Relies on [`NamespaceView::launches`] listing the launches of one pipeline next to each other.
+/// Relies on [`Pipelines::launches`] listing the launches of one pipeline next to each other.
 fn group_by_pipeline(launches: &[Launch]) -> impl Iterator<Item = &[Launch]> {
     launches.chunk_by(|a, b| a.name == b.name)
-}
-
-/// This host's time, unless it is far from the time that a majority of coordinators has reached.
-fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
-    agreed
-        .filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0)
-        .unwrap_or(local)
 }
 
 /// Applies `work` to each item, on up to `THREADS_MAX` threads. The results are in any order.
@@ -351,22 +394,4 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
         serve();
     });
     results.try_iter().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_clock_far_from_the_majority_is_not_trusted() {
-        let now = WallTime(1 << 50);
-        let minute = ON_TIME;
-        assert_eq!(trusted_time(now, None), now);
-        assert_eq!(trusted_time(now.plus(minute), Some(now)), now.plus(minute));
-        assert_eq!(trusted_time(now.plus(minute).plus(minute), Some(now)), now);
-        assert_eq!(
-            trusted_time(now.minus(minute).minus(minute), Some(now)),
-            now
-        );
-    }
 }

@@ -4,12 +4,17 @@
 //! A deployed pipeline is stored on the cluster under a name, with versions and triggers. This
 //! module does what `apply` cannot: it compiles, reads and writes blobs, and proposes the results.
 
+mod activation;
 mod backfills;
 mod deploy;
 mod describe;
 mod launch_errors;
 mod launcher;
+mod partitions;
+mod release;
+mod rollback;
 mod start;
+mod status;
 pub mod template;
 mod version_diff;
 
@@ -20,6 +25,7 @@ use dagmar_api::{RunService, new_request_id};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RequestId;
+use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::deployment::{DeployedPipeline, PipelineChange};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::query::NamespaceView;
@@ -27,6 +33,7 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::{convert, v1};
 use launch_errors::LaunchErrors;
 pub use launcher::Launcher;
+pub use status::SharedReconciler;
 
 use crate::background::object_poller::ObjectPoller;
 use crate::blobs::ClusterBlobs;
@@ -42,6 +49,7 @@ pub struct Pipelines {
     /// Makes the launcher look for due runs.
     pub wake: Sender<()>,
     pub launch_errors: LaunchErrors,
+    pub status: SharedReconciler,
 }
 
 impl Pipelines {
@@ -90,13 +98,28 @@ impl Pipelines {
         Ok(self.driver.read(read)?)
     }
 
-    /// Proposes a change and waits until it is durable. Returns the number of the version or the
-    /// backfill that it has created, or 0 for any other change.
+    /// Proposes a change and waits until it is durable. Returns the number of the version that it
+    /// has created, or 0 for any other change.
     fn change(&self, name: &str, change: PipelineChange) -> Result<u64, Error> {
-        let reply = self
-            .driver
-            .cluster()
-            .propose_with_retries(&change.into_command(self.driver.namespace().clone(), name))?;
+        self.propose(&change.into_command(self.driver.namespace().clone(), name))
+    }
+
+    /// The number of the version or the release that an earlier call with this id has resulted in.
+    /// If that call was refused, so is this one.
+    fn earlier_result(&self, id: RequestId) -> Result<Option<u32>, Error> {
+        match self.driver.read(move |state| state.reply_to(id))? {
+            Some(Reply::Created(number)) => Ok(u32::try_from(number).ok()),
+            Some(reply) => {
+                check_reply(reply)?;
+                Ok(None)
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`Self::change`], for any command.
+    fn propose(&self, command: &Command) -> Result<u64, Error> {
+        let reply = self.driver.cluster().propose_with_retries(command)?;
         // A full channel means that the launcher will wake anyway.
         let _ = self.wake.try_send(());
         match reply {

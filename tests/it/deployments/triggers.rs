@@ -4,6 +4,8 @@ use serde_json::{Value as Json, json};
 
 use super::{DAILY, Deployer, of_partitions};
 use crate::support::assertions::{assert_exit, assert_success};
+use crate::support::cluster::Cluster;
+use crate::support::monitoring::Endpoint;
 
 const NO_OP: &str = "steps: {a: {command: 'true'}}\n";
 
@@ -81,9 +83,33 @@ fn with_partitions_the_conditions_hold_for_each_partition_once() {
     let end = deployer.json(&format!("pipeline show {range}"));
     assert_eq!(
         of_partitions(&end, "state"),
-        ["succeeded", "waiting", "missing"]
+        ["stale", "waiting", "missing"]
     );
     assert_eq!(deployer.take_log(), ["2026-01-01"]);
+}
+
+#[test]
+fn a_repair_is_stale_across_a_restart_until_refresh_rebuilds_it() {
+    let mut deployer = Deployer::new();
+    let report = format!("{DAILY}on: {{success: [load]}}\nrefresh: 7d\n{NO_OP}");
+    deployer.deploy("load", &format!("{DAILY}{NO_OP}"), &[]);
+    deployer.deploy("report", &report, &[]);
+    assert_success(deployer.dagmar("run load --run-id first"));
+    let built = deployer.wait_for("report", has_succeeded);
+
+    assert_success(deployer.dagmar("pipeline pause report"));
+    assert_success(deployer.dagmar("retry first --step a"));
+    Cluster::kill(&mut deployer.cluster.coordinator);
+    deployer.cluster.start_coordinator();
+    let metrics = Endpoint::of(&deployer.cluster);
+    let stale = r#"dagmar_pipeline_partitions{pipeline="report",state="stale"}"#;
+    metrics.wait_for(stale, 1.0);
+
+    assert_success(deployer.dagmar("pipeline resume report"));
+    deployer.wait_for("report", |shown| {
+        has_succeeded(shown) && shown["last_run"] != built["last_run"]
+    });
+    assert_eq!(metrics.value(stale), None);
 }
 
 #[test]

@@ -44,11 +44,16 @@ fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
         .as_str()
         .expect("the alert names its run");
     assert_eq!(alert["url"], format!("https://dagmar.example/#/run/{run}"));
-    assert_eq!(
-        cluster.dagmar(&["run", "nightly", "-p", "code=0"]).code,
-        Some(0)
-    );
-    server.wait_for(&[r#""event":"recovery""#, "nightly has recovered"]);
+
+    // The first success has other parameters than the deployed ones, so it repairs nothing.
+    for command in [
+        ["run", "nightly", "-p", "code=0"],
+        ["deploy", "pipeline.yaml", "-p", "code=0"],
+        ["run", "nightly", "--run-id", "fixed"],
+    ] {
+        assert_eq!(cluster.dagmar(&command).code, Some(0));
+    }
+    server.wait_for(&[r#""event":"recovery""#, "nightly has recovered: fixed"]);
 
     cluster
         .project

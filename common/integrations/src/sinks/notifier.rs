@@ -1,6 +1,8 @@
 //! Notifications: their messages, and one attempt to deliver them to a webhook or a plugin.
 
-use dagmar_common::alert::{Alert, AlertPartition, AlertSubject, StepFailures};
+use dagmar_common::alert::{
+    Alert, AlertPartition, AlertSubject, PartitionAlert, PartitionProblem, StepFailures,
+};
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::AlertEvent;
 use dagmar_common::namespace::Namespace;
@@ -70,7 +72,7 @@ impl RunSink for Notifier {
             namespace: Namespace::DEFAULT,
             pipeline: run.pipeline.to_owned(),
             version: None,
-            partition: partition.map(|partition| AlertPartition::Key(partition.key.clone())),
+            partition: partition.map(|partition| AlertPartition::Key(partition.name())),
             subject: AlertSubject::Ended { summary, failures },
         };
         self.notify(&alert_message(&alert, None, None))
@@ -181,6 +183,14 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
             message["count"] = json!(count);
             AlertEvent::Missed.as_str()
         }
+        AlertSubject::Partitions(partitions) => {
+            message["partitions"] = json!(partitions.names);
+            message["count"] = json!(partitions.count);
+            message["scheduled_time"] = json!(partitions.due.rfc3339_seconds());
+            message["reason"] = json!(partitions.reason);
+            message["commands"] = json!(suggested_commands(partitions, namespace));
+            partitions.problem.event().as_str()
+        }
     };
     message["event"] = json!(rule.map_or(event, AlertEvent::as_str));
     in_namespace(message, namespace)
@@ -251,7 +261,45 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
             format_count((*count).into(), "scheduled run"),
             first.rfc3339_seconds(),
         ),
+        AlertSubject::Partitions(partitions) => partitions_text(alert, partitions),
     }
+}
+
+fn partitions_text(alert: &Alert, partitions: &PartitionAlert) -> String {
+    let first = alert.partition_key().unwrap_or_default();
+    let subject = match partitions.count.saturating_sub(1) {
+        0 => format!("{first} is"),
+        others => format!(
+            "{first} and {} are",
+            format_count(others.into(), "more partition")
+        ),
+    };
+    let problem = match partitions.problem {
+        PartitionProblem::Late => "late",
+        PartitionProblem::Missed => "missing",
+        PartitionProblem::Stuck => "stuck",
+    };
+    let text = format!(
+        "{} {subject} {problem}: {}",
+        alert.pipeline, partitions.reason
+    );
+
+    let commands = suggested_commands(partitions, &alert.namespace);
+    if commands.is_empty() {
+        text
+    } else {
+        format!("{text}. Run: {}", commands.join("; "))
+    }
+}
+
+fn suggested_commands(partitions: &PartitionAlert, namespace: &Namespace) -> Vec<String> {
+    if namespace.is_default() {
+        return partitions.commands.clone();
+    }
+    let commands = partitions.commands.iter();
+    commands
+        .map(|command| format!("{command} --namespace {namespace}"))
+        .collect()
 }
 
 fn summary_json(summary: &RunSummary) -> Json {

@@ -1,0 +1,104 @@
+//! The status of the partitions of one namespace, shared by the launcher, the API and the metrics.
+//!
+//! Whoever asks first brings the [`Reconciler`] up to date, on their own thread. So what users see
+//! is what the launcher acts on, and the thread of the state machine evaluates no calendars.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use dagmar_common::error::Error;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::deployment::ON_TIME;
+use dagmar_coordinator_core::status::Reconciler;
+use dagmar_daemon::clock;
+
+use super::Pipelines;
+use crate::raft::peers::Roster;
+
+pub struct SharedReconciler {
+    reconciler: Mutex<Reconciler>,
+    /// None for a coordinator without peers.
+    roster: Option<Arc<Roster>>,
+}
+
+impl SharedReconciler {
+    pub fn new(roster: Option<Arc<Roster>>) -> Self {
+        SharedReconciler {
+            reconciler: Mutex::default(),
+            roster,
+        }
+    }
+
+    /// The time by which schedules and partitions are judged.
+    pub(super) fn now(&self) -> WallTime {
+        let agreed = self.roster.as_ref().and_then(|roster| roster.quorum_time());
+        trusted_time(clock::wall(), agreed)
+    }
+
+    /// Frees the memory. The next reader derives everything again.
+    pub(super) fn clear(&self) {
+        *self.lock() = Reconciler::default();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Reconciler> {
+        self.reconciler.lock().unwrap_or_else(|poisoned| {
+            // The panic may have interrupted an update, and half of one could hide stale data.
+            let mut reconciler = poisoned.into_inner();
+            *reconciler = Reconciler::default();
+            self.reconciler.clear_poison();
+            reconciler
+        })
+    }
+}
+
+impl Pipelines {
+    /// Reads a status that includes every change that was acknowledged before this call. The
+    /// launcher waits while `read` runs, so it must not do I/O or call this method again.
+    pub fn with_status<T>(&self, read: impl FnOnce(&Reconciler) -> T) -> Result<T, Error> {
+        // This waits for a quorum, which must not happen under the lock.
+        self.driver.read(|_| ())?;
+        self.with_local_status(read)
+    }
+
+    /// Like [`Self::with_status`], for the state as far as this coordinator has applied it.
+    pub fn with_local_status<T>(&self, read: impl FnOnce(&Reconciler) -> T) -> Result<T, Error> {
+        let mut reconciler = self.status.lock();
+        let seen = reconciler.seen();
+        let changes = self
+            .driver
+            .monotonic()
+            .read(move |state| state.changes_since(seen))?;
+
+        // Going back in time evaluates all partitions again, which a small correction is not worth.
+        let mut now = self.status.now();
+        if reconciler.now().since(now) <= ON_TIME {
+            now = now.max(reconciler.now());
+        }
+        reconciler.update(changes, now);
+        Ok(read(&reconciler))
+    }
+}
+
+/// This host's time, unless it is far from the time that a majority of coordinators has reached.
+fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
+    agreed
+        .filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0)
+        .unwrap_or(local)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_far_from_the_majority_is_not_trusted() {
+        let now = WallTime(1 << 50);
+        let minute = ON_TIME;
+        assert_eq!(trusted_time(now, None), now);
+        assert_eq!(trusted_time(now.plus(minute), Some(now)), now.plus(minute));
+        assert_eq!(trusted_time(now.plus(minute).plus(minute), Some(now)), now);
+        assert_eq!(
+            trusted_time(now.minus(minute).minus(minute), Some(now)),
+            now
+        );
+    }
+}
