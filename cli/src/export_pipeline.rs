@@ -9,6 +9,7 @@ use std::path::Path;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{self, Graph, Parameter};
 use dagmar_common::ids::Digest;
+use dagmar_common::logical_time::skipped_period_warning;
 use dagmar_common::record::display;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource};
@@ -48,6 +49,9 @@ pub fn export(
         .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let is_scheduled = graph.settings.triggers.schedule.is_some();
     set_defaults(&mut graph, compiled, is_scheduled)?;
+    if let Some(warning) = skipped_period_warning(&graph.settings, dagmar_daemon::clock::wall()) {
+        session.notices().warn(warning);
+    }
 
     let export_store = ExportStore::open(store, &session.state()?.catalog())?;
     let plan = upload_plan(builder, &export_store, engine, compiled, &graph)?;
@@ -128,7 +132,9 @@ fn set_defaults(
 fn chosen_partition_parameter(graph: &Graph, compiled: &CompiledPipeline) -> Option<String> {
     let partitioning = graph.settings.partition.as_ref()?;
     // The compiler leaves a notice if it has picked the partition itself.
-    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
+    let mut values = compiled.parameters.iter();
+    let has_value = values.any(|(name, _)| **name == *partitioning.name);
+    let is_chosen = has_value && compiled.partition_notice.is_none();
     is_chosen.then(|| partitioning.name.clone())
 }
 

@@ -34,6 +34,12 @@ pub const CONDITION_BYTES_MAX: usize = 4 << 10;
 pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
 /// The `result` of a pipeline, as JSON; a larger one is rejected by the compiler.
 pub const RESULT_BYTES_MAX: usize = 1 << 20;
+/// The parameters of one run that refer to the results of other runs.
+pub const REFERENCES_MAX: usize = 64;
+/// The runs that those parameters refer to together. Each is listed in the context of the run.
+pub const REFERENCE_TARGETS_MAX: usize = 5_000;
+/// The JSON of those results. Files, objects and large values count only with their hashes.
+pub const REFERENCED_VALUES_BYTES_MAX: usize = 4 << 20;
 /// The memory of one evaluation of untrusted text on a coordinator: compiling a pipeline or a
 /// section, a condition, the items of a map, or a diagram. Beyond it, the request or the step fails.
 pub const EVALUATION_MEMORY_BYTES_MAX: u64 = 512 << 20;
@@ -209,7 +215,7 @@ pub const LOCAL_STATE_BYTES_MAX: u64 = 2_000_000_000;
 /// The runs of a namespace that wait for its quota or for `max_runs`. Further ones are refused.
 pub const NAMESPACE_QUEUED_RUNS_MAX: u32 = 10_000;
 /// The runs of a namespace that were triggered but are not submitted yet. At half of this limit,
-/// schedules, object triggers and backfills pause. At the limit, a run is refused if its success
+/// schedules and object triggers pause. At the limit, a run is refused if its success
 /// would trigger further runs.
 pub const NAMESPACE_DUE_RUNS_MAX: u32 = 20_000;
 /// The distinct requirements of the steps in a namespace's runs. A run with more is refused.
@@ -361,10 +367,26 @@ pub const ATTEMPT_PARAMETERS_BYTES_MAX: usize = 16 << 10;
 
 /// The name of a deployed pipeline, which leaves space for a partition in the ids of its runs.
 pub const PIPELINE_NAME_BYTES_MAX: usize = 64;
-/// The versions of a deployed pipeline that are kept for rollbacks, and its ended backfills.
+/// A key of a partition, which is part of the ids of its runs. A UUID fits.
+pub const PARTITION_KEY_BYTES_MAX: usize = 40;
+/// The keys that one pipeline lists under `partition`.
+pub const PARTITION_KEYS_MAX: usize = 1_000;
+/// The periods in the `window` of a dependency, and in its `offset`: more than a year of hours.
+pub const MAPPING_PERIODS_MAX: u32 = 10_000;
+/// The versions of a deployed pipeline that are kept for rollbacks.
 pub const PIPELINE_HISTORY_MAX: u32 = 100;
+/// The pipelines that are deployed together as one release.
+pub const RELEASE_PIPELINES_MAX: usize = 1_000;
+/// Their triggers and partition keys, which enter the log as one command.
+pub const RELEASE_BYTES_MAX: usize = 4 << 20;
 /// The partitions of one backfill: more than two years of hours.
 pub const BACKFILL_PARTITIONS_MAX: u32 = 20_000;
+/// The dependencies between partitions that are followed to plan one backfill.
+pub const BACKFILL_DEPENDENCIES_MAX: usize = 2_000_000;
+/// The unfinished backfills of a namespace, and also the ended ones that it keeps.
+pub const NAMESPACE_BACKFILLS_MAX: u32 = 1_000;
+/// The partitions of all unfinished backfills of a namespace.
+pub const NAMESPACE_BACKFILL_PARTITIONS_MAX: u32 = 500_000;
 /// The idempotency keys that a deployed pipeline remembers.
 pub const IDEMPOTENCY_KEYS_MAX: u32 = 10_000;
 

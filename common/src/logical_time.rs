@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use crate::context::RunContext;
 use crate::error::{Code, Error};
-use crate::graph::{Graph, OBJECT_PARAMETER, SCHEDULED_TIME_PARAMETER};
-use crate::partition::{Calendar, PartitionNo};
+use crate::graph::{Graph, OBJECT_PARAMETER, PipelineSettings, SCHEDULED_TIME_PARAMETER};
+use crate::partition::{Calendar, KeyDimension, PartitionId, PartitionKey, PartitionNo};
 use crate::record::RunRecord;
-use crate::time::WallTime;
+use crate::time::{Span, WallTime};
 use crate::value::Value;
 
 /// Fixes the logical time of a run in its parameters and its context.
@@ -32,13 +32,20 @@ pub fn bind(
     let mut bound = Vec::new();
     context.partition = None;
     if let Some(calendar) = graph.settings.calendar()? {
-        let [key_name, start_name, end_name] = calendar.partitioning().parameter_names();
+        let [label_name, start_name, end_name] = calendar.partitioning().parameter_names();
         let time = context.scheduled_time.unwrap_or(now);
-        let number = select_partition(&calendar, values.get(&*key_name), time)?;
-        context.partition = calendar.partition(number);
+        let number = select_period(&calendar, values.get(&*label_name), time)?;
+        let mut id = PartitionId::from(number);
+        if let Some(dimension) = &calendar.partitioning().dimension {
+            let key = select_key(dimension, values.get(&*dimension.name))?;
+            bound.push((dimension.name.clone(), key.to_string()));
+            id.key = Some(key);
+        }
+        context.partition = calendar.partition(&id);
+
         let start_text = calendar.start_text(number).unwrap_or_default();
         let end_text = calendar.start_text(number.next()).unwrap_or_default();
-        bound.push((key_name, calendar.key(number)));
+        bound.push((label_name, calendar.label(number)));
         bound.push((start_name, start_text));
         bound.push((end_name, end_text));
     }
@@ -98,11 +105,11 @@ fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTi
 
 impl RunRecord {
     /// The parameters that this run of a deployed pipeline has on top of those of its version: its
-    /// arguments, its object and the key of its partition. `graph` names the partition.
+    /// arguments, its object and its partition. `graph` names the partition.
     pub fn own_parameters(&self, graph: &Graph) -> Vec<(Arc<str>, Value)> {
         let mut own = Vec::new();
         if let Some(deployment) = &self.context.deployment {
-            for (name, value) in &self.initial_parameters {
+            for (name, value) in &self.context.with_references(&self.initial_parameters) {
                 let is_object = &**name == OBJECT_PARAMETER && deployment.object.is_some();
                 if is_object || deployment.arguments.contains_key(&**name) {
                     own.push((name.clone(), value.clone()));
@@ -112,27 +119,68 @@ impl RunRecord {
         if let Some(partitioning) = &graph.settings.partition
             && let Some(partition) = &self.context.partition
         {
-            let key = Value::text(&partition.key);
-            own.push((partitioning.name.as_str().into(), key));
+            let label = Value::text(&partition.key);
+            own.push((partitioning.name.as_str().into(), label));
+            if let Some(name) = partitioning.key_parameter()
+                && let Some(key) = &partition.dimension_key
+            {
+                own.push((name.into(), Value::text(key)));
+            }
         }
         own
     }
 }
 
-/// The partition that `key` names, or else the last one that had ended at `time`.
-fn select_partition(
+/// A warning for schedulers that start one run at each scheduled time, such as cron and Argo, if
+/// that leaves a period without a run within a year. A coordinator starts all periods that are due.
+pub fn skipped_period_warning(settings: &PipelineSettings, now: WallTime) -> Option<String> {
+    let calendar = settings.calendar().ok()??;
+    let schedule = settings.schedule().ok()??;
+    let horizon = now.plus(Span::from_secs(366 * 24 * 3_600));
+    let mut times = schedule.times_after(now);
+
+    let mut expected = calendar.last_complete(times.next()?).next();
+    for time in times {
+        let number = calendar.last_complete(time);
+        if number > expected {
+            return Some(format!(
+                "some partitions, such as {}, will get no run: without `dagmar deploy`, each \
+                 scheduled time runs only the last complete {}",
+                calendar.label(expected),
+                calendar.partitioning().period.noun()
+            ));
+        }
+        if time > horizon {
+            break;
+        }
+        expected = number.next();
+    }
+    None
+}
+
+/// The key that `value` names. Unlike the period, a key has no default.
+fn select_key(dimension: &KeyDimension, value: Option<&Value>) -> Result<PartitionKey, Error> {
+    let Some(value) = value else {
+        let message = format!("missing value for parameter {}", dimension.name);
+        return Err(Error::new(Code::Usage, message).with_help(dimension.usage()));
+    };
+    dimension.parse(&value.unquoted())
+}
+
+/// The period that `label` names, or else the last one that had ended at `time`.
+fn select_period(
     calendar: &Calendar<'_>,
-    key: Option<&Value>,
+    label: Option<&Value>,
     time: WallTime,
 ) -> Result<PartitionNo, Error> {
-    if let Some(key) = key {
-        return calendar.parse_exact(&key.unquoted());
+    if let Some(label) = label {
+        return calendar.parse_exact(&label.unquoted());
     }
     let number = calendar.last_complete(time);
     let partitioning = calendar.partitioning();
     if number < partitioning.first {
         let name = &partitioning.name;
-        let first = calendar.key(partitioning.first);
+        let first = calendar.label(partitioning.first);
         return Err(Error::new(
             Code::Usage,
             format!("no partition has ended yet; the first is {first}"),
@@ -180,13 +228,13 @@ mod tests {
         graph.settings.triggers.schedule = Some(ScheduleTrigger {
             cron: "0 2 * * *".into(),
             time_zone: None,
-            catch_up: None,
         });
         graph.settings.partition = Some(Partitioning {
             name: "day".into(),
             period: Period::Day,
             first: PartitionNo(20_000),
             time_zone: "Europe/Oslo".into(),
+            dimension: None,
         });
         let mut parameters = Vec::from_iter(day.map(|day| ("day".into(), Value::text(day))));
         let mut context = RunContext {

@@ -75,10 +75,7 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
         .as_ref()
         .filter(|partition| partition.name == parameter.name);
     let default = match partitioning {
-        Some(partitioning) => Some(format!(
-            "the last complete {}",
-            partitioning.period.as_str()
-        )),
+        Some(partitioning) => Some(format!("the last complete {}", partitioning.period.noun())),
         None => python.default.or_else(|| declared_default(parameter)),
     };
     let default_note = match default {

@@ -340,6 +340,13 @@ impl PipelineSource {
             return Ok(None);
         }
 
+        // Only a caller that starts no run, such as an export, gets this far without the key.
+        if let Some(name) = graph.settings.key_parameter()
+            && !has_value(parameters, name)
+        {
+            return Ok(None);
+        }
+
         // Find out now whether the user chose a partition, because `bind` adds the default one.
         let defaulted =
             partitioning.filter(|partitioning| !has_value(parameters, &partitioning.name));
@@ -355,10 +362,10 @@ impl PipelineSource {
             return Ok(None);
         };
         let name = &partitioning.name;
-        let key = &partition.key;
-        let period = partitioning.period.as_str();
+        let label = &partition.key;
+        let period = partitioning.period.noun();
         Ok(Some(format!(
-            "running for {name}={key}, the last complete {period}"
+            "running for {name}={label}, the last complete {period}"
         )))
     }
 
@@ -369,17 +376,19 @@ impl PipelineSource {
         parameters: &[(Arc<str>, Value)],
     ) -> Result<(), Error> {
         let names = partitioning.parameter_names();
-        let [key, bounds @ ..] = &names;
+        let [period, bounds @ ..] = &names;
         if self.is_template
-            && let Some(name) = names.iter().find(|name| has_value(parameters, name))
+            && let Some((name, _)) = parameters
+                .iter()
+                .find(|(name, _)| partitioning.determines(name))
         {
             let message = format!("{name} cannot be set here: each run has its own partition");
-            let help = format!("remove the value, and pass `-p {key}=…` to `dagmar run`");
+            let help = "remove the value, and choose the partition with `-p` of `dagmar run`";
             return Err(Error::new(Code::Usage, message).with_help(help));
         }
         if let Some(name) = bounds.iter().find(|name| self.has_argument(name)) {
-            let message = format!("{name} cannot be set, because it follows from {key}");
-            let help = format!("pass `-p {key}=…`");
+            let message = format!("{name} cannot be set, because it follows from {period}");
+            let help = format!("pass `-p {period}=…`");
             return Err(Error::new(Code::Usage, message).with_help(help));
         }
         Ok(())

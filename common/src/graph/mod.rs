@@ -41,6 +41,7 @@ mod task_fields;
 mod verifier;
 mod wait;
 
+pub use crate::partition::Partitioning;
 pub use arguments::{BindError, BoundTask, StepArgument};
 pub use assembler::GraphAssembler;
 pub use attached_streams::{AttachedStreams, CommandInput};
@@ -75,7 +76,7 @@ pub use required_level::TEST_LEVEL_MUTEX;
 pub use secret_masking::{DeclaredSecrets, propagate_between_tasks};
 pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use settings::{
-    AlertEvent, AlertRule, OBJECT_PARAMETER, ObjectTrigger, PIPELINE_NAME_RULE, Partitioning,
+    AlertEvent, AlertRule, Dependency, OBJECT_PARAMETER, ObjectTrigger, PIPELINE_NAME_RULE,
     PipelineSettings, SCHEDULED_TIME_PARAMETER, SETTINGS_ENTRIES_MAX, ScheduleTrigger, Triggers,
     is_pipeline_name,
 };

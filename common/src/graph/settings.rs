@@ -4,12 +4,16 @@
 //! zone database. So cron expressions and time zones are plain text here, and
 //! [`PipelineSettings::validate`] checks them separately.
 
+use std::fmt;
+
 use bincode::{Decode, Encode};
 
 use super::codec::{DecodeError, malformed, wire};
 use crate::error::{Code, Error, sanitize};
-use crate::limits::{PIPELINE_NAME_BYTES_MAX, TIME_LIMIT_MAX};
-use crate::partition::{Calendar, PartitionNo, Period};
+use crate::limits::{PARTITION_KEYS_MAX, PIPELINE_NAME_BYTES_MAX, TIME_LIMIT_MAX};
+use crate::partition::{
+    Calendar, KeyDimension, Mapping, PartitionKey, PartitionNo, Partitioning, Period,
+};
 use crate::schedule::Schedule;
 use crate::time::Span;
 
@@ -22,7 +26,7 @@ pub const PIPELINE_NAME_RULE: &str =
     "use at most 64 letters, digits, `-`, `_` and `.`, and start with a letter or digit";
 /// The most upstream pipelines, and the most alert rules, of one pipeline.
 pub const SETTINGS_ENTRIES_MAX: usize = 64;
-const SETTINGS_BYTES_MAX: usize = 16 << 10;
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PipelineSettings {
@@ -33,17 +37,10 @@ pub struct PipelineSettings {
     /// How long after its scheduled time, or else its start, an unfinished run is late.
     pub deadline: Option<Span>,
     pub notify: Vec<AlertRule>,
-}
-
-/// `partition`: each run is for one period of the calendar.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Partitioning {
-    /// The parameter that holds the key of the partition.
-    pub name: String,
-    pub period: Period,
-    pub first: PartitionNo,
-    /// An IANA name.
-    pub time_zone: String,
+    /// Stale partitions that ended within this window are rebuilt automatically.
+    pub refresh: Option<Span>,
+    /// The partitions whose results the parameters refer to. Sorted, without duplicates.
+    pub referenced: Vec<Dependency>,
 }
 
 /// `on`: what starts the runs of a deployed pipeline.
@@ -51,8 +48,18 @@ pub struct Partitioning {
 pub struct Triggers {
     pub schedule: Option<ScheduleTrigger>,
     /// The pipelines that must all succeed. Sorted, without duplicates.
-    pub success: Vec<String>,
+    pub success: Vec<Dependency>,
     pub objects: Option<ObjectTrigger>,
+    /// For how long a partition, or a scheduled time that was missed, still gets its run.
+    pub catch_up: Option<Span>,
+}
+
+/// A pipeline that must succeed first, and for which periods.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct Dependency {
+    /// It can be the dependant itself, if the mapping is to earlier periods.
+    pub pipeline: String,
+    pub mapping: Mapping,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -60,14 +67,11 @@ pub struct ScheduleTrigger {
     pub cron: String,
     /// An IANA name. See [`PipelineSettings::schedule`] for the default.
     pub time_zone: Option<String>,
-    /// Every missed time within this window gets its run. Without it only the latest one does, if
-    /// it is less than a day old.
-    pub catch_up: Option<Span>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ObjectTrigger {
-    /// A bucket prefix. It may contain `${name}` of the partition once.
+    /// A bucket prefix. It may contain `${name}` of the period once, and that of the key once.
     pub url: String,
     pub poll_interval: Span,
 }
@@ -123,14 +127,26 @@ pub fn is_pipeline_name(name: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
-impl Partitioning {
-    /// The parameters with the key, the start and the end of the partition.
-    pub fn parameter_names(&self) -> [String; 3] {
-        [
-            self.name.clone(),
-            format!("{}_start", self.name),
-            format!("{}_end", self.name),
-        ]
+impl Dependency {
+    /// A dependency without an offset or a window.
+    pub fn on(pipeline: impl Into<String>) -> Self {
+        Dependency {
+            pipeline: pipeline.into(),
+            mapping: Mapping::default(),
+        }
+    }
+}
+
+/// Writes `orders`, or for example `orders (offset -1, window 7)`.
+impl fmt::Display for Dependency {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.pipeline)?;
+        match (self.mapping.offset, self.mapping.window) {
+            (0, 1) => Ok(()),
+            (0, window) => write!(formatter, " (window {window})"),
+            (offset, 1) => write!(formatter, " (offset {offset})"),
+            (offset, window) => write!(formatter, " (offset {offset}, window {window})"),
+        }
     }
 }
 
@@ -149,7 +165,21 @@ impl PipelineSettings {
         self.partition.as_ref().map(|partition| partition.period)
     }
 
-    /// Whether [`crate::logical_time::bind`] gives this parameter a value.
+    /// The parameter that holds the key of the partition, if the pipeline lists keys.
+    pub fn key_parameter(&self) -> Option<&str> {
+        self.partition.as_ref()?.key_parameter()
+    }
+
+    /// Everything that a run waits for: the entries of `on.success`, and the partitions that the
+    /// parameters refer to. A pipeline occurs once for each of its different mappings.
+    pub fn dependencies(&self) -> impl Iterator<Item = &Dependency> + Clone {
+        let success = &self.triggers.success;
+        let referenced = self.referenced.iter();
+        let others = referenced.filter(move |dependency| !success.contains(dependency));
+        success.iter().chain(others)
+    }
+
+    /// Whether [`crate::logical_time::bind`] gives this parameter a value. It does not choose a key.
     pub fn binds(&self, parameter: &str) -> bool {
         if let Some(partitioning) = &self.partition {
             let names = partitioning.parameter_names();
@@ -191,7 +221,8 @@ impl PipelineSettings {
     pub fn validate(&self) -> Result<(), Error> {
         self.schedule()?;
         self.calendar()?;
-        for name in &self.triggers.success {
+        for dependency in self.dependencies() {
+            let name = &dependency.pipeline;
             if !is_pipeline_name(name) {
                 let message = format!("invalid pipeline name `{}`", sanitize(name));
                 return Err(Error::new(Code::BadGraph, message).with_help(PIPELINE_NAME_RULE));
@@ -208,23 +239,28 @@ impl PipelineSettings {
             schedule,
             success,
             objects,
+            catch_up,
         } = self.triggers.clone();
+
+        // Whatever 0.1.0 could express stays in its fields, so that old graphs keep their hashes.
+        let (plain, mapped): (Vec<_>, Vec<_>) = success
+            .into_iter()
+            .partition(|dependency| dependency.mapping.is_default());
+        let mut catch_up_micros = catch_up.map(|span| span.0);
+        let schedule = schedule.map(|trigger| wire::ScheduleTrigger {
+            cron: trigger.cron,
+            time_zone: trigger.time_zone,
+            catch_up_micros: catch_up_micros.take(),
+        });
+
         Some(wire::PipelineSettings {
-            partition: self
-                .partition
-                .clone()
-                .map(|partitioning| wire::Partitioning {
-                    name: partitioning.name,
-                    period: partitioning.period as i32,
-                    first: partitioning.first.0,
-                    time_zone: partitioning.time_zone,
-                }),
-            schedule: schedule.map(|trigger| wire::ScheduleTrigger {
-                cron: trigger.cron,
-                time_zone: trigger.time_zone,
-                catch_up_micros: trigger.catch_up.map(|span| span.0),
-            }),
-            success,
+            partition: self.partition.as_ref().map(partitioning_to_wire),
+            schedule,
+            catch_up_micros,
+            success: plain.into_iter().map(|plain| plain.pipeline).collect(),
+            mapped_success: mapped.iter().map(dependency_to_wire).collect(),
+            referenced: self.referenced.iter().map(dependency_to_wire).collect(),
+            refresh_micros: self.refresh.map(|span| span.0),
             objects: objects.map(|trigger| wire::ObjectTrigger {
                 url: trigger.url,
                 poll_interval_micros: trigger.poll_interval.0,
@@ -236,21 +272,35 @@ impl PipelineSettings {
     }
 
     pub(super) fn from_wire(message: wire::PipelineSettings) -> Result<Self, DecodeError> {
-        let is_bounded = prost::Message::encoded_len(&message) <= SETTINGS_BYTES_MAX
-            && message.success.len().max(message.notify.len()) <= SETTINGS_ENTRIES_MAX;
-        if !is_bounded {
+        let longest_list = (message.success.len() + message.mapped_success.len())
+            .max(message.referenced.len())
+            .max(message.notify.len());
+        let bytes = prost::Message::encoded_len(&message);
+        if bytes > SETTINGS_BYTES_MAX || longest_list > SETTINGS_ENTRIES_MAX {
             return Err(malformed("the settings of the pipeline are too large"));
         }
+        let original = message.clone();
+
+        let mut success: Vec<_> = message.success.into_iter().map(Dependency::on).collect();
+        success.extend(message.mapped_success.into_iter().map(dependency_from_wire));
+        success.sort();
+        let catch_up_micros = match &message.schedule {
+            Some(schedule) => schedule.catch_up_micros,
+            None => message.catch_up_micros,
+        };
+        let referenced = message.referenced.into_iter().map(dependency_from_wire);
 
         let settings = PipelineSettings {
             partition: message.partition.map(partitioning_from_wire).transpose()?,
+            referenced: referenced.collect(),
+            refresh: message.refresh_micros.map(Span),
             triggers: Triggers {
                 schedule: message.schedule.map(|trigger| ScheduleTrigger {
                     cron: trigger.cron,
                     time_zone: trigger.time_zone,
-                    catch_up: trigger.catch_up_micros.map(Span),
                 }),
-                success: message.success,
+                success,
+                catch_up: catch_up_micros.map(Span),
                 objects: message.objects.map(|trigger| ObjectTrigger {
                     url: trigger.url,
                     poll_interval: Span(trigger.poll_interval_micros),
@@ -267,56 +317,138 @@ impl PipelineSettings {
         if !settings.is_in_range() {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
-        if !settings.is_canonical() {
+        if settings.partition.is_none() && settings.needs_partition() {
+            return Err(malformed("a setting of the pipeline needs a partition"));
+        }
+        // Equal settings must have equal bytes, because the hash of a graph identifies it.
+        if !settings.has_sorted_lists() || settings.to_wire() != Some(original) {
             return Err(DecodeError::NotCanonical);
         }
         Ok(settings)
     }
 
     fn is_in_range(&self) -> bool {
-        let Triggers {
-            schedule, objects, ..
-        } = &self.triggers;
+        let objects = self.triggers.objects.as_ref();
         let spans = [
             self.deadline,
-            schedule.as_ref().and_then(|trigger| trigger.catch_up),
-            objects.as_ref().map(|trigger| trigger.poll_interval),
+            self.refresh,
+            self.triggers.catch_up,
+            objects.map(|trigger| trigger.poll_interval),
         ];
-        self.max_runs != Some(0) && spans.iter().flatten().all(|span| *span <= TIME_LIMIT_MAX)
+        self.max_runs != Some(0)
+            && spans.iter().flatten().all(|span| *span <= TIME_LIMIT_MAX)
+            && self
+                .dependencies()
+                .all(|dependency| dependency.mapping.is_in_range())
     }
 
-    /// Equal settings must have equal bytes: lists are sorted, and empty settings are omitted.
-    fn is_canonical(&self) -> bool {
-        !self.is_empty()
-            && self.triggers.success.is_sorted_by(|a, b| a < b)
-            && self
-                .notify
-                .iter()
-                .all(|rule| rule.events.is_sorted_by(|a, b| a < b))
+    fn needs_partition(&self) -> bool {
+        self.refresh.is_some()
+            || self
+                .dependencies()
+                .any(|dependency| !dependency.mapping.is_default())
+    }
+
+    fn has_sorted_lists(&self) -> bool {
+        is_sorted_set(&self.triggers.success)
+            && is_sorted_set(&self.referenced)
+            && self.notify.iter().all(|rule| is_sorted_set(&rule.events))
+    }
+}
+
+fn is_sorted_set<T: Ord>(items: &[T]) -> bool {
+    items.is_sorted_by(|a, b| a < b)
+}
+
+fn partitioning_to_wire(partitioning: &Partitioning) -> wire::Partitioning {
+    let mut length = None;
+    let period = match partitioning.period {
+        Period::Hour => wire::PartitionPeriod::Hour,
+        Period::Day => wire::PartitionPeriod::Day,
+        Period::Week => wire::PartitionPeriod::Week,
+        Period::Month => wire::PartitionPeriod::Month,
+        Period::Hours(_) | Period::Minutes(_) => {
+            length = partitioning.period.usual_length();
+            wire::PartitionPeriod::PartOfDay
+        }
+    };
+    let dimension = partitioning.dimension.as_ref();
+    wire::Partitioning {
+        name: partitioning.name.clone(),
+        period: period.into(),
+        first: partitioning.first.0,
+        time_zone: partitioning.time_zone.clone(),
+        length_micros: length.map(|span| span.0),
+        dimension: dimension.map(|dimension| wire::KeyDimension {
+            name: dimension.name.clone(),
+            keys: dimension.keys.iter().map(ToString::to_string).collect(),
+        }),
     }
 }
 
 fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, DecodeError> {
-    let period = Period::ALL
-        .into_iter()
-        .find(|period| *period as i32 == message.period)
-        .ok_or_else(|| malformed("unknown partition period"))?;
+    let period = match message.period() {
+        wire::PartitionPeriod::Unspecified => None,
+        wire::PartitionPeriod::Hour => Some(Period::Hour),
+        wire::PartitionPeriod::Day => Some(Period::Day),
+        wire::PartitionPeriod::Week => Some(Period::Week),
+        wire::PartitionPeriod::Month => Some(Period::Month),
+        wire::PartitionPeriod::PartOfDay => Period::of_length(Span(message.length_micros())),
+    };
     if !crate::parameter::is_name(&message.name) {
         return Err(malformed("invalid partition name"));
     }
 
-    let wire::Partitioning {
-        name,
-        first,
-        time_zone,
-        ..
-    } = message;
-    Ok(Partitioning {
-        name,
-        period,
-        first: PartitionNo(first),
-        time_zone,
+    let mut partitioning = Partitioning {
+        name: message.name,
+        period: period.ok_or_else(|| malformed("unknown partition period"))?,
+        first: PartitionNo(message.first),
+        time_zone: message.time_zone,
+        dimension: None,
+    };
+    if let Some(dimension) = message.dimension {
+        if !crate::parameter::is_name(&dimension.name) || partitioning.determines(&dimension.name) {
+            return Err(malformed("invalid name for the keys of a partition"));
+        }
+        partitioning.dimension = Some(dimension_from_wire(dimension)?);
+    }
+    Ok(partitioning)
+}
+
+fn dimension_from_wire(message: wire::KeyDimension) -> Result<KeyDimension, DecodeError> {
+    if !(1..=PARTITION_KEYS_MAX).contains(&message.keys.len()) {
+        return Err(malformed("the number of partition keys is out of range"));
+    }
+    if !is_sorted_set(&message.keys) {
+        return Err(DecodeError::NotCanonical);
+    }
+    let keys: Option<Vec<_>> = message
+        .keys
+        .iter()
+        .map(|key| PartitionKey::new(key))
+        .collect();
+    Ok(KeyDimension {
+        name: message.name,
+        keys: keys.ok_or_else(|| malformed("invalid partition key"))?,
     })
+}
+
+fn dependency_to_wire(dependency: &Dependency) -> wire::PipelineDependency {
+    wire::PipelineDependency {
+        pipeline: dependency.pipeline.clone(),
+        offset: dependency.mapping.offset,
+        window: dependency.mapping.window,
+    }
+}
+
+fn dependency_from_wire(message: wire::PipelineDependency) -> Dependency {
+    Dependency {
+        pipeline: message.pipeline,
+        mapping: Mapping {
+            offset: message.offset,
+            window: message.window,
+        },
+    }
 }
 
 fn rule_to_wire(rule: &AlertRule) -> wire::AlertRule {

@@ -19,6 +19,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Parameter, PassedVariables};
 use dagmar_common::host_variables::{CREDENTIALS_VARIABLE, ENGINE_VARIABLE, MOUNTS_VARIABLE};
 use dagmar_common::ids::Digest;
+use dagmar_common::logical_time::skipped_period_warning;
 use dagmar_common::project_path;
 use dagmar_common::record::RunSummary;
 use dagmar_common::record::run_filter::ListRunsQuery;
@@ -94,20 +95,22 @@ pub fn schedule_of(
     let depends_on_events = settings.partition.is_some() || triggers.schedule.is_none();
     if depends_on_events && let Some((key, _)) = event_triggers.iter().find(|(_, is_used)| *is_used)
     {
-        return Err(
-            Error::new(Code::Usage, format!("`{key}` needs a coordinator"))
-                .with_help("dagmar dev    starts one on this machine")
-                .with_help("dagmar deploy FILE    activates all triggers on it"),
-        );
+        return Err(needs_coordinator(&format!("`{key}`")));
     }
 
-    let Some(trigger) = &triggers.schedule else {
+    if triggers.schedule.is_none() {
         return Ok(None);
-    };
+    }
+    if let Some(name) = settings.key_parameter() {
+        return Err(needs_coordinator(&format!(
+            "a scheduled run for each {name}"
+        )));
+    }
     check_parameters_have_values(pipeline, &graph.parameters)?;
 
     let limits = [
-        ("catch_up", trigger.catch_up.is_some()),
+        ("catch_up", triggers.catch_up.is_some()),
+        ("refresh", settings.refresh.is_some()),
         ("max_runs", settings.max_runs.is_some()),
     ];
     for (key, is_used) in event_triggers.into_iter().chain(limits) {
@@ -117,7 +120,16 @@ pub fn schedule_of(
             ));
         }
     }
+    if let Some(warning) = skipped_period_warning(settings, dagmar_daemon::clock::wall()) {
+        notices.warn(warning);
+    }
     settings.schedule()
+}
+
+fn needs_coordinator(feature: &str) -> Error {
+    Error::new(Code::Usage, format!("{feature} needs a coordinator"))
+        .with_help("dagmar dev    starts one on this machine")
+        .with_help("dagmar deploy FILE    activates all triggers on it")
 }
 
 fn check_parameters_have_values(

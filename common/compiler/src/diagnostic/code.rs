@@ -203,7 +203,7 @@ codes! {
     fix: "Write `partition: {day: {every: day, from: 2026-10-01}}`, and select a partition by its \
           start, as in `-p day=2026-12-01`.";
 
-    /// An entry under `on` or `notify` names an invalid pipeline, notifier or URL.
+    /// An entry under `on` or `notify` has an invalid pipeline, window, notifier or URL.
     Trigger = "E0162",
     fix: "Use the name of another deployed pipeline, the name of a notifier, or a URL such as \
           `s3://bucket/incoming/`.";

@@ -1,6 +1,6 @@
 //! Tests of the keys about a whole pipeline, and of the parameters that they declare.
 
-use dagmar_common::graph::{self, AlertEvent, ParameterKind};
+use dagmar_common::graph::{self, AlertEvent, Dependency, ParameterKind};
 use dagmar_common::time::Span;
 
 use super::{graph, messages};
@@ -76,7 +76,7 @@ steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
         settings.schedule().unwrap().unwrap().time_zone.as_deref(),
         Some("Europe/Oslo")
     );
-    assert_eq!(settings.triggers.success, ["a", "b"]);
+    assert_eq!(settings.triggers.success, ["a", "b"].map(Dependency::on));
     assert_eq!(
         settings.triggers.objects.as_ref().unwrap().poll_interval,
         Span::from_secs(60)
@@ -144,6 +144,25 @@ fn invalid_settings_cause_one_error_each() {
             "partition: {PATH: {every: day, from: 2026-10-01}}",
             "cannot be the name",
         ),
+        (
+            "partition: {p: {every: 5h, from: 2026-10-01}}",
+            "hours must divide a day",
+        ),
+        (
+            "partition: {p: {every: 0m, from: 2026-10-01}}",
+            "hours must divide a day",
+        ),
+        ("partition: {customer: [a]}", "must map one parameter name"),
+        ("refresh: 7d", "needs a pipeline with a `partition`"),
+        (
+            "on: {success: {pipeline: a, window: 7d}}",
+            "needs a pipeline with a `partition`",
+        ),
+        ("on: {success: a, catch_up: 1d}", "has no effect"),
+        (
+            "on: {schedule: {cron: '@daily', catch_up: 1d}, catch_up: 2d}",
+            "also set",
+        ),
         ("max_runs: 0", "must be an integer from 1"),
         ("notify: [{on: failed, to: a}]", "must be one of failure"),
         ("notify: [{on: failure}]", "is missing `to`"),
@@ -167,6 +186,16 @@ fn invalid_settings_cause_one_error_each() {
         (
             "on: {objects: 's3://a/${day_end}'}",
             "only contain `${day}`",
+        ),
+        ("refresh: 7", "with a unit"),
+        (
+            "on: {success: {pipeline: a, window: 36h}}",
+            "whole number of days",
+        ),
+        ("on: {success: {pipeline: a, window: 0}}", "from 1 to 10000"),
+        (
+            "name: a\non: {success: {pipeline: a, window: 2}}",
+            "offset: -1",
         ),
         ("parameters: {day: 2026-12-01}", "cannot have a default"),
         (
@@ -260,4 +289,61 @@ fn choices_apply_to_every_source() {
         },
         expected,
     );
+}
+
+#[test]
+fn invalid_keys_cause_one_error_each() {
+    for (keys, expected) in [
+        ("customer: []", "from 1 to 1000 keys"),
+        ("customer: [../a]", "invalid key"),
+        ("customer: a", "must be a list"),
+        ("day_end: [a]", "cannot be the name"),
+        ("a: [x], b: [y]", "only one list"),
+    ] {
+        let partition = format!("partition: {{day: {{every: day, from: 2020-01-01}}, {keys}}}");
+        assert_rejected(&partition, expected);
+    }
+}
+
+#[test]
+fn windows_count_the_periods_of_the_dependant_and_survive_encoding() {
+    let graph = graph(&with_steps(
+        "name: own
+partition: {customer: [b, a], slot: {every: 4h, from: 2020-01-01}}
+refresh: 7d
+on:
+  catch_up: 2d
+  objects: 's3://in/${customer}/${slot}/'
+  success: [plain, {pipeline: own, offset: -1}, {pipeline: events, window: 1d, offset: -8h}]",
+    ));
+    let settings = graph::decode_settings(&graph::encode(&graph)).unwrap();
+    assert_eq!(settings, graph.settings);
+    assert_eq!(
+        Vec::from_iter(settings.dependencies().map(ToString::to_string)),
+        ["events (offset -2, window 6)", "own (offset -1)", "plain"]
+    );
+}
+
+#[test]
+fn equal_settings_in_other_words_have_the_same_encoding() {
+    let encoded = |keys| graph::encode(&graph(&with_steps(keys)));
+    let old = "partition: {day: {every: day, from: 2020-01-01}}
+on: {schedule: {cron: '@daily', catch_up: 2d}, success: a}";
+    let new = "partition: {day: {every: 24h, from: 2020-01-01}}
+on: {schedule: '@daily', catch_up: 2d, success: {pipeline: a, window: 1d}}";
+    assert_eq!(encoded(old), encoded(new));
+}
+
+#[test]
+fn a_schedule_that_alone_would_skip_periods_is_found() {
+    let warning = |schedule| {
+        let graph = graph(&with_steps(&format!(
+            "{DAILY}\non: {{schedule: {schedule}}}"
+        )));
+        let now: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
+        dagmar_common::logical_time::skipped_period_warning(&graph.settings, now.into())
+    };
+    assert_eq!(warning("0 2 * * *"), None);
+    assert!(warning("0 2 * * MON-FRI").unwrap().contains("2026-01-02"));
+    assert!(warning("{cron: 30 22 * * *, time_zone: UTC}").is_some());
 }

@@ -163,6 +163,23 @@ fn a_partition_comes_from_the_scheduled_time_or_from_an_input() {
 }
 
 #[test]
+fn the_key_of_a_partition_is_an_input_and_cannot_be_scheduled() {
+    let keyed = "partition: {day: {every: day, from: 2026-10-01}, customer: [a, b]}
+steps: {a: {command: x}}";
+    let inputs = &exported(keyed, "")["spec"]["arguments"]["parameters"];
+    assert_eq!(inputs[1]["name"], "customer");
+
+    for setting in [
+        "on: {schedule: '@daily'}",
+        "on: {catch_up: 1d}",
+        "refresh: 1d",
+    ] {
+        let refused = export_text(&format!("{keyed}\n{setting}"), "").expect_err(setting);
+        assert_eq!(refused.len(), 1, "{setting}");
+    }
+}
+
+#[test]
 fn settings_that_need_a_coordinator_are_refused_with_their_lines() {
     let text = "steps: {a: {command: x}}
 on:

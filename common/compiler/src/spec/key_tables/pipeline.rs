@@ -26,8 +26,8 @@ pub const STEP_TABLES: &[Keys] = &[
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
-    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, OBJECTS, ALERT_RULE, SECRETS, RETRY,
-    BACKOFF, RESOURCES, CACHE, CATALOG, RETURN, PYTHON,
+    SECTION, PARAMETER, PARTITION, TRIGGERS, SCHEDULE, DEPENDENCY, OBJECTS, ALERT_RULE, SECRETS,
+    RETRY, BACKOFF, RESOURCES, CACHE, CATALOG, RETURN, PYTHON,
 ];
 
 /// All tables of pipeline files, in the order of the reference.
@@ -105,9 +105,10 @@ pub const PIPELINE: Keys = Keys {
         .guide("guides/parameters"),
         key(
             "partition",
-            Named(&Mapping(&PARTITION)),
-            "Makes each run be for one hour, day, week or month. The one entry, such as `day`, \
-             declares the parameters `day`, `day_start` and `day_end`.",
+            Named(&Either(&[Mapping(&PARTITION), List(&Text)])),
+            "Makes each run be for one period of time. An entry such as `day: {every: day, …}` \
+             declares the parameters `day`, `day_start` and `day_end`. A second entry can list \
+             keys, as in `customer: [acme, globex]`; each run is then also for one key.",
         )
         .guide("guides/partitions"),
         key(
@@ -115,6 +116,14 @@ pub const PIPELINE: Keys = Keys {
             Mapping(&TRIGGERS),
             "The triggers that start runs once the pipeline is deployed with `dagmar deploy`.",
         )
+        .guide("guides/triggers"),
+        key(
+            "refresh",
+            Duration,
+            "Rebuilds a partition automatically when one of its inputs changes, if its period has \
+             ended within this time.",
+        )
+        .default("stale partitions wait for a backfill")
         .guide("guides/triggers"),
         key(
             "max_runs",
@@ -128,7 +137,8 @@ pub const PIPELINE: Keys = Keys {
             "deadline",
             Duration,
             "How long after its scheduled time, or else its start, an unfinished run is late. A \
-             late run causes an alert and continues; `time_limit` stops a run.",
+             partition is late that long after it was due, with or without a run. Both cause an \
+             alert; only `time_limit` stops a run.",
         )
         .guide("guides/alerts"),
         key(
@@ -949,6 +959,11 @@ pub const RUN: Keys = Keys {
     own: &[
         key("pipeline", Text, "The name of the deployed pipeline.").required(),
         key(
+            "returns",
+            List(&Text),
+            "One name, under which later steps get the `result` of the child run.",
+        ),
+        key(
             "with",
             Named(&Any),
             "The parameters of the child run. The value `$name` refers to a parameter or an \
@@ -1060,6 +1075,26 @@ pub const PARAMETER: Keys = Keys {
             List(&Any),
             "The only values that the parameter accepts.",
         ),
+        key(
+            "ref",
+            Text,
+            "Takes the value from another run: from the matching partitions of `PIPELINE`, from \
+             `PIPELINE@latest`, or from an alias such as `churn@prod`. `/STEP` and `:OUTPUT` select \
+             something other than that run's `result`. `default` then applies if there is nothing \
+             to refer to yet.",
+        ),
+        key(
+            "offset",
+            Any,
+            "With `ref`: moves the reference by a number of this pipeline's periods, or by a \
+             duration. `-1` is the previous period.",
+        ),
+        key(
+            "window",
+            Any,
+            "With `ref`: takes a list of the results for this many periods, or for a duration such \
+             as `7d`.",
+        ),
         key("description", Text, "A description of the parameter."),
     ],
     ..Keys::new(
@@ -1075,8 +1110,9 @@ pub const PARTITION: Keys = Keys {
     own: &[
         key(
             "every",
-            OneOf(&["hour", "day", "week", "month"]),
-            "The length of a partition. Weeks start on Monday.",
+            Either(&[OneOf(&["hour", "day", "week", "month"]), Duration]),
+            "The length of a partition. Weeks start on Monday. A duration is either hours that \
+             divide a day, such as `4h`, or minutes that divide an hour, such as `15m`.",
         )
         .required(),
         key(
@@ -1092,7 +1128,11 @@ pub const PARTITION: Keys = Keys {
         )
         .default("`UTC`"),
     ],
-    ..Keys::new("partition", "Partition", "The entry of `partition`.")
+    ..Keys::new(
+        "partition",
+        "Partition",
+        "The entry of `partition` for its periods.",
+    )
 };
 
 pub const TRIGGERS: Keys = Keys {
@@ -1107,8 +1147,13 @@ pub const TRIGGERS: Keys = Keys {
         .guide("guides/schedules"),
         key(
             "success",
-            Either(&[Text, List(&Text)]),
-            "The deployed pipelines that must all succeed, for the same partition if both have one.",
+            Either(&[
+                Text,
+                Mapping(&DEPENDENCY),
+                List(&Either(&[Text, Mapping(&DEPENDENCY)])),
+            ]),
+            "The deployed pipelines that must all succeed. A partition needs their partitions that \
+             overlap it in time.",
         ),
         key(
             "objects",
@@ -1116,6 +1161,13 @@ pub const TRIGGERS: Keys = Keys {
             "A bucket prefix that is polled for new objects. Without `partition`, each object \
              starts a run, which gets its URL in the parameter `object`.",
         ),
+        key(
+            "catch_up",
+            Duration,
+            "After a pause or an outage, a partition still starts if its conditions first held \
+             within this time. Without `partition`, so does every missed time of the schedule.",
+        )
+        .default("`7d`; without `partition`, only the latest missed time of the last day"),
     ],
     ..Keys::new(
         "on",
@@ -1125,14 +1177,45 @@ pub const TRIGGERS: Keys = Keys {
     )
 };
 
+pub const DEPENDENCY: Keys = Keys {
+    guide: Some("guides/partitions"),
+    own: &[
+        key(
+            "pipeline",
+            Text,
+            "The name of a deployed pipeline. With a negative `offset`, it can be this one.",
+        )
+        .required(),
+        key(
+            "window",
+            Text,
+            "How many periods of this pipeline the dependency covers, up to and including the one \
+             at `offset`. A number, or a duration such as `7d`.",
+        )
+        .default("`1`"),
+        key(
+            "offset",
+            Text,
+            "Moves the window by so many periods of this pipeline: `-1` is the previous one. A \
+             number, or a duration such as `-7d`.",
+        )
+        .default("`0`"),
+    ],
+    ..Keys::new(
+        "dependency",
+        "Dependency",
+        "The long form of an entry of `on.success`.",
+    )
+};
+
 pub const OBJECTS: Keys = Keys {
     guide: Some("guides/triggers"),
     own: &[
         key(
             "prefix",
             Text,
-            "An `s3://`, `gs://`, `az://` or `file://` URL. It can contain the name of the \
-             partition once, as in `s3://bucket/in/${day}/`.",
+            "An `s3://`, `gs://`, `az://` or `file://` URL. It can contain the names of the \
+             partition's period and key, once each, as in `s3://bucket/in/${day}/`.",
         )
         .required(),
         key(
@@ -1188,13 +1271,7 @@ pub const SCHEDULE: Keys = Keys {
             "An IANA time zone, such as `Europe/Oslo` or `UTC`.",
         )
         .default("that of `partition`, or else UTC on a cluster and the local one elsewhere"),
-        key(
-            "catch_up",
-            Duration,
-            "After an outage of the cluster, every missed time within this window gets its run.",
-        )
-        .default("only the latest missed time, if it is less than a day old")
-        .guide("guides/triggers"),
+        key("catch_up", Duration, "The same as `on.catch_up`.").guide("guides/triggers"),
     ],
     ..Keys::new("schedule", "Schedule", "The long form of `on.schedule`.")
 };

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
     Duration = Union[int, float, str, timedelta]
     Event = Literal["failure", "recovery", "late", "missed", "approval", "success"]
-    Period = Literal["hour", "day", "week", "month"]
+    #: `hour`, `day`, `week`, `month`, or a part of a day such as `4h`.
+    Period = Union[str, timedelta]
     Partition = TypedDict(
         "Partition", {"every": Period, "from": Union[str, date], "time_zone": str}, total=False
     )
@@ -29,10 +30,16 @@ if TYPE_CHECKING:
         prefix: str
         every: Duration
 
+    class Dependency(TypedDict, total=False):
+        pipeline: str
+        window: int | str | timedelta
+        offset: int | str | timedelta
+
     class Triggers(TypedDict, total=False):
         schedule: str | Schedule
-        success: str | Sequence[str]
+        success: str | Dependency | Sequence[str | Dependency]
         objects: str | Objects
+        catch_up: str | timedelta
 
     class AlertRule(TypedDict):
         on: Event | Sequence[Event]
@@ -69,8 +76,9 @@ class CallOptions(TaskOptions, total=False):
 class PipelineOptions(TaskOptions, total=False):
     """Options of `@pipeline`."""
 
-    partition: Mapping[str, Partition]
+    partition: Mapping[str, Partition | Sequence[str]]
     on: Triggers
+    refresh: str | timedelta
     max_runs: int
     deadline: Duration
     notify: Sequence[AlertRule]

@@ -35,7 +35,7 @@ _NESTED_ADVICE = {
     "parameters": "declare them on the top-level pipeline, or use `Section(…, parameters={…})`",
     "time_limit": "set a `timeout` on each of its steps",
     **dict.fromkeys(
-        ("fail_fast", "partition", "on", "max_runs", "deadline", "notify"),
+        ("fail_fast", "partition", "on", "refresh", "max_runs", "deadline", "notify"),
         "set it on the top-level pipeline",
     ),
 }
@@ -60,8 +60,9 @@ class Pipeline(locations.Located):
         start_at: Target | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_limit: Duration | None = None,
-        partition: Mapping[str, Partition] | None = None,
+        partition: Mapping[str, Partition | Sequence[str]] | None = None,
         on: Triggers | None = None,
+        refresh: Duration | None = None,
         max_runs: int | None = None,
         deadline: Duration | None = None,
         notify: Sequence[AlertRule] | None = None,
@@ -92,6 +93,7 @@ class Pipeline(locations.Located):
             time_limit=time_limit,
             partition=partition,
             on=on,
+            refresh=refresh,
             max_runs=max_runs,
             deadline=deadline,
             notify=notify,

@@ -1,18 +1,17 @@
-//! Partitions: the hours, days, weeks or months that runs are for.
+//! Converts between the numbers of a pipeline's periods, their times, and their labels.
 //!
-//! A partition is a number, so the state machine orders and counts partitions without a calendar,
-//! and daylight saving can neither skip nor double one. [`Calendar`] converts numbers to times.
+//! The label of a period is the value of its parameter, such as `2026-12-01`. The conversions need
+//! the host's time zone database, so the replicated state machine must not use them.
 
 use std::ops::RangeInclusive;
 
-use bincode::{Decode, Encode};
 use jiff::civil::{Date, DateTime, date};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, Zoned};
 
+use super::{PartitionId, PartitionNo, Partitioning, Period};
 use crate::context::Partition;
 use crate::error::{Code, Error, sanitize};
-use crate::graph::Partitioning;
 use crate::schedule::time_zone;
 use crate::time::WallTime;
 
@@ -23,42 +22,6 @@ const MONTH_BYTES: usize = "2026-12".len();
 const DATE_BYTES: usize = "2026-12-01".len();
 const HOUR_SECONDS: i64 = 3_600;
 const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Period {
-    Hour = 1,
-    Day = 2,
-    Week = 3,
-    Month = 4,
-}
-
-impl Period {
-    pub const ALL: [Period; 4] = [Period::Hour, Period::Day, Period::Week, Period::Month];
-
-    /// The keyword in pipeline files.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Period::Hour => "hour",
-            Period::Day => "day",
-            Period::Week => "week",
-            Period::Month => "month",
-        }
-    }
-}
-
-/// The number of periods since 1970. A date has the same number in every time zone.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct PartitionNo(pub i32);
-
-impl PartitionNo {
-    pub fn next(self) -> Self {
-        PartitionNo(self.0.saturating_add(1))
-    }
-
-    pub fn previous(self) -> Self {
-        PartitionNo(self.0.saturating_sub(1))
-    }
-}
 
 /// The first and the last second of a stretch of time.
 struct Interval {
@@ -103,43 +66,85 @@ impl<'a> Calendar<'a> {
         self.containing(time).previous()
     }
 
-    /// The key, the start and the end of a partition; None if it is beyond the calendar.
-    pub fn partition(&self, number: PartitionNo) -> Option<Partition> {
-        let start = self.start(number)?;
-        let end = self.start(number.next())?;
+    /// When a period starts; None if it is beyond the calendar.
+    pub fn start_time(&self, number: PartitionNo) -> Option<WallTime> {
+        Some(self.start(number)?.timestamp().into())
+    }
+
+    /// When the next period starts; None if it is beyond the calendar.
+    pub fn end_time(&self, number: PartitionNo) -> Option<WallTime> {
+        self.start_time(number.next())
+    }
+
+    /// What a run records about its partition; None if it is beyond the calendar.
+    pub fn partition(&self, id: &PartitionId) -> Option<Partition> {
         Some(Partition {
-            key: self.key(number),
-            number: number.0,
-            start_time: Some(start.timestamp().into()),
-            end_time: Some(end.timestamp().into()),
+            key: self.label(id.number),
+            number: id.number.0,
+            start_time: Some(self.start_time(id.number)?),
+            end_time: Some(self.end_time(id.number)?),
+            dimension_key: id.key.as_ref().map(ToString::to_string),
         })
     }
 
-    /// The first day of a partition, or for an hour its start: `2026-12-01T14:00:00+01:00`.
-    /// A partition that is beyond the calendar has the key `#NUMBER`.
-    pub fn key(&self, number: PartitionNo) -> String {
-        let key = match self.partitioning.period {
-            Period::Hour => self.start(number).map(|start| rfc3339(&start)),
-            _ => self.first_day(number).map(|day| day.to_string()),
+    /// The first day of a period, or the start of a shorter one: `2026-12-01T14:00:00+01:00`.
+    /// A period that is beyond the calendar has the label `#NUMBER`.
+    pub fn label(&self, number: PartitionNo) -> String {
+        let label = if self.partitioning.period.is_shorter_than_day() {
+            self.start_text(number)
+        } else {
+            self.first_day(number).map(|day| day.to_string())
         };
-        key.unwrap_or_else(|| format!("#{}", number.0))
+        label.unwrap_or_else(|| format!("#{}", number.0))
     }
 
-    /// The key in a form that suits a run id, such as `2026-10-25T02`. When daylight saving repeats
-    /// an hour, the second one is `2026-10-25T02b`.
-    pub fn short_key(&self, number: PartitionNo) -> String {
-        let key = self.key_up_to_hour(number);
-        if key == self.key_up_to_hour(number.previous()) {
-            key + "b"
-        } else {
-            key
+    /// The name that people see: `2026-12-01`, or with a key `2026-12-01/acme`.
+    pub fn name(&self, id: &PartitionId) -> String {
+        let label = self.label(id.number);
+        match &id.key {
+            Some(key) => format!("{label}/{key}"),
+            None => label,
         }
     }
 
-    /// Drops the minutes and all that follows them, and any `#`: a run id has neither `:` nor `#`.
-    fn key_up_to_hour(&self, number: PartitionNo) -> String {
-        let key = self.key(number);
-        key.split(':').next().unwrap_or_default().replace('#', "")
+    /// The name in a form that suits a run id, such as `2026-10-25T02` or `2026-10-25-acme`. When
+    /// daylight saving repeats an hour, the second one is `2026-10-25T02b`.
+    pub fn short_name(&self, id: &PartitionId) -> String {
+        let label = self.short_label(id.number);
+        match &id.key {
+            Some(key) => format!("{label}-{key}"),
+            None => label,
+        }
+    }
+
+    fn short_label(&self, number: PartitionNo) -> String {
+        let Some(start) = self.start(number) else {
+            return number.0.to_string();
+        };
+        let format = match self.partitioning.period {
+            Period::Minutes(_) => "%Y-%m-%dT%H%M",
+            Period::Hour | Period::Hours(_) => "%Y-%m-%dT%H",
+            Period::Day | Period::Week | Period::Month => return self.label(number),
+        };
+        let first_occurrence = self.zone.to_timestamp(start.datetime());
+        let is_repeated = first_occurrence.is_ok_and(|first| first != start.timestamp());
+        let suffix = if is_repeated { "b" } else { "" };
+        format!("{}{suffix}", start.strftime(format))
+    }
+
+    /// The periods of this calendar that share some time with these periods of another one.
+    pub fn overlapping(
+        &self,
+        other: &Calendar<'_>,
+        periods: RangeInclusive<PartitionNo>,
+    ) -> RangeInclusive<PartitionNo> {
+        if self.partitioning.has_same_periods(other.partitioning) {
+            return periods;
+        }
+        let start = other.clamped_start(*periods.start());
+        let end = other.clamped_start(periods.end().next());
+        let last_second = Timestamp::from_second(end.as_second() - 1).unwrap_or(end);
+        self.containing_timestamp(start)..=self.containing_timestamp(last_second)
     }
 
     /// The start of a partition in RFC 3339, with the local offset.
@@ -147,7 +152,7 @@ impl<'a> Calendar<'a> {
         self.start(number).map(|start| rfc3339(&start))
     }
 
-    /// Reads the key of a partition, or another spelling of its start.
+    /// Reads the label of a period, or another spelling of its start.
     pub fn parse(&self, text: &str) -> Result<PartitionNo, Error> {
         let start = self.parse_interval(text)?.first;
         let number = self.containing_timestamp(start);
@@ -156,10 +161,10 @@ impl<'a> Calendar<'a> {
             .is_none_or(|actual| actual.timestamp() != start)
         {
             let name = &self.partitioning.name;
-            let period = self.partitioning.period.as_str();
+            let period = self.partitioning.period.noun();
             let message = format!("{} is not the start of its {period}", sanitize(text));
             return Err(Error::new(Code::Usage, message)
-                .with_help(format!("-p {name}={}", self.key(number))));
+                .with_help(format!("-p {name}={}", self.label(number))));
         }
         self.check_exists(number)
     }
@@ -168,7 +173,7 @@ impl<'a> Calendar<'a> {
     pub fn parse_exact(&self, text: &str) -> Result<PartitionNo, Error> {
         let number = self.parse(text)?;
         // Only a time with an offset parses as a `Timestamp`, and that is never ambiguous.
-        let is_local_hour = self.partitioning.period == Period::Hour
+        let is_local_hour = self.partitioning.period.is_shorter_than_day()
             && text.len() > DATE_BYTES
             && text.parse::<Timestamp>().is_err();
         if is_local_hour
@@ -183,7 +188,7 @@ impl<'a> Calendar<'a> {
             );
             return Err(Error::new(Code::Usage, message).with_help(format!(
                 "-p {name}={}    names the offset",
-                self.key(number)
+                self.label(number)
             )));
         }
         Ok(number)
@@ -205,19 +210,22 @@ impl<'a> Calendar<'a> {
     }
 
     fn check_exists(&self, number: PartitionNo) -> Result<PartitionNo, Error> {
-        let key = self.key(number);
+        let label = self.label(number);
         let first = self.partitioning.first;
         if number < first {
-            let message = format!("{key} is before the first partition, {}", self.key(first));
+            let message = format!(
+                "{label} is before the first partition, {}",
+                self.label(first)
+            );
             return Err(Error::new(Code::Usage, message)
                 .with_help("choose a later one, or move `from` of the pipeline's `partition`"));
         }
 
-        match self.partition(number) {
+        match self.end_time(number) {
             Some(_) => Ok(number),
             None => Err(Error::new(
                 Code::Usage,
-                format!("partition {key} is out of range"),
+                format!("partition {label} is out of range"),
             )),
         }
     }
@@ -245,7 +253,7 @@ impl<'a> Calendar<'a> {
                 Code::Usage,
                 format!("invalid {name} \"{}\"", sanitize(text)),
             )
-            .with_help(format!("write it like {}", self.key(*first)))
+            .with_help(format!("write it like {}", self.label(*first)))
         })
     }
 
@@ -271,23 +279,37 @@ impl<'a> Calendar<'a> {
     }
 
     fn containing_timestamp(&self, time: Timestamp) -> PartitionNo {
-        let day = self.zone.to_datetime(time).date();
+        let local = self.zone.to_datetime(time);
+        let day = local.date();
         let days = day.duration_since(EPOCH).as_secs().div_euclid(DAY_SECONDS);
+        let seconds = time.as_second() - self.hour_shift;
         let number = match self.partitioning.period {
-            Period::Hour => (time.as_second() - self.hour_shift).div_euclid(HOUR_SECONDS),
+            Period::Minutes(minutes) => seconds.div_euclid(i64::from(minutes) * 60),
+            Period::Hour => seconds.div_euclid(HOUR_SECONDS),
+            Period::Hours(hours) => (days * 24 + i64::from(local.hour())).div_euclid(hours.into()),
             Period::Day => days,
             Period::Week => (days + DAYS_INTO_FIRST_WEEK).div_euclid(7),
             Period::Month => i64::from(day.year() - EPOCH.year()) * 12 + i64::from(day.month()) - 1,
         };
-        // The cast is lossless: the calendar has fewer than 10^8 hours before or after 1970.
-        PartitionNo(number as i32)
+        // Only single minutes exceed the range, and not before the year 6000.
+        let number = PartitionNo(number.clamp(i32::MIN.into(), i32::MAX.into()) as i32);
+
+        // If the clocks are moved across the start of a period, the local time is for a short while
+        // that of the neighbouring period.
+        if time < self.clamped_start(number) {
+            number.previous()
+        } else if time >= self.clamped_start(number.next()) {
+            number.next()
+        } else {
+            number
+        }
     }
 
     fn first_day(&self, number: PartitionNo) -> Option<Date> {
         let number = i64::from(number.0);
         let span = jiff::Span::new();
         let since_epoch = match self.partitioning.period {
-            Period::Hour => return None,
+            Period::Minutes(_) | Period::Hour | Period::Hours(_) => return None,
             Period::Day => span.try_days(number),
             Period::Week => span.try_days(7 * number - DAYS_INTO_FIRST_WEEK),
             Period::Month => span.try_months(number),
@@ -296,15 +318,34 @@ impl<'a> Calendar<'a> {
     }
 
     fn start(&self, number: PartitionNo) -> Option<Zoned> {
-        if self.partitioning.period != Period::Hour {
-            return self.first_day(number)?.to_zoned(self.zone.clone()).ok();
+        let count = i64::from(number.0);
+        match self.partitioning.period {
+            Period::Minutes(minutes) => self.after_seconds(count * i64::from(minutes) * 60),
+            Period::Hour => self.after_seconds(count * HOUR_SECONDS),
+            Period::Hours(hours) => {
+                let since_epoch = SignedDuration::from_hours(count * i64::from(hours));
+                let local = DateTime::from(EPOCH).checked_add(since_epoch).ok()?;
+                self.zone.to_zoned(local).ok()
+            }
+            Period::Day | Period::Week | Period::Month => {
+                self.first_day(number)?.to_zoned(self.zone.clone()).ok()
+            }
         }
-        let second = i64::from(number.0) * HOUR_SECONDS + self.hour_shift;
-        Some(
-            Timestamp::from_second(second)
-                .ok()?
-                .to_zoned(self.zone.clone()),
-        )
+    }
+
+    /// The time that is so many seconds after the start of hour number 0.
+    fn after_seconds(&self, seconds: i64) -> Option<Zoned> {
+        let time = Timestamp::from_second(seconds + self.hour_shift).ok()?;
+        Some(time.to_zoned(self.zone.clone()))
+    }
+
+    /// The start of a period, or the nearest end of the calendar if the period is beyond it.
+    fn clamped_start(&self, number: PartitionNo) -> Timestamp {
+        match self.start(number) {
+            Some(start) => start.timestamp(),
+            None if number.0 < 0 => Timestamp::MIN,
+            None => Timestamp::MAX,
+        }
     }
 }
 
@@ -322,31 +363,32 @@ mod tests {
             period,
             first: PartitionNo(0),
             time_zone: zone.into(),
+            dimension: None,
         }
     }
 
-    fn keys(period: Period, zone: &str, range: &str) -> Vec<String> {
+    fn labels(period: Period, zone: &str, range: &str) -> Vec<String> {
         let partitioning = partitioning(period, zone);
         let calendar = Calendar::new(&partitioning).unwrap();
         let range = calendar.parse_range(range).unwrap();
-        let key = |number| {
-            let key = calendar.key(number);
-            let partition = calendar.partition(number).unwrap();
-            assert_eq!(calendar.parse(&key).unwrap(), number);
+        let label = |number| {
+            let label = calendar.label(number);
+            let partition = calendar.partition(&number.into()).unwrap();
+            assert_eq!(calendar.parse(&label).unwrap(), number);
             assert_eq!(calendar.containing(partition.start_time.unwrap()), number);
             assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);
-            key
+            label
         };
 
         (range.start().0..=range.end().0)
             .map(PartitionNo)
-            .map(key)
+            .map(label)
             .collect()
     }
 
     #[test]
     fn daylight_saving_neither_skips_nor_doubles_a_partition() {
-        let oslo = |period, range| keys(period, "Europe/Oslo", range);
+        let oslo = |period, range| labels(period, "Europe/Oslo", range);
         let spring = oslo(Period::Hour, "2026-03-29");
         let autumn = oslo(Period::Hour, "2026-10-25");
         assert_eq!((spring.len(), autumn.len()), (23, 25));
@@ -355,12 +397,7 @@ mod tests {
             ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]
         );
 
-        let hours = Partitioning {
-            name: "hour".into(),
-            period: Period::Hour,
-            first: PartitionNo(0),
-            time_zone: "Europe/Oslo".into(),
-        };
+        let hours = partitioning(Period::Hour, "Europe/Oslo");
         let is_exact = |text| Calendar::new(&hours).unwrap().parse_exact(text).is_ok();
         assert!(!is_exact("2026-10-25T02:00") && !is_exact("2026-03-29T02"));
         assert!(is_exact("2026-10-25T03") && is_exact("2026-10-25T02:00:00+01:00"));
@@ -372,16 +409,34 @@ mod tests {
     }
 
     #[test]
+    fn several_hours_keep_to_the_local_clock_and_minutes_do_not() {
+        let autumn = labels(Period::Hours(4), "Europe/Oslo", "2026-10-25");
+        assert_eq!(autumn.len(), 6);
+        assert_eq!(
+            autumn[..2],
+            ["2026-10-25T00:00:00+02:00", "2026-10-25T04:00:00+01:00"]
+        );
+        let spring = labels(Period::Hours(2), "Europe/Oslo", "2026-03-29");
+        assert_eq!(spring[1], "2026-03-29T03:00:00+02:00");
+        // There, the clocks move between 02:45 and 03:45.
+        let year = labels(Period::Hours(3), "Pacific/Chatham", "2026-01..2026-12");
+        assert_eq!(year.len(), 365 * 8);
+
+        let quarters = labels(Period::Minutes(15), "Europe/Oslo", "2026-10-25");
+        assert_eq!(quarters.len(), 25 * 4);
+    }
+
+    #[test]
     fn partitions_follow_the_local_calendar() {
-        let hours = keys(Period::Hour, "Asia/Kolkata", "2026-12-01");
+        let hours = labels(Period::Hour, "Asia/Kolkata", "2026-12-01");
         assert_eq!((hours.len(), &*hours[0]), (24, "2026-12-01T00:00:00+05:30"));
         let range = "2026-12-31..2027-01-04";
         assert_eq!(
-            keys(Period::Week, "UTC", range),
+            labels(Period::Week, "UTC", range),
             ["2026-12-28", "2027-01-04"]
         );
         assert_eq!(
-            keys(Period::Month, "America/Lima", range),
+            labels(Period::Month, "America/Lima", range),
             ["2026-12-01", "2027-01-01"]
         );
     }

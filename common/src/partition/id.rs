@@ -1,0 +1,94 @@
+//! What identifies a partition within its pipeline: the number of its period, and its key.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+
+use crate::context::Partition;
+use crate::limits::PARTITION_KEY_BYTES_MAX;
+
+/// The rule of [`PartitionKey::new`], for messages.
+pub const PARTITION_KEY_RULE: &str =
+    "use at most 40 letters, digits, `-`, `_` and `.`, and start with a letter or digit";
+
+/// The number of periods since 1970. A date has the same number in every time zone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct PartitionNo(pub i32);
+
+impl PartitionNo {
+    pub fn next(self) -> Self {
+        self.plus(1)
+    }
+
+    pub fn previous(self) -> Self {
+        self.plus(-1)
+    }
+
+    pub fn plus(self, periods: i32) -> Self {
+        PartitionNo(self.0.saturating_add(periods))
+    }
+
+    /// The numbers in a range, in ascending order.
+    pub fn each(range: RangeInclusive<Self>) -> impl DoubleEndedIterator<Item = Self> + Clone {
+        (range.start().0..=range.end().0).map(PartitionNo)
+    }
+}
+
+/// One of the keys that a pipeline lists under `partition`, such as a customer. Clones are cheap.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct PartitionKey(Arc<str>);
+
+impl PartitionKey {
+    /// Returns None for a text that would not be safe in a run id, a path or a URL.
+    pub fn new(text: &str) -> Option<Self> {
+        let is_valid = text.len() <= PARTITION_KEY_BYTES_MAX
+            && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        is_valid.then(|| PartitionKey(text.into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for PartitionKey {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+/// One partition of a pipeline. Ids are ordered by period, and within a period by key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct PartitionId {
+    pub number: PartitionNo,
+    /// None if the pipeline has no keys.
+    pub key: Option<PartitionKey>,
+}
+
+impl From<PartitionNo> for PartitionId {
+    fn from(number: PartitionNo) -> Self {
+        PartitionId { number, key: None }
+    }
+}
+
+impl Partition {
+    pub fn id(&self) -> PartitionId {
+        PartitionId {
+            number: PartitionNo(self.number),
+            key: self.dimension_key.as_deref().and_then(PartitionKey::new),
+        }
+    }
+
+    /// The name that people see: `2026-12-01`, or with a key `2026-12-01/acme`.
+    pub fn name(&self) -> String {
+        match &self.dimension_key {
+            Some(key) => format!("{}/{key}", self.key),
+            None => self.key.clone(),
+        }
+    }
+}

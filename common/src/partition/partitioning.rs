@@ -1,0 +1,119 @@
+//! The `partition` setting of a pipeline: its periods, and optionally its keys.
+//!
+//! Nothing here needs a time zone database, so the replicated state machine may use all of it.
+
+use bincode::{Decode, Encode};
+
+use super::{PartitionId, PartitionKey, PartitionNo, Period};
+use crate::error::{Code, Error, sanitize};
+
+/// How many keys an error message lists.
+const LISTED_KEYS_MAX: usize = 10;
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Partitioning {
+    /// The parameter that holds the label of the period, such as `day`.
+    pub name: String,
+    pub period: Period,
+    pub first: PartitionNo,
+    /// An IANA name.
+    pub time_zone: String,
+    pub dimension: Option<KeyDimension>,
+}
+
+/// A list such as `customer: [acme, globex]`. Each period has one partition for each key.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct KeyDimension {
+    /// The parameter that holds the key.
+    pub name: String,
+    /// Sorted, without duplicates, and not empty.
+    pub keys: Vec<PartitionKey>,
+}
+
+impl Partitioning {
+    /// The parameters with the label, the start and the end of the period.
+    pub fn parameter_names(&self) -> [String; 3] {
+        [
+            self.name.clone(),
+            format!("{}_start", self.name),
+            format!("{}_end", self.name),
+        ]
+    }
+
+    /// The parameter that holds the key, if the pipeline has keys.
+    pub fn key_parameter(&self) -> Option<&str> {
+        Some(&self.dimension.as_ref()?.name)
+    }
+
+    /// Whether the partition of a run, with its period and its key, determines this parameter.
+    pub fn determines(&self, parameter: &str) -> bool {
+        self.key_parameter() == Some(parameter)
+            || self.parameter_names().iter().any(|name| name == parameter)
+    }
+
+    /// Whether a number stands for the same stretch of time in both.
+    pub fn has_same_periods(&self, other: &Partitioning) -> bool {
+        self.period == other.period && self.time_zone == other.time_zone
+    }
+
+    /// The key of each partition of one period. Without keys, that is a single None.
+    pub fn keys(&self) -> Vec<Option<PartitionKey>> {
+        match &self.dimension {
+            Some(dimension) => dimension.keys.iter().cloned().map(Some).collect(),
+            None => vec![None],
+        }
+    }
+
+    /// Whether this is one of [`Self::keys`].
+    pub fn has_key(&self, key: Option<&PartitionKey>) -> bool {
+        match (&self.dimension, key) {
+            (Some(dimension), Some(key)) => dimension.keys.binary_search(key).is_ok(),
+            (None, None) => true,
+            _ => false,
+        }
+    }
+
+    pub fn contains(&self, id: &PartitionId) -> bool {
+        self.first <= id.number && self.has_key(id.key.as_ref())
+    }
+
+    /// The keys of this pipeline that a dependant's partition with `key` needs.
+    ///
+    /// The result can be a key that this pipeline does not list. Leaving it out would let the
+    /// dependant run without its input.
+    pub fn keys_needed_by(&self, key: Option<&PartitionKey>) -> Vec<Option<PartitionKey>> {
+        if self.dimension.is_some() && key.is_some() {
+            vec![key.cloned()]
+        } else {
+            self.keys()
+        }
+    }
+
+    /// The keys of this pipeline that need an upstream partition with `key`.
+    pub fn keys_that_need(&self, key: Option<&PartitionKey>) -> Vec<Option<PartitionKey>> {
+        let mut keys = self.keys_needed_by(key);
+        keys.retain(|key| self.has_key(key.as_ref()));
+        keys
+    }
+}
+
+impl KeyDimension {
+    /// Finds the key that a user has named.
+    pub fn parse(&self, text: &str) -> Result<PartitionKey, Error> {
+        let found = self.keys.iter().find(|key| key.as_str() == text);
+        found.cloned().ok_or_else(|| {
+            let message = format!("unknown {} `{}`", self.name, sanitize(text));
+            Error::new(Code::Usage, message).with_help(self.usage())
+        })
+    }
+
+    /// A line of help that says how to choose a key.
+    pub fn usage(&self) -> String {
+        let listed = self.keys.iter().take(LISTED_KEYS_MAX);
+        let mut keys: Vec<&str> = listed.map(PartitionKey::as_str).collect();
+        if self.keys.len() > LISTED_KEYS_MAX {
+            keys.push("...");
+        }
+        format!("-p {}=KEY    with one of {}", self.name, keys.join(", "))
+    }
+}
