@@ -65,8 +65,8 @@ pub struct TimelineRow {
     pub reason: Arc<str>,
     /// When everything before it had ended; None if it waits for others, or never runs.
     pub ready_at: Option<WallTime>,
-    /// The start and the end of the attempts here and inside. Attempts of earlier generations count
-    /// only for a step that kept its result.
+    /// The start and the end of a step's latest attempt, or of all attempts inside the row. Attempts
+    /// of earlier generations count only for a step that kept its result.
     pub started_at: Option<WallTime>,
     pub ended_at: Option<WallTime>,
     pub attempts: Vec<AttemptRecord>,
@@ -608,7 +608,7 @@ fn node_row(node: NodeRecord, generation_start: WallTime) -> TimelineRow {
     TimelineRow {
         status: node.status,
         reason: node.reason.clone(),
-        started_at: start_time(&node, generation_start),
+        started_at: latest_start_time(&node, generation_start),
         ended_at: end_time(&node),
         frame_count: node.frame_count,
         cached_count: CacheStatus::is_hit_in(&node.outputs).into(),
@@ -625,17 +625,25 @@ fn is_reported(start: WallTime) -> bool {
 }
 
 /// When the first attempt of this generation started. For a step that has kept its result from an
-/// earlier generation, this is when its very first attempt started.
+/// earlier generation, this is when the attempt with that result started.
 fn start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime> {
     let current = node
         .attempts
         .iter()
         .find(|attempt| attempt.started_at >= generation_start);
     let reused = match node.status {
-        NodeStatus::Succeeded | NodeStatus::Failed => node.attempts.first(),
+        NodeStatus::Succeeded | NodeStatus::Failed => node.deciding_attempt(),
         _ => None,
     };
     current.or(reused).map(|first| first.started_at)
+}
+
+/// When the latest attempt started. A step's own duration counts from here, so that it includes
+/// neither the attempts that failed before nor the pauses between them.
+fn latest_start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime> {
+    let first = start_time(node, generation_start)?;
+    let mut starts = node.attempts.iter().map(|attempt| attempt.started_at);
+    Some(starts.rfind(|start| is_reported(*start)).unwrap_or(first))
 }
 
 fn end_time(node: &NodeRecord) -> Option<WallTime> {

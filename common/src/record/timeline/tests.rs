@@ -156,6 +156,25 @@ fn a_finalizer_is_ready_when_its_section_has_ended() {
 }
 
 #[test]
+fn a_retried_step_lasts_as_long_as_its_latest_attempt() {
+    let started_at = WallTime(SUBMIT_TIME + 115_000_000);
+    let rows = rows_with("extract", (None, false), |node| {
+        node.attempts.push(AttemptRecord {
+            started_at,
+            ..fixture::attempt(2, None)
+        });
+        let mut run = fixture::record();
+        assert_eq!(TimeRange::of(node, &run).start(), Some(started_at));
+
+        // The same holds after a later retry of the run has kept the step.
+        run.generation = 2;
+        run.submitted_at = WallTime(SUBMIT_TIME + 200_000_000);
+        assert_eq!(TimeRange::of(node, &run).start(), Some(started_at));
+    });
+    assert_eq!(rows[0].started_at, Some(started_at));
+}
+
+#[test]
 fn an_unreported_start_defaults_to_the_ready_time() {
     let rows = rows_with("extract", (None, false), |node| {
         node.status = NodeStatus::Leased;

@@ -3,7 +3,7 @@
 //! A diagram shows one duration for all items of a map. If some ran on Monday and a retry ran the
 //! rest on Friday, that must not be four days, so the two groups are tracked separately.
 
-use super::{end_time, generation_start, is_reported, start_time};
+use super::{end_time, generation_start, is_reported, latest_start_time, start_time};
 use crate::record::{NodeRecord, RunRecord};
 use crate::time::WallTime;
 
@@ -21,10 +21,17 @@ pub struct TimeRange {
 struct Bounds {
     start: Option<WallTime>,
     end: Option<WallTime>,
+    /// Set while the bounds are those of one step, which is shown with its latest attempt alone.
+    latest_attempt_start: Option<WallTime>,
 }
 
 impl Bounds {
     fn include(&mut self, other: Bounds) {
+        if *self == Bounds::default() {
+            self.latest_attempt_start = other.latest_attempt_start;
+        } else if other != Bounds::default() {
+            self.latest_attempt_start = None;
+        }
         self.start = self.start.into_iter().chain(other.start).min();
         self.end = self.end.max(other.end);
     }
@@ -36,7 +43,11 @@ impl TimeRange {
         let start = start_time(node, since).filter(|start| is_reported(*start));
         let is_decided = node.status.has_ended() && (start.is_some() || node.approval.is_some());
         let end = if is_decided { end_time(node) } else { None };
-        let bounds = Bounds { start, end };
+        let bounds = Bounds {
+            start,
+            end,
+            latest_attempt_start: start.and(latest_start_time(node, since)),
+        };
         // An approval has no start, so its end tells to which generation it belongs.
         if start.or(end).is_some_and(|time| time >= since) {
             TimeRange {
@@ -57,7 +68,8 @@ impl TimeRange {
     }
 
     pub fn start(&self) -> Option<WallTime> {
-        self.bounds().start
+        let bounds = self.bounds();
+        bounds.latest_attempt_start.or(bounds.start)
     }
 
     /// The last end of a step that has ended.
