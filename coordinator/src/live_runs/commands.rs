@@ -3,6 +3,7 @@
 //! This implements [`RunAccess`] for live runs. Each change becomes a command in the Raft log. Most
 //! carry a request id, by which the state recognizes a repetition after a change of leader.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -251,6 +252,19 @@ impl LiveRuns {
             by: Some("dagmar".to_owned()),
         };
         self.propose_batch(&[discard, pause])
+    }
+
+    /// The runs with a ready step that no worker could take, each with what that step needs.
+    pub fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
+        let namespace = self.namespace.clone();
+        let runs = self.read(move |state: &State| state.runs_without_worker(&namespace))?;
+
+        let mut messages = HashMap::new();
+        for found in runs {
+            let message = wait_messages::missing_worker_message(&found);
+            messages.insert(found.run, message);
+        }
+        Ok(messages)
     }
 
     /// Names the steps of a run that no current worker can run, and its undefined pools.

@@ -155,3 +155,28 @@ fn a_deployed_pipeline_has_parameters_pages_of_partitions_and_diffs() {
         "{diff}"
     );
 }
+
+#[test]
+fn a_run_needs_attention_once_a_step_that_no_worker_can_take_is_ready() {
+    let cluster = Cluster::with(
+        "steps:
+  ask: {type: approval}
+  train: {needs: [ask], command: 'true', requires: {site: moon}}",
+    );
+    let api = Api::start(&cluster.project, &["--on", &cluster.address]);
+    let wait_for = |kinds: &[&str]| {
+        wait_until("the expected items need attention", || {
+            let items = api.call("OverviewService/ListAttentionItems", json!({}))["items"].take();
+            (column(&items, "kind") == kinds).then_some(items)
+        })
+    };
+    assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "a"]));
+    wait_for(&["ATTENTION_KIND_APPROVAL"]);
+
+    assert_success(cluster.dagmar(&["approve", "a/ask"]));
+    let items = wait_for(&["ATTENTION_KIND_NO_WORKER"]);
+    assert!(column(&items, "message")[0].contains("moon"), "{items}");
+
+    assert_success(cluster.dagmar(&["cancel", "a"]));
+    wait_for(&[]);
+}

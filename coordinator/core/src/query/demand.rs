@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::Placement;
+use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 
@@ -41,6 +42,15 @@ pub struct UnavailableWorkers {
     pub draining: u32,
     pub disconnected: u32,
     pub unhealthy: u32,
+}
+
+/// A run with a ready step that no connected worker could take, even when idle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunWithoutWorker {
+    pub run: RunId,
+    /// What that step needs.
+    pub cpu_millis: u32,
+    pub placement: Placement,
 }
 
 /// What the steps of one [`WorkerDemand`] have in common.
@@ -105,6 +115,35 @@ impl State {
         let mut demands: Vec<WorkerDemand> = demands.into_values().collect();
         demands.sort_by_key(|demand| Reverse(demand.steps));
         demands
+    }
+
+    /// The runs of a namespace that cannot finish until a suitable worker joins or recovers.
+    pub fn runs_without_worker(&self, namespace: &Namespace) -> Vec<RunWithoutWorker> {
+        // Many runs have the same requirements, so the workers are checked once for each class.
+        let mut checked = BTreeMap::new();
+        let mut lacks_worker = |class: ClassNo| {
+            *checked
+                .entry(class)
+                .or_insert_with(|| self.unavailable_workers(class).busy == 0)
+        };
+
+        let mut found = Vec::new();
+        for (_, run) in self.runs.unarchived() {
+            if run.namespace != *namespace {
+                continue;
+            }
+            // A queue has no key if it is empty, or if its run may not start steps.
+            let mut waiting = run.queues.iter().filter(|queue| queue.key.is_some());
+            if let Some(queue) = waiting.find(|queue| lacks_worker(queue.class)) {
+                let class = &self.scheduler.classes[queue.class];
+                found.push(RunWithoutWorker {
+                    run: run.id.clone(),
+                    cpu_millis: class.cpu_millis(),
+                    placement: class.placement.clone(),
+                });
+            }
+        }
+        found
     }
 
     /// The number of trials in each queue that lack nothing but a free worker.

@@ -26,7 +26,7 @@ mod worker;
 
 pub use approval::{ApprovalDenial, PendingApproval, pending_approvals};
 pub use decision::{DecisionKind, DecisionRequest};
-pub use demand::{UnavailableWorkers, WorkerDemand};
+pub use demand::{RunWithoutWorker, UnavailableWorkers, WorkerDemand};
 pub use namespace_status::NamespaceStatus;
 pub use namespace_view::NamespaceView;
 pub use output_owners::{OutputOwner, WorkerAttempt};

@@ -1,4 +1,5 @@
-//! What needs attention: approvals, failed, late and interrupted runs, and blocked pipelines.
+//! What needs attention: approvals, runs that have failed or cannot continue, late runs, and
+//! pipelines that are blocked or whose data is not current.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -71,6 +72,8 @@ impl<B: RunBackend> Overview<B> {
             self.approval_item(run)
         });
 
+        add_items(&mut response, self.no_worker_items(&live)?, |item| item);
+
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
         self.add_failures(&mut response, failed, &mut facts);
         let late = self.late_runs(&live, &mut facts, now)?;
@@ -84,7 +87,38 @@ impl<B: RunBackend> Overview<B> {
             item(AttentionKind::Interrupted, run, message)
         });
         add_items(&mut response, self.blocked_items()?, |item| item);
+        add_items(&mut response, self.not_current_items()?, |item| item);
         Ok(response)
+    }
+
+    fn no_worker_items(&self, live: &[RunSummary]) -> Result<Vec<AttentionItem>, Error> {
+        let mut messages = self.backend.runs_without_worker()?;
+        let mut items = Vec::new();
+        for run in live {
+            if let Some(message) = messages.remove(&run.run_id) {
+                items.push(item(AttentionKind::NoWorker, run, message));
+            }
+        }
+        Ok(items)
+    }
+
+    /// The deployed pipelines with partitions that are failed, missing, late or stale.
+    fn not_current_items(&self) -> Result<Vec<AttentionItem>, Error> {
+        let Some(deployed) = &self.deployed else {
+            return Ok(Vec::new());
+        };
+        let mut items = Vec::new();
+        for (pipeline, counts) in deployed.partition_counts()? {
+            if let Some(message) = describe_problems(&counts) {
+                items.push(AttentionItem {
+                    kind: AttentionKind::NotCurrent.into(),
+                    pipeline,
+                    message,
+                    ..AttentionItem::default()
+                });
+            }
+        }
+        Ok(items)
     }
 
     fn add_failures(
@@ -188,6 +222,22 @@ impl<B: RunBackend> Overview<B> {
         late.sort_by_key(|(_, deadline)| Reverse(*deadline));
         Ok(late)
     }
+}
+
+/// For example `partitions: 26 missing, 2 stale`; None if no partition needs attention.
+fn describe_problems(counts: &v1::PartitionCounts) -> Option<String> {
+    let mut problems = Vec::new();
+    for (count, word) in [
+        (counts.failed, "failed"),
+        (counts.missing, "missing"),
+        (counts.late, "late"),
+        (counts.stale, "stale"),
+    ] {
+        if count > 0 {
+            problems.push(format!("{count} {word}"));
+        }
+    }
+    (!problems.is_empty()).then(|| format!("partitions: {}", problems.join(", ")))
 }
 
 /// The first failed step of an ended run, and its error line.

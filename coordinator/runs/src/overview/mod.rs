@@ -16,6 +16,7 @@ use dagmar_proto::v1;
 use self::attention::RunFacts;
 use crate::RunBackend;
 use crate::history::index::RunIndex;
+use crate::results::marks;
 
 const RUNS_PER_PIPELINE: usize = 30;
 const PAGE_SIZE_DEFAULT: usize = 50;
@@ -27,6 +28,9 @@ pub trait DeployedPipelines: Send + Sync {
 
     /// Leaves out the names that are not deployed.
     fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error>;
+
+    /// The counts of every pipeline that has partitions, by its name.
+    fn partition_counts(&self) -> Result<BTreeMap<String, v1::PartitionCounts>, Error>;
 
     /// Why the pipeline cannot start its runs at the moment.
     fn start_error(&self, name: &str) -> Option<String>;
@@ -93,6 +97,11 @@ impl<B: RunBackend> Overview<B> {
             if let Some(runs) = page.get_mut(&run.pipeline) {
                 insert_run(runs, run);
             }
+        }
+
+        let registry = self.backend.registry()?;
+        for run in page.values_mut().flatten() {
+            marks::show_in_summary(&registry, run);
         }
 
         let summaries = match &self.deployed {
