@@ -59,6 +59,7 @@ test("Home shows approvals, and deployed and other pipelines", async ({ page, pr
   ).toHaveText([
     /candidate needs approval at review.*Ship <b>it<\/b>\?.*Review/,
     /load-2026-01-06 failed at check.*3 invalid orders/,
+    /load is not current.*1 failed/,
   ]);
   const load = page.getByRole("row", { name: /^load/ });
   const release = page.getByRole("row", { name: /^release/ });

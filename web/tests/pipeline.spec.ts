@@ -92,6 +92,20 @@ steps:
   await expectAccessible(page);
 });
 
+test("a release is rolled back", async ({ page, project }) => {
+  const [server] = await project.cluster();
+  for (const command of ["echo good", "echo bad"]) {
+    project.write("jobs/load.yaml", `steps: {a: {command: ${command}}}`);
+    project.write("jobs/mail.yaml", `steps: {a: {command: ${command}}}`);
+    await project.dagmar("deploy", "jobs");
+  }
+  await page.goto(server.url("/pipeline/load?tab=versions"));
+  await page.getByRole("button", { name: "Roll back release" }).click();
+  await expect(page.getByRole("dialog")).toContainText("load, mail");
+  await page.getByRole("button", { name: "Roll back", exact: true }).click();
+  await expect(page.getByRole("heading", { name: "Release 1" })).toBeVisible();
+});
+
 test("a version is rolled back, and run with parameters", async ({ page, project }) => {
   project.write("greet.sh", "echo hello $who $target $count $full $since $at $sizes\n");
   project.write(

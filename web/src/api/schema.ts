@@ -14,6 +14,10 @@ export interface UnaryMethods {
     "RunService/GetReproductionReport": { request: GetReproductionReportRequest; response: GetReproductionReportResponse };
     "RunService/RemoveRuns": { request: RemoveRunsRequest; response: RemoveRunsResponse };
     "RunService/CollectGarbage": { request: CollectGarbageRequest; response: CollectGarbageResponse };
+    "RunService/SetAlias": { request: SetAliasRequest; response: SetAliasResponse };
+    "RunService/ListAliases": { request: ListAliasesRequest; response: ListAliasesResponse };
+    "RunService/InvalidateRun": { request: InvalidateRunRequest; response: InvalidateRunResponse };
+    "RunService/GetRecall": { request: GetRecallRequest; response: GetRecallResponse };
     "RunService/ListDeliveries": { request: ListDeliveriesRequest; response: ListDeliveriesResponse };
     "RunService/DeliverRuns": { request: DeliverRunsRequest; response: DeliverRunsResponse };
     "RunService/DiffRuns": { request: DiffRunsRequest; response: DiffRunsResponse };
@@ -35,6 +39,9 @@ export interface UnaryMethods {
     "PipelineService/StartPipeline": { request: StartPipelineRequest; response: StartPipelineResponse };
     "PipelineService/PausePipeline": { request: PausePipelineRequest; response: PausePipelineResponse };
     "PipelineService/RollBackPipeline": { request: RollBackPipelineRequest; response: RollBackPipelineResponse };
+    "PipelineService/DeployRelease": { request: DeployReleaseRequest; response: DeployReleaseResponse };
+    "PipelineService/RollBackRelease": { request: RollBackReleaseRequest; response: RollBackReleaseResponse };
+    "PipelineService/ListReleases": { request: ListReleasesRequest; response: ListReleasesResponse };
     "PipelineService/RemovePipeline": { request: RemovePipelineRequest; response: RemovePipelineResponse };
     "PipelineService/CreateBackfill": { request: CreateBackfillRequest; response: CreateBackfillResponse };
     "PipelineService/ListBackfills": { request: ListBackfillsRequest; response: ListBackfillsResponse };
@@ -120,6 +127,30 @@ export interface components {
             replicaId?: number;
         };
         AddLearnerResponse: Record<string, never>;
+        /** @description One version of an alias. */
+        Alias: {
+            /** @description The alias, such as `churn@prod`. */
+            name?: string;
+            /** @description Empty if this version has deleted the alias. */
+            runId?: string;
+            /** @description The number of retries before the result. */
+            generation?: number;
+            /** @description The path of the step; empty for the result of the whole run. */
+            step?: string;
+            /** @description The selected value or file; may be empty. */
+            output?: string;
+            /** @description Who has set this version. */
+            user?: string;
+            /** @description That user's note. */
+            comment?: string;
+            /**
+             * Format: date-time
+             * @description When it was set.
+             */
+            setTime?: string;
+            /** @description Present if the result is invalidated or stale. */
+            recall?: components["schemas"]["Recall"];
+        };
         AllowedLabels: {
             labels?: components["schemas"]["Label"][];
         };
@@ -284,7 +315,7 @@ export interface components {
             time?: string;
         };
         /** @enum {string} */
-        AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED";
+        AttentionKind: "ATTENTION_KIND_UNSPECIFIED" | "ATTENTION_KIND_APPROVAL" | "ATTENTION_KIND_FAILURE" | "ATTENTION_KIND_LATE" | "ATTENTION_KIND_INTERRUPTED" | "ATTENTION_KIND_BLOCKED" | "ATTENTION_KIND_NO_WORKER" | "ATTENTION_KIND_NOT_CURRENT";
         /**
          * @description How a call ended.
          * @enum {string}
@@ -324,13 +355,13 @@ export interface components {
             redirectUri?: string;
             nonce?: string;
         };
-        /** @description Runs for a range of partitions, which the coordinator starts a few at a time. */
+        /** @description Builds of partitions in one or more pipelines, which the coordinator starts a few at a time. */
         Backfill: {
             /** @description Unique in the cluster. */
             id?: number;
-            /** @description The name of the pipeline. */
+            /** @description The pipeline that the request has named; empty if it has named none. */
             pipeline?: string;
-            /** @description The key of the first partition. */
+            /** @description The key of the first partition; empty if the request has named no range. */
             first?: string;
             /** @description The key of the last partition. */
             last?: string;
@@ -340,25 +371,43 @@ export interface components {
             steps?: string[];
             /** @description The most runs at once. */
             maxRuns?: number;
-            /** @description The number of partitions in the range. */
+            /** @description The number of partitions in its plan. */
             total?: number;
             /** @description The number of its runs that have not ended. */
             running?: number;
             succeeded?: number;
             /** @description Partitions whose runs have failed, were cancelled or could not start. */
             failed?: number;
-            /** @description Partitions that the filter has left out. */
+            /** @description Partitions that no longer needed a build when their turn came, or no longer exist. */
             skipped?: number;
             /** @description The user who created it. */
             author?: string;
             /** Format: date-time */
             createTime?: string;
+            /** @description Partitions that were not built because one of their inputs has failed or is missing. */
+            blocked?: number;
+            /** @description The pipelines in which it builds partitions, upstream first. */
+            pipelines?: string[];
+            /** @description The keys of the second dimension that the request has named. */
+            dimensionKeys?: string[];
+            /** @description Whether it includes what depends on the selected partitions. */
+            downstream?: boolean;
+            /** @description For each pipeline in which builds have failed, the range from the first failure to the last. */
+            failures?: components["schemas"]["BackfillFailures"][];
+            /** @description Names the first blocked partition and the input that it lacked. */
+            blockedReason?: string;
+        };
+        /** @description Where the failed builds of a backfill are in one pipeline. */
+        BackfillFailures: {
+            pipeline?: string;
+            /** @description `FROM..TO`, both included. */
+            partitions?: string;
         };
         /**
          * @description Which partitions of its range a backfill runs.
          * @enum {string}
          */
-        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED";
+        BackfillFilter: "BACKFILL_FILTER_UNSPECIFIED" | "BACKFILL_FILTER_MISSING" | "BACKFILL_FILTER_FAILED" | "BACKFILL_FILTER_STALE";
         /** @enum {string} */
         BackfillState: "BACKFILL_STATE_UNSPECIFIED" | "BACKFILL_STATE_RUNNING" | "BACKFILL_STATE_PAUSED" | "BACKFILL_STATE_CANCELLED" | "BACKFILL_STATE_FINISHED";
         /** @description A part of a blob. The chunks of one blob are consecutive. */
@@ -375,6 +424,24 @@ export interface components {
             start?: number;
             /** @description The offset after the last byte. */
             end?: number;
+        };
+        /** @description What a build reads from one pipeline. */
+        BuildInput: {
+            /** @description The name of the pipeline. */
+            pipeline?: string;
+            /** @description The number of the first period; absent if the pipeline has no partitions. */
+            first?: number;
+            /** @description The number of the last period. */
+            last?: number;
+            /** @description Empty if the pipeline has no keys. */
+            keys?: string[];
+        };
+        /** @description Internal: what the coordinator saw when it decided to build a partition. */
+        BuildPlan: {
+            /** @description The number of the latest change to the pipelines of the namespace. */
+            seenStamp?: number;
+            /** @description Moved to `RunBuild` when the run leaves the queue. */
+            inputs?: components["schemas"]["BuildInput"][];
         };
         /** @description Whether a step's result came from the cache. */
         CacheLookup: {
@@ -518,9 +585,9 @@ export interface components {
             expireTime?: string;
         };
         CreateBackfillRequest: {
-            /** @description The name of the pipeline. */
+            /** @description The name of the pipeline. With `BACKFILL_FILTER_STALE`, it may be empty for all pipelines. */
             pipeline?: string;
-            /** @description `FROM..TO`, both included, or one partition. */
+            /** @description `FROM..TO`, both included, or one partition. With `BACKFILL_FILTER_STALE`, it may be empty for all partitions. */
             partitions?: string;
             /** @description The most runs of this backfill at once. Defaults to 3. */
             maxRuns?: number;
@@ -531,14 +598,22 @@ export interface components {
             dryRun?: boolean;
             /** @description Optional. 16 random bytes, the same in all retries of this call. */
             requestId?: string;
+            /** @description Only the partitions with these keys of the second dimension. Defaults to all keys. */
+            dimensionKeys?: string[];
+            /** @description Also builds everything that depends on the selected partitions, in any pipeline. */
+            downstream?: boolean;
+            /** @description Builds what depends on the selected partitions, but not these themselves. Set it after you have started a run or a retry of them: the backfill waits for that run. */
+            downstreamOnly?: boolean;
         };
         CreateBackfillResponse: {
             /** @description Absent after a dry run, and if no partition matches. */
             backfill?: components["schemas"]["Backfill"];
-            /** @description The partitions that match now, oldest first. */
+            /** @description The plan: the partitions to build, each after those that it depends on. */
             partitions?: components["schemas"]["PartitionStatus"][];
             /** @description For example, that the pipeline is paused. */
             warnings?: string[];
+            /** @description The partitions of the plan that cannot be built as things stand. `reason` names the input that each of them lacks. */
+            blocked?: components["schemas"]["PartitionStatus"][];
         };
         CreateNamespaceRequest: {
             /** @description Up to 32 lowercase letters, digits and `-`, starting with a letter. */
@@ -611,6 +686,8 @@ export interface components {
             replace?: boolean;
             /** @description Only reports the changes. */
             dryRun?: boolean;
+            /** @description Allows another period or time zone. The pipeline then forgets which partitions are built. */
+            reset?: boolean;
         };
         DeployPipelineResponse: {
             /** @description The pipeline after the call. After a dry run, as it would be. */
@@ -622,6 +699,30 @@ export interface components {
             /** @description The parameters whose values were taken from the version that was current. */
             keptParameters?: components["schemas"]["NamedValue"][];
             /** @description For example, that an upstream pipeline is not deployed. */
+            warnings?: string[];
+        };
+        DeployReleaseRequest: {
+            /** @description From 1 to 1,000 pipelines, all of the same project. */
+            pipelines?: components["schemas"]["ReleaseSubmission"][];
+            /** @description The directory within the project that the release covers; empty for the whole project. The pipelines that earlier releases took from there, and that this one lacks, are withdrawn. */
+            directory?: string;
+            /** @description Parameters that get their defaults again, in every pipeline that has them. */
+            unsetParameters?: string[];
+            /** @description Allows replacing pipelines of the same names that come from another git repository. */
+            replace?: boolean;
+            /** @description Allows another period or time zone. A pipeline that gets one forgets which partitions are built. */
+            reset?: boolean;
+            /** @description Only checks the release, and reports the changes. */
+            dryRun?: boolean;
+            /** @description Optional. 16 random bytes, the same in all retries of this call. */
+            requestId?: string;
+        };
+        DeployReleaseResponse: {
+            /** @description The number of the new release. Absent if nothing has changed. */
+            number?: number;
+            /** @description Its pipelines and those that it withdraws, by name. */
+            pipelines?: components["schemas"]["ReleasedPipeline"][];
+            /** @description For example, that a pool is not defined. */
             warnings?: string[];
         };
         /** @description A dependency between two nodes. */
@@ -1006,6 +1107,8 @@ export interface components {
             otherVersions?: components["schemas"]["FileVersion"][];
             /** @description Forward: the runs that had the file in their project, and steps that are not traced. */
             untracedRuns?: string[];
+            /** @description Backward: what the runs of `steps` were built from, directly or not. Forward: what was built from them. This includes runs that have been removed. At most 1,000, nearest first. */
+            runLinks?: components["schemas"]["RunLink"][];
         };
         GetLoginOptionsRequest: Record<string, never>;
         GetLoginOptionsResponse: {
@@ -1051,8 +1154,10 @@ export interface components {
         };
         GetPipelineRequest: {
             name?: string;
-            /** @description The partitions to return, as `FROM..TO`. Defaults to the latest 31. */
+            /** @description The partitions to return, as `FROM..TO`. Defaults to the latest 31 periods, and the latest older partitions that need attention. */
             partitions?: string;
+            /** @description Only the partitions with these keys of the second dimension. Defaults to all keys. */
+            dimensionKeys?: string[];
         };
         GetPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
@@ -1097,6 +1202,19 @@ export interface components {
         GetQueueResponse: {
             /** @description Sorted by number of steps, descending. */
             groups?: components["schemas"]["QueuedSteps"][];
+        };
+        GetRecallRequest: {
+            runId?: string;
+        };
+        GetRecallResponse: {
+            /** @description Present if the latest generation of the run is invalidated or stale. */
+            recall?: components["schemas"]["Recall"];
+            /** @description The first 100 of the runs that have become stale because this run was invalidated. */
+            staleRuns?: components["schemas"]["StaleRun"][];
+            /** @description The number of all such runs. */
+            staleRunCount?: number;
+            /** @description The aliases that point to the run. */
+            aliases?: components["schemas"]["Alias"][];
         };
         GetReproductionReportRequest: {
             /** @description The run that ReproduceRun has started. */
@@ -1312,6 +1430,24 @@ export interface components {
         ImageDigests: {
             digests?: string[];
         };
+        InvalidateRunRequest: {
+            /** @description An ended run. It may have been removed since. */
+            runId?: string;
+            /** @description What is wrong with its results, in at most 500 bytes. Required unless `dry_run` is set. */
+            reason?: string;
+            /** @description Only lists what was built from the run. */
+            dryRun?: boolean;
+        };
+        InvalidateRunResponse: {
+            /** @description The first 10,000 of the runs that were built from it, directly or not, oldest first. */
+            staleRuns?: components["schemas"]["StaleRun"][];
+            /** @description The number of all such runs. */
+            staleRunCount?: number;
+            /** @description The aliases that point to the invalidated run, or to a stale one. */
+            aliases?: components["schemas"]["Alias"][];
+            /** @description The runs that could not be read, and so may be stale too. */
+            warnings?: string[];
+        };
         /** @description An item, branch or iteration of a composite. */
         Item: {
             /** @description The path of the frame, such as `each[3]`. */
@@ -1402,6 +1538,14 @@ export interface components {
             commit?: string;
             /** @description The code differed from the commit. */
             uncommittedChanges?: boolean;
+        };
+        ListAliasesRequest: {
+            /** @description Lists the versions of this alias, newest first. If empty, lists all current aliases by name. */
+            name?: string;
+        };
+        ListAliasesResponse: {
+            /** @description At most 2,000. */
+            aliases?: components["schemas"]["Alias"][];
         };
         ListArtifactsRequest: {
             /** @description Its path may be a glob pattern. */
@@ -1550,6 +1694,11 @@ export interface components {
         ListPoolsResponse: {
             /** @description Sorted by name. */
             pools?: components["schemas"]["Pool"][];
+        };
+        ListReleasesRequest: Record<string, never>;
+        ListReleasesResponse: {
+            /** @description The latest 100, newest first. */
+            releases?: components["schemas"]["Release"][];
         };
         ListRunsRequest: {
             /** @description The maximum number of runs to return: 100 by default, at most 1,000. A shorter page is not necessarily the last. */
@@ -1842,9 +1991,9 @@ export interface components {
             /** @description Internal: the request of the step that the child fulfils. */
             ticket?: number;
         };
-        /** @description An hour, day, week or month that a run is for. */
+        /** @description The period, and optionally the key, that a run is for. */
         Partition: {
-            /** @description The value of its parameter, such as `2026-12-01`. */
+            /** @description The value of the period's parameter, such as `2026-12-01`. */
             key?: string;
             /** @description The number of periods since 1970. */
             number?: number;
@@ -1855,17 +2004,50 @@ export interface components {
              * @description The start of the next partition.
              */
             endTime?: string;
+            /** @description One of the keys that the pipeline lists under `partition`, such as a customer. */
+            dimensionKey?: string;
+        };
+        /** @description How many partitions of a pipeline are in each state. */
+        PartitionCounts: {
+            done?: number;
+            /** @description Includes those that are ready, and wait for their turn. */
+            waiting?: number;
+            running?: number;
+            /** @description Failed, cancelled or invalidated. */
+            failed?: number;
+            missing?: number;
+            stale?: number;
+            /** @description Past their deadline. These are also counted under their state. */
+            late?: number;
+            /** @description From before the first deploy, and never built. These need no attention. */
+            history?: number;
         };
         /** @enum {string} */
-        PartitionState: "PARTITION_STATE_UNSPECIFIED" | "PARTITION_STATE_MISSING" | "PARTITION_STATE_WAITING" | "PARTITION_STATE_QUEUED" | "PARTITION_STATE_RUNNING" | "PARTITION_STATE_SUCCEEDED" | "PARTITION_STATE_FAILED" | "PARTITION_STATE_CANCELLED";
+        PartitionState: "PARTITION_STATE_UNSPECIFIED" | "PARTITION_STATE_MISSING" | "PARTITION_STATE_WAITING" | "PARTITION_STATE_QUEUED" | "PARTITION_STATE_RUNNING" | "PARTITION_STATE_SUCCEEDED" | "PARTITION_STATE_FAILED" | "PARTITION_STATE_CANCELLED" | "PARTITION_STATE_STALE";
         /** @description The latest state of one partition. */
         PartitionStatus: {
+            /** @description Its period, such as `2026-10-01`. */
             key?: string;
             state?: components["schemas"]["PartitionState"];
-            /** @description Its latest run, if it has one. */
+            /** @description The run of its latest build, if it has one. */
             run?: components["schemas"]["PipelineRun"];
             /** @description The conditions under `on` that do not hold yet: `schedule`, `objects` or `success of NAME`. */
             waitingFor?: string[];
+            /** @description Its key in the second dimension; empty if the pipeline has none. */
+            dimensionKey?: string;
+            /** @description Why it is in this state, such as `orders 2026-10-01 was rebuilt`. Empty if the state says it all. */
+            reason?: string;
+            /** @description Whether its deadline has passed without a successful build. */
+            isLate?: boolean;
+            /**
+             * Format: date-time
+             * @description The first scheduled time at or after its end. Without a schedule, its end.
+             */
+            dueTime?: string;
+            /** @description The name of its pipeline. */
+            pipeline?: string;
+            /** @description Whether it is missing only because it is from before the first deploy, or before its key was added. It then needs no attention, and is not in `PartitionCounts.missing`. */
+            isHistory?: boolean;
         };
         PausePipelineRequest: {
             name?: string;
@@ -1941,13 +2123,13 @@ export interface components {
              * @description When the schedule is next due. Absent while the pipeline is paused.
              */
             nextRunTime?: string;
-            /** @description The pipelines of `on.success`. */
+            /** @description The other pipelines that this one depends on, through `on.success` or references to partitions. */
             upstream?: string[];
             /** @description The prefix of `on.objects`. */
             objects?: string;
             /** @description The name of the partition's parameter; empty without partitions. */
             partitionName?: string;
-            /** @description `hour`, `day`, `week` or `month`. */
+            /** @description `hour`, `day`, `week`, `month`, or a length such as `4h`. */
             partitionPeriod?: string;
             maxRuns?: number;
             /** @example 1.5s */
@@ -1964,6 +2146,19 @@ export interface components {
             firstPartition?: string;
             /** @description The IANA time zone of the partitions. */
             partitionTimeZone?: string;
+            /** @description Absent without partitions. */
+            partitionCounts?: components["schemas"]["PartitionCounts"];
+            /** @description The name of the second dimension of the partitions, such as `customer`; empty if there is none. */
+            dimensionName?: string;
+            /** @description The keys of that dimension. */
+            dimensionKeys?: string[];
+            /**
+             * @description Stale partitions that have ended within this time are rebuilt automatically.
+             * @example 1.5s
+             */
+            refresh?: string;
+            /** @description Without partitions: whether the result of its latest ended build is good, failed or stale. Unlike `last_run`, it ignores runs that do not count. Unspecified if there is no such build. */
+            resultState?: components["schemas"]["PartitionState"];
         };
         /** @description An immutable version of a deployed pipeline. */
         PipelineVersion: {
@@ -2188,6 +2383,35 @@ export interface components {
             /** @description True if `data` is not output, but stored metrics. They do not count in offsets. */
             isMetrics?: boolean;
         };
+        /** @description Why the results of a run should not be used. */
+        Recall: {
+            /** @description False if the run itself was invalidated, and true if it was built from such a run. */
+            stale?: boolean;
+            /** @description The run that was invalidated. The other fields are empty once that run has been removed. */
+            invalidatedRunId?: string;
+            /** @description Who has invalidated it. */
+            user?: string;
+            /** @description What is wrong with its results. */
+            reason?: string;
+            /**
+             * Format: date-time
+             * @description When it was invalidated.
+             */
+            invalidateTime?: string;
+        };
+        /** @description The generation of a run from which a reference has taken a result. */
+        ReferenceTarget: {
+            /** @description A run in the same namespace or directory. */
+            runId?: string;
+            /** @description Tells the run from others that have had its ID. */
+            uid?: string;
+            /** @description The number of retries before that result. */
+            generation?: number;
+            /** @description The partition of that run; empty if it has none. */
+            partition?: string;
+            /** @description The dot path of the step; empty for a result of the whole run. */
+            step?: string;
+        };
         RegisterFilesRequest: {
             /** @description The lease number of the attempt. */
             fence?: number;
@@ -2195,6 +2419,45 @@ export interface components {
             digests?: string[];
         };
         RegisterFilesResponse: Record<string, never>;
+        /** @description The deployment of all pipelines in a directory. */
+        Release: {
+            /** @description Counts from 1 in each namespace. */
+            number?: number;
+            /** Format: date-time */
+            createTime?: string;
+            /** @description The user who deployed it. */
+            author?: string;
+            /** @description Where the pipelines come from, such as a repository. */
+            project?: string;
+            /** @description The directory within the project; empty for its root. */
+            directory?: string;
+            /** @description The git commit; empty if there is none. */
+            commit?: string;
+            /** @description The names of the pipelines that it has changed. */
+            pipelines?: string[];
+            isRolledBack?: boolean;
+        };
+        /** @description One pipeline of a release. */
+        ReleaseSubmission: {
+            /** @description Defaults to the `name` in the pipeline. */
+            name?: string;
+            /** @description Required. What each run starts from. `run_id` and `request_id` are ignored. */
+            submission?: components["schemas"]["SubmitRunRequest"];
+        };
+        /** @description What a release, or its rollback, does to one pipeline. */
+        ReleasedPipeline: {
+            name?: string;
+            /** @description The version that is current afterwards. */
+            version?: number;
+            /** @description The version that was active before. Absent if the pipeline is new or was withdrawn. */
+            previousVersion?: number;
+            /** @description A withdrawn pipeline is paused. It keeps its versions and the records of its partitions. */
+            isWithdrawn?: boolean;
+            /** @description The differences between the two versions, one line each. */
+            changes?: string[];
+            /** @description The names of the parameters whose values were taken from the previous version. */
+            keptParameters?: string[];
+        };
         /**
          * @description How a Cause relates to a step whose results differ.
          * @enum {string}
@@ -2487,15 +2750,57 @@ export interface components {
         };
         RollBackPipelineRequest: {
             name?: string;
-            /** @description Defaults to the version before the current one. */
+            /** @description Defaults to the version that was active before the current one. */
             version?: number;
             /** @description Optional. 16 random bytes, the same in all retries of this call. */
             requestId?: string;
+            /** @description As for `DeployPipeline`. */
+            reset?: boolean;
         };
         RollBackPipelineResponse: {
             pipeline?: components["schemas"]["PipelineSummary"];
             /** @description The differences from the version that was current, one line each. */
             changes?: string[];
+        };
+        RollBackReleaseRequest: {
+            /** @description The release to undo. Defaults to the latest that has not been rolled back, unless the namespace has releases of several projects. */
+            number?: number;
+            /** @description As for `DeployRelease`. */
+            reset?: boolean;
+            /** @description Optional. 16 random bytes, the same in all retries of this call. */
+            requestId?: string;
+        };
+        RollBackReleaseResponse: {
+            /** @description The release that was undone. */
+            number?: number;
+            /** @description The pipelines that it had changed, by name. */
+            pipelines?: components["schemas"]["ReleasedPipeline"][];
+            /** @description For example, that another pipeline waits for a withdrawn one. */
+            warnings?: string[];
+        };
+        /** @description Whether one generation of a run counts as the data of its pipeline, and what it is built from. */
+        RunBuild: {
+            /** @description A run that does not count changes no partition, and triggers nothing. */
+            counts?: boolean;
+            /** @description Why it does not count. */
+            reason?: string;
+            /**
+             * Format: date-time
+             * @description When it left the queue.
+             */
+            startTime?: string;
+            /** @description What it reads from other pipelines, and from earlier partitions of its own. */
+            inputs?: components["schemas"]["BuildInput"][];
+            /** @description The builds that had made those inputs. At most 10,000. */
+            sources?: components["schemas"]["SourceBuild"][];
+            /** @description The first input that was not built, was running or had failed. It makes this build stale. */
+            unreadyInput?: components["schemas"]["BuildInput"];
+            /** @description Internal: the number of its start among the changes to the pipelines of the namespace. */
+            startStamp?: number;
+            /** @description Internal: the number of its end. */
+            endStamp?: number;
+            /** @description Internal: the latest objects of its partition, so that a restored cluster does not take them for new. */
+            objectIds?: string[];
         };
         /** @description Everything that is recorded with a run besides its graph and its parameters. All fields are optional. A submission is refused if its context is larger than 1 MiB or has unknown fields. */
         RunContext: {
@@ -2622,6 +2927,12 @@ export interface components {
             uidSeed?: components["schemas"]["Digest"];
             /** @description The steps that run even if the cache has their results. This also applies to retries. */
             forcedSteps?: components["schemas"]["ForcedSteps"];
+            /** @description Set by the coordinator: the parameters whose values are results of other runs. */
+            references?: components["schemas"]["RunReference"][];
+            /** @description Set by the coordinator: true until the targets and the values of `references` are final, which is just after the run has left the queue. No step starts before that. */
+            awaitsReferences?: boolean;
+            /** @description Whether the run has only one step of its pipeline, so that it is not that pipeline's result. */
+            isSingleStep?: boolean;
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -2648,6 +2959,14 @@ export interface components {
             parent?: components["schemas"]["ParentRun"];
             /** @description Internal: the version of `object`, so that a restored cluster does not take it for new. */
             objectId?: string;
+            /** @description Internal: present if the coordinator has started this generation for a partition. */
+            plan?: components["schemas"]["BuildPlan"];
+            /** @description Absent until this generation leaves the queue, and in runs of 0.1.0. */
+            build?: components["schemas"]["RunBuild"];
+            /** @description Internal: identifies the upstream builds and the objects from which the results of the steps are made. No step is kept or restored from a build with another digest. */
+            inputsDigest?: components["schemas"]["Digest"];
+            /** @description Internal: the version with which `arguments` were compared, if they change none of its values. */
+            matchingVersion?: number;
         };
         /** @description The run has ended. This is the last message. */
         RunEnded: {
@@ -2656,6 +2975,19 @@ export interface components {
             status?: components["schemas"]["RunStatus"];
             /** @description Why the run ended. Human-readable; may be empty. */
             reason?: string;
+        };
+        /** @description Says that one run was built from another. */
+        RunLink: {
+            /** @description The run that has used the other one. */
+            runId?: string;
+            /** @description The run that it has used. */
+            sourceRunId?: string;
+            /** @description How it has used it, for display: `parameter model`, `partition orders 2026-12-01`. */
+            description?: string;
+            /** @description Whether `run_id` has been removed. */
+            runRemoved?: boolean;
+            /** @description Whether `source_run_id` has been removed. */
+            sourceRemoved?: boolean;
         };
         /** @description A batch of history entries. */
         RunLogEntries: {
@@ -2705,6 +3037,15 @@ export interface components {
             firstIndex?: number;
             /** @description The index of the run's last Raft log entry. */
             lastIndex?: number;
+        };
+        /** @description A parameter whose value is the result of another run, or of several. */
+        RunReference: {
+            /** @description The name of the parameter. */
+            parameter?: string;
+            /** @description The reference as it was given, in JSON: `{"dagmar_ref": "churn@prod"}`. */
+            definition?: string;
+            /** @description The runs that the value comes from. Empty if the reference has its default. */
+            targets?: components["schemas"]["ReferenceTarget"][];
         };
         /**
          * @description Where a server's runs are.
@@ -2792,6 +3133,26 @@ export interface components {
             namespace?: string;
             role?: string;
         };
+        SetAliasRequest: {
+            /** @description The alias, such as `churn@prod`. */
+            name?: string;
+            /** @description An ended run. The alias points to its latest generation. Must be empty with `delete`. */
+            runId?: string;
+            /** @description The path of a step; empty for the result of the whole run. */
+            step?: string;
+            /** @description Selects one of several values or files. */
+            output?: string;
+            /** @description A note for the history of the alias, of at most 500 bytes. */
+            comment?: string;
+            /** @description Makes the alias point to nothing. Its history stays. */
+            delete?: boolean;
+        };
+        SetAliasResponse: {
+            /** @description The alias as it is now. */
+            alias?: components["schemas"]["Alias"];
+            /** @description Present if the call has moved the alias away from a run. */
+            previous?: components["schemas"]["Alias"];
+        };
         SetMaintenanceRequest: {
             /** @description True turns the mode on, and false turns it off. */
             enabled?: boolean;
@@ -2840,6 +3201,13 @@ export interface components {
             /** @description A PUT. Unset if the blob must be sent with PutBlobs. */
             request?: components["schemas"]["PresignedRequest"];
         };
+        /** @description A generation of a run from which another run was built. */
+        SourceBuild: {
+            /** @description The ID of that run. */
+            runId?: string;
+            /** @description 0 for a run that had not been retried. */
+            generation?: number;
+        };
         /** @description A text file of a code snapshot. */
         SourceFile: {
             /** @description Relative to the project. */
@@ -2849,6 +3217,16 @@ export interface components {
             /** @description The line at which the step's function starts, counting from 1; 0 if unknown. */
             line?: number;
             isTruncated?: boolean;
+        };
+        /** @description A generation of a run that was built from an invalidated run. */
+        StaleRun: {
+            runId?: string;
+            /** @description The number of retries before this generation. */
+            generation?: number;
+            /** @description The name of its pipeline. */
+            pipeline?: string;
+            /** @description Empty if it has no partition. */
+            partition?: string;
         };
         StartBrowserLoginRequest: {
             /** @description Where the browser returns to. It must be registered at the provider. */
@@ -3077,7 +3455,7 @@ export interface components {
             readyTime?: string;
             /**
              * Format: date-time
-             * @description The earliest start of its attempts, including nested ones.
+             * @description The start of its latest attempt. For a composite or a frame, the earliest start inside it.
              */
             startTime?: string;
             /**
@@ -3239,6 +3617,7 @@ export interface components {
 }
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
+export type Alias = components['schemas']['Alias'];
 export type AllowedLabels = components['schemas']['AllowedLabels'];
 export type AppendAuditRecordsRequest = components['schemas']['AppendAuditRecordsRequest'];
 export type AppendAuditRecordsResponse = components['schemas']['AppendAuditRecordsResponse'];
@@ -3259,10 +3638,13 @@ export type AuditOutcome = components['schemas']['AuditOutcome'];
 export type AuditRecord = components['schemas']['AuditRecord'];
 export type AuthorizationCode = components['schemas']['AuthorizationCode'];
 export type Backfill = components['schemas']['Backfill'];
+export type BackfillFailures = components['schemas']['BackfillFailures'];
 export type BackfillFilter = components['schemas']['BackfillFilter'];
 export type BackfillState = components['schemas']['BackfillState'];
 export type BlobChunk = components['schemas']['BlobChunk'];
 export type BlobRange = components['schemas']['BlobRange'];
+export type BuildInput = components['schemas']['BuildInput'];
+export type BuildPlan = components['schemas']['BuildPlan'];
 export type CacheLookup = components['schemas']['CacheLookup'];
 export type CancelRunRequest = components['schemas']['CancelRunRequest'];
 export type CancelRunResponse = components['schemas']['CancelRunResponse'];
@@ -3289,6 +3671,8 @@ export type DeliverRunsResponse = components['schemas']['DeliverRunsResponse'];
 export type Delivery = components['schemas']['Delivery'];
 export type DeployPipelineRequest = components['schemas']['DeployPipelineRequest'];
 export type DeployPipelineResponse = components['schemas']['DeployPipelineResponse'];
+export type DeployReleaseRequest = components['schemas']['DeployReleaseRequest'];
+export type DeployReleaseResponse = components['schemas']['DeployReleaseResponse'];
 export type DiagramEdge = components['schemas']['DiagramEdge'];
 export type DiagramNode = components['schemas']['DiagramNode'];
 export type DiffPipelineVersionsRequest = components['schemas']['DiffPipelineVersionsRequest'];
@@ -3351,6 +3735,8 @@ export type GetProgressRequest = components['schemas']['GetProgressRequest'];
 export type GetProgressResponse = components['schemas']['GetProgressResponse'];
 export type GetQueueRequest = components['schemas']['GetQueueRequest'];
 export type GetQueueResponse = components['schemas']['GetQueueResponse'];
+export type GetRecallRequest = components['schemas']['GetRecallRequest'];
+export type GetRecallResponse = components['schemas']['GetRecallResponse'];
 export type GetReproductionReportRequest = components['schemas']['GetReproductionReportRequest'];
 export type GetReproductionReportResponse = components['schemas']['GetReproductionReportResponse'];
 export type GetRunLogRequest = components['schemas']['GetRunLogRequest'];
@@ -3377,6 +3763,8 @@ export type HealthCheck = components['schemas']['HealthCheck'];
 export type HoldPinsRequest = components['schemas']['HoldPinsRequest'];
 export type HoldPinsResponse = components['schemas']['HoldPinsResponse'];
 export type ImageDigests = components['schemas']['ImageDigests'];
+export type InvalidateRunRequest = components['schemas']['InvalidateRunRequest'];
+export type InvalidateRunResponse = components['schemas']['InvalidateRunResponse'];
 export type Item = components['schemas']['Item'];
 export type JoinRequest = components['schemas']['JoinRequest'];
 export type JoinResponse = components['schemas']['JoinResponse'];
@@ -3385,6 +3773,8 @@ export type Label = components['schemas']['Label'];
 export type LineageItem = components['schemas']['LineageItem'];
 export type LineageItemKind = components['schemas']['LineageItemKind'];
 export type LineageStep = components['schemas']['LineageStep'];
+export type ListAliasesRequest = components['schemas']['ListAliasesRequest'];
+export type ListAliasesResponse = components['schemas']['ListAliasesResponse'];
 export type ListArtifactsRequest = components['schemas']['ListArtifactsRequest'];
 export type ListArtifactsResponse = components['schemas']['ListArtifactsResponse'];
 export type ListAttentionItemsRequest = components['schemas']['ListAttentionItemsRequest'];
@@ -3411,6 +3801,8 @@ export type ListPipelinesRequest = components['schemas']['ListPipelinesRequest']
 export type ListPipelinesResponse = components['schemas']['ListPipelinesResponse'];
 export type ListPoolsRequest = components['schemas']['ListPoolsRequest'];
 export type ListPoolsResponse = components['schemas']['ListPoolsResponse'];
+export type ListReleasesRequest = components['schemas']['ListReleasesRequest'];
+export type ListReleasesResponse = components['schemas']['ListReleasesResponse'];
 export type ListRunsRequest = components['schemas']['ListRunsRequest'];
 export type ListRunsResponse = components['schemas']['ListRunsResponse'];
 export type ListWorkersRequest = components['schemas']['ListWorkersRequest'];
@@ -3442,6 +3834,7 @@ export type Parameter = components['schemas']['Parameter'];
 export type ParameterKind = components['schemas']['ParameterKind'];
 export type ParentRun = components['schemas']['ParentRun'];
 export type Partition = components['schemas']['Partition'];
+export type PartitionCounts = components['schemas']['PartitionCounts'];
 export type PartitionState = components['schemas']['PartitionState'];
 export type PartitionStatus = components['schemas']['PartitionStatus'];
 export type PausePipelineRequest = components['schemas']['PausePipelineRequest'];
@@ -3481,8 +3874,13 @@ export type ReadBlobRequest = components['schemas']['ReadBlobRequest'];
 export type ReadBlobResponse = components['schemas']['ReadBlobResponse'];
 export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
 export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
+export type Recall = components['schemas']['Recall'];
+export type ReferenceTarget = components['schemas']['ReferenceTarget'];
 export type RegisterFilesRequest = components['schemas']['RegisterFilesRequest'];
 export type RegisterFilesResponse = components['schemas']['RegisterFilesResponse'];
+export type Release = components['schemas']['Release'];
+export type ReleaseSubmission = components['schemas']['ReleaseSubmission'];
+export type ReleasedPipeline = components['schemas']['ReleasedPipeline'];
 export type Relevance = components['schemas']['Relevance'];
 export type Removal = components['schemas']['Removal'];
 export type RemoveCoordinatorRequest = components['schemas']['RemoveCoordinatorRequest'];
@@ -3527,14 +3925,19 @@ export type Role = components['schemas']['Role'];
 export type RoleGrant = components['schemas']['RoleGrant'];
 export type RollBackPipelineRequest = components['schemas']['RollBackPipelineRequest'];
 export type RollBackPipelineResponse = components['schemas']['RollBackPipelineResponse'];
+export type RollBackReleaseRequest = components['schemas']['RollBackReleaseRequest'];
+export type RollBackReleaseResponse = components['schemas']['RollBackReleaseResponse'];
+export type RunBuild = components['schemas']['RunBuild'];
 export type RunContext = components['schemas']['RunContext'];
 export type RunDeployment = components['schemas']['RunDeployment'];
 export type RunEnded = components['schemas']['RunEnded'];
+export type RunLink = components['schemas']['RunLink'];
 export type RunLogEntries = components['schemas']['RunLogEntries'];
 export type RunLogEntry = components['schemas']['RunLogEntry'];
 export type RunParameters = components['schemas']['RunParameters'];
 export type RunPlan = components['schemas']['RunPlan'];
 export type RunRecord = components['schemas']['RunRecord'];
+export type RunReference = components['schemas']['RunReference'];
 export type RunSource = components['schemas']['RunSource'];
 export type RunStarted = components['schemas']['RunStarted'];
 export type RunState = components['schemas']['RunState'];
@@ -3544,6 +3947,8 @@ export type RunTransfer = components['schemas']['RunTransfer'];
 export type SecretsConfig = components['schemas']['SecretsConfig'];
 export type ServiceTarget = components['schemas']['ServiceTarget'];
 export type SessionRole = components['schemas']['SessionRole'];
+export type SetAliasRequest = components['schemas']['SetAliasRequest'];
+export type SetAliasResponse = components['schemas']['SetAliasResponse'];
 export type SetMaintenanceRequest = components['schemas']['SetMaintenanceRequest'];
 export type SetMaintenanceResponse = components['schemas']['SetMaintenanceResponse'];
 export type SetPoolRequest = components['schemas']['SetPoolRequest'];
@@ -3555,7 +3960,9 @@ export type SignDownloadRequest = components['schemas']['SignDownloadRequest'];
 export type SignDownloadResponse = components['schemas']['SignDownloadResponse'];
 export type SignUploadRequest = components['schemas']['SignUploadRequest'];
 export type SignUploadResponse = components['schemas']['SignUploadResponse'];
+export type SourceBuild = components['schemas']['SourceBuild'];
 export type SourceFile = components['schemas']['SourceFile'];
+export type StaleRun = components['schemas']['StaleRun'];
 export type StartBrowserLoginRequest = components['schemas']['StartBrowserLoginRequest'];
 export type StartBrowserLoginResponse = components['schemas']['StartBrowserLoginResponse'];
 export type StartDeviceLoginRequest = components['schemas']['StartDeviceLoginRequest'];

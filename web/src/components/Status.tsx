@@ -1,7 +1,9 @@
 // States always have a shape or a word besides their colour.
 
 import {
+  AlarmClock,
   Ban,
+  CalendarX,
   CircleCheck,
   CircleDashed,
   CircleHelp,
@@ -13,6 +15,7 @@ import {
   LoaderCircle,
   type LucideIcon,
   Minus,
+  RefreshCwOff,
   Unplug,
   Zap,
 } from "lucide-preact";
@@ -24,7 +27,10 @@ import styles from "./Status.module.css";
 
 export const STATE_ICONS: Record<State, LucideIcon> = {
   waiting: CircleDashed,
-  missing: Minus,
+  unbuilt: Minus,
+  missing: CalendarX,
+  late: AlarmClock,
+  stale: RefreshCwOff,
   queued: Clock,
   running: LoaderCircle,
   approval: Hand,

@@ -17,7 +17,10 @@ export type Tone = "neutral" | "accent" | "success" | "danger" | "warning" | "in
 
 export const STATES = {
   waiting: { label: "waiting", tone: "neutral" },
-  missing: { label: "no run", tone: "neutral" },
+  unbuilt: { label: "no run", tone: "neutral" },
+  missing: { label: "missing", tone: "danger" },
+  late: { label: "late", tone: "warning" },
+  stale: { label: "stale", tone: "warning" },
   queued: { label: "queued", tone: "neutral" },
   running: { label: "running", tone: "info" },
   approval: { label: "needs approval", tone: "warning" },
@@ -41,6 +44,7 @@ const BY_SUFFIX: Record<Suffix<ApiState>, State> = {
   UNSPECIFIED: "waiting",
   WAITING: "waiting",
   MISSING: "missing",
+  STALE: "stale",
   QUEUED: "queued",
   READY: "queued",
   RUNNING: "running",
@@ -78,7 +82,7 @@ export function stepState({ status, kind, cachedCount }: StepStatus, run: RunSum
   return isCached ? "cached" : state;
 }
 
-/** The time from a step's first start to its last end, in milliseconds. */
+/** The duration of a step's latest attempt, or of all that a composite contains, in milliseconds. */
 export function stepDuration({ startTime, endTime }: TimelineRow): number | undefined {
   const [start, end] = [parseTime(startTime), parseTime(endTime)];
   return start === undefined || end === undefined ? undefined : end - start;

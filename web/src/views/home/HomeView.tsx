@@ -3,6 +3,7 @@ import { Loading } from "@/components/Feedback";
 import { Page } from "@/components/Page";
 import { useRoute } from "@/lib/router";
 import { Attention } from "./Attention";
+import { Dependencies } from "./Dependencies";
 import { Pipelines } from "./Pipelines";
 import { Welcome } from "./Welcome";
 
@@ -24,6 +25,7 @@ export function HomeView() {
   let content = (
     <>
       {source !== "RUN_SOURCE_BUNDLE" && <Attention />}
+      {isCluster && data && <Dependencies page={data} isSearch={Boolean(search)} />}
       <Pipelines query={overviews} isCluster={isCluster} />
     </>
   );

@@ -1,5 +1,6 @@
 import type { PipelineOverview, PipelineSummary, RunSummary } from "@/api/schema";
-import { StatusIcon } from "@/components/Status";
+import { PartitionTags } from "@/components/PartitionTags";
+import { StatusBadge, StatusIcon } from "@/components/Status";
 import { Time } from "@/components/Time";
 import { capitalize } from "@/lib/format";
 import { urls } from "@/lib/router";
@@ -17,7 +18,7 @@ interface Props {
 }
 
 export function PipelineRow({ pipeline: { name = "", deployment, runs = [] }, isCluster }: Props) {
-  const [latest] = runs;
+  const counts = deployment?.partitionCounts;
   return (
     <tr class={styles.row}>
       <th scope="row" class={styles.name}>
@@ -36,7 +37,15 @@ export function PipelineRow({ pipeline: { name = "", deployment, runs = [] }, is
         <ResultStrip pipeline={name} runs={runs} />
       </td>
       <td class={styles.last}>
-        {latest ? <LastRun run={latest} /> : <span class="muted">No runs yet</span>}
+        {/* The latest run says nothing about the other partitions. */}
+        {counts ? (
+          <div class={styles.counts}>
+            <PartitionTags counts={counts} />
+          </div>
+        ) : (
+          <LastRun run={runs[0]} />
+        )}
+        {deployment?.resultState === "PARTITION_STATE_STALE" && <StatusBadge state="stale" />}
       </td>
       {isCluster && (
         <>
@@ -61,7 +70,8 @@ export function PipelineRow({ pipeline: { name = "", deployment, runs = [] }, is
   );
 }
 
-function LastRun({ run }: { run: RunSummary }) {
+function LastRun({ run }: { run?: RunSummary }) {
+  if (!run) return <span class="muted">No runs yet</span>;
   const state = stateOf(run.state);
   return (
     <a href={urls.run(run.runId)} title={run.runId}>

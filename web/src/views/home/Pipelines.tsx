@@ -64,7 +64,7 @@ function PipelineTable({
         <tr>
           <th scope="col">Pipeline</th>
           <th scope="col">Last {SLOT_COUNT} runs</th>
-          <th scope="col">Latest run</th>
+          <th scope="col">{isCluster ? "Status" : "Latest run"}</th>
           {isCluster && (
             <>
               <th scope="col">Triggers</th>

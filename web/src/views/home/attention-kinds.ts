@@ -1,4 +1,4 @@
-import { AlarmClock, CircleAlert, type LucideIcon, OctagonAlert } from "lucide-preact";
+import { CircleAlert, type LucideIcon, OctagonAlert, ServerOff } from "lucide-preact";
 import type { AttentionKind } from "@/api/schema";
 import { STATE_ICONS } from "@/components/Status";
 import type { Tone } from "@/lib/states";
@@ -25,7 +25,7 @@ export const ATTENTION_KINDS: Record<AttentionKind, Presentation> = {
     action: "Inspect",
   },
   ATTENTION_KIND_LATE: {
-    icon: AlarmClock,
+    icon: STATE_ICONS.late,
     tone: "warning",
     predicate: "is late",
     action: "Inspect",
@@ -40,6 +40,18 @@ export const ATTENTION_KINDS: Record<AttentionKind, Presentation> = {
     icon: OctagonAlert,
     tone: "danger",
     predicate: "cannot start its runs",
+    action: "Inspect",
+  },
+  ATTENTION_KIND_NO_WORKER: {
+    icon: ServerOff,
+    tone: "warning",
+    predicate: "has no suitable worker",
+    action: "Inspect",
+  },
+  ATTENTION_KIND_NOT_CURRENT: {
+    icon: STATE_ICONS.missing,
+    tone: "warning",
+    predicate: "is not current",
     action: "Inspect",
   },
   ATTENTION_KIND_UNSPECIFIED: {

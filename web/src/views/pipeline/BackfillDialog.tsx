@@ -1,25 +1,25 @@
 import { useState } from "preact/hooks";
-import { useAction } from "@/api/actions";
 import { newRequestId } from "@/api/client";
 import { useCall } from "@/api/queries";
 import type { BackfillFilter, CreateBackfillRequest, PipelineSummary } from "@/api/schema";
 import { Dialog } from "@/components/Dialog";
-import { ErrorNotice, Message, Notice } from "@/components/Feedback";
 import { Field, Segmented } from "@/components/Form";
-import { toast } from "@/components/Toasts";
-import { capitalize, plural } from "@/lib/format";
 import { useDebounced } from "@/lib/hooks";
-import { updateQuery } from "@/lib/router";
+import { isShorterThanDay } from "@/lib/partitions";
+import { useRoute } from "@/lib/router";
+import { BackfillPlan, canStart, DownstreamChoice, useCreateBackfill } from "./BackfillPlan";
 import { stepNames } from "./columns";
 import styles from "./Forms.module.css";
+import { KeySelect } from "./KeySelect";
 import { useTimelinesOfRuns } from "./queries";
 import { formatRange, type Range } from "./ranges";
 
 const DEFAULT_MAX_RUNS = "3";
 const FILTERS = [
-  ["BACKFILL_FILTER_UNSPECIFIED", "All partitions"],
+  ["BACKFILL_FILTER_UNSPECIFIED", "All"],
   ["BACKFILL_FILTER_MISSING", "Only missing"],
   ["BACKFILL_FILTER_FAILED", "Only failed"],
+  ["BACKFILL_FILTER_STALE", "Only stale"],
 ] as const;
 
 interface Props {
@@ -34,17 +34,19 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
   const [filter, setFilter] = useState<BackfillFilter>("BACKFILL_FILTER_UNSPECIFIED");
   const [steps, setSteps] = useState<string[]>([]);
   const [maxRuns, setMaxRuns] = useState(DEFAULT_MAX_RUNS);
-  const create = useAction("PipelineService/CreateBackfill", {
-    onSuccess: ({ backfill, warnings = [] }) => {
-      if (warnings.length > 0) toast({ warnings });
-      else toast(backfill ? `Started backfill ${backfill.id}` : "No partition needs to run");
-      updateQuery({ selected: undefined });
-      onClose();
-    },
-  });
+  const [key, setKey] = useState(useRoute().query.key);
+  const [downstream, setDownstream] = useState(false);
+  const create = useCreateBackfill(onClose);
 
   const partitions = formatRange([first, last]);
-  const request: CreateBackfillRequest = { pipeline: pipeline.name, partitions, filter, steps };
+  const request: CreateBackfillRequest = {
+    pipeline: pipeline.name,
+    partitions,
+    dimensionKeys: key ? [key] : [],
+    filter,
+    steps,
+    downstream,
+  };
   const isComplete = first !== "" && last !== "";
   const settled = useDebounced(partitions);
   const dryRun = useCall(
@@ -52,13 +54,12 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
     { ...request, dryRun: true },
     { enabled: isComplete && settled === partitions, keepPrevious: true },
   );
-  const count = dryRun.data?.partitions?.length ?? 0;
 
   return (
     <Dialog
       title={`Backfill ${pipeline.name}`}
       submitLabel="Start backfill"
-      disabled={!isComplete || count === 0 || dryRun.isPlaceholderData}
+      disabled={!isComplete || !canStart(dryRun)}
       action={create}
       onSubmit={() =>
         create.run({ ...request, maxRuns: Number(maxRuns), requestId: newRequestId() })
@@ -78,6 +79,11 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
         />
       </div>
       <div class={styles.pair}>
+        {pipeline.dimensionName && (
+          <Field label={pipeline.dimensionName}>
+            {({ id }) => <KeySelect id={id} pipeline={pipeline} value={key} onChange={setKey} />}
+          </Field>
+        )}
         <Field label="Runs at once">
           {(attributes) => (
             <input
@@ -92,23 +98,8 @@ export function BackfillDialog({ pipeline, range, onClose }: Props) {
         </Field>
       </div>
       <StepChoice pipeline={pipeline} steps={steps} onChange={setSteps} />
-      <div role="status">
-        {isComplete && dryRun.error && <ErrorNotice error={dryRun.error} />}
-        {isComplete && dryRun.data && !dryRun.error && (
-          <Notice tone={count === 0 || dryRun.data.warnings ? "warning" : "info"}>
-            <strong>
-              {count === 0
-                ? "No partition in this range matches."
-                : `${plural(count, "partition")} will run, oldest first.`}
-            </strong>
-            {dryRun.data.warnings?.map((warning) => (
-              <p key={warning}>
-                <Message text={capitalize(warning)} />
-              </p>
-            ))}
-          </Notice>
-        )}
-      </div>
+      <DownstreamChoice checked={downstream} onChange={setDownstream} />
+      <div role="status">{isComplete && <BackfillPlan dryRun={dryRun} />}</div>
     </Dialog>
   );
 }
@@ -121,9 +112,9 @@ interface PartitionInputProps {
 }
 
 function PartitionInput({ label, pipeline, value, onChange }: PartitionInputProps) {
-  const isHourly = pipeline.partitionPeriod === "hour";
+  const hasTime = isShorterThanDay(pipeline.partitionPeriod);
   return (
-    <Field label={label} hint={isHourly && pipeline.partitionTimeZone}>
+    <Field label={label} hint={hasTime && pipeline.partitionTimeZone}>
       {(attributes) => {
         const common = {
           ...attributes,
@@ -133,7 +124,7 @@ function PartitionInput({ label, pipeline, value, onChange }: PartitionInputProp
           onInput: (event: { currentTarget: HTMLInputElement }) =>
             onChange(event.currentTarget.value),
         };
-        return isHourly ? (
+        return hasTime ? (
           <input {...common} type="datetime-local" />
         ) : (
           <input {...common} type="date" />

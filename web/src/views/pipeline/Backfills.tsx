@@ -25,16 +25,20 @@ interface Props {
 const isActive = ({ state }: Backfill) =>
   state === "BACKFILL_STATE_RUNNING" || state === "BACKFILL_STATE_PAUSED";
 
-function stateOfBackfill({ state, failed }: Backfill, isHeld: boolean): State {
+function stateOfBackfill({ state, failed, blocked }: Backfill, isHeld: boolean): State {
   if (state === "BACKFILL_STATE_CANCELLED") return "cancelled";
-  if (state === "BACKFILL_STATE_FINISHED") return failed ? "failed" : "done";
+  if (state === "BACKFILL_STATE_FINISHED") return failed || blocked ? "failed" : "done";
   return state === "BACKFILL_STATE_PAUSED" || isHeld ? "paused" : "running";
 }
 
-function describeScope({ filter, steps = [], maxRuns }: Backfill): string {
+function describeScope(backfill: Backfill): string {
+  const { filter, steps = [], dimensionKeys = [], pipelines = [], maxRuns } = backfill;
   const parts = [
     filter === "BACKFILL_FILTER_MISSING" && "only missing",
     filter === "BACKFILL_FILTER_FAILED" && "only failed",
+    filter === "BACKFILL_FILTER_STALE" && "only stale",
+    dimensionKeys.length > 0 && `for ${dimensionKeys.join(", ")}`,
+    pipelines.length > 1 && `in ${pipelines.length} pipelines`,
     steps.length > 0 && `from ${steps.join(", ")}`,
     `${maxRuns} at once`,
   ];
@@ -120,6 +124,7 @@ const MAX_LINKED_PARTITIONS = 100;
 
 function PartitionsLink({ backfill }: { backfill: Backfill }) {
   const { pipeline, first = "", last = "", total = 0 } = backfill;
+  if (!first) return <span>All stale partitions</span>;
   const text = describeRange([first, last]);
   if (total > MAX_LINKED_PARTITIONS) return <span>{text}</span>;
   return <a href={urls.pipeline(pipeline, { partitions: formatRange([first, last]) })}>{text}</a>;
@@ -127,13 +132,15 @@ function PartitionsLink({ backfill }: { backfill: Backfill }) {
 
 function Progress({ backfill }: { backfill: Backfill }) {
   const { total = 0, running = 0, succeeded = 0, failed = 0, skipped = 0 } = backfill;
-  const rest = Math.max(0, total - running - succeeded - failed - skipped);
+  const { blocked = 0, blockedReason } = backfill;
+  const rest = Math.max(0, total - running - succeeded - failed - skipped - blocked);
   const counts: NodeCounts = { succeeded, failed, skipped, active: running };
   counts[isActive(backfill) ? "waiting" : "cancelled"] = rest;
   return (
     <div class={styles.progress}>
       <span aria-hidden>{formatCounts(counts)}</span>
       <CountsBar counts={counts} />
+      {blocked > 0 && <span title={blockedReason}>{blocked} blocked by their inputs</span>}
     </div>
   );
 }

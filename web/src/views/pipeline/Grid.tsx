@@ -7,10 +7,11 @@ import { Tooltips } from "@/components/Tooltip";
 import { classes } from "@/lib/classes";
 import { formatDuration } from "@/lib/format";
 import { useSize } from "@/lib/hooks";
+import { withQuery } from "@/lib/router";
 import { hasEnded, runDuration, STATES, type State, stateOf, stepState } from "@/lib/states";
 import { type Column, dateAxis, hasToleratedFailures, stepNames } from "./columns";
 import styles from "./Grid.module.css";
-import { RunBar, StepCell } from "./GridCells";
+import { KeyCell, RunBar, StepCell } from "./GridCells";
 import { useTimelinesOfRuns } from "./queries";
 import { useGridNavigation } from "./use-grid-navigation";
 import type { Selection } from "./use-selection";
@@ -24,12 +25,14 @@ interface Props {
   columns: Column[];
   /** The period of the partitions; absent if the columns are runs. */
   period?: string;
+  /** The keys that are the rows, if each column stands for a whole period. */
+  keys?: string[];
   /** Absent if the columns cannot be selected. */
   selection?: Selection;
 }
 
-/** Steps by partition or by run, for a flush `Card`. */
-export function Grid({ columns, period, selection }: Props) {
+/** Steps by partition or by run, or keys by period, for a flush `Card`. */
+export function Grid({ columns, period, keys, selection }: Props) {
   const timelines = useTimelinesOfRuns(columns.flatMap(({ run }) => run ?? []));
   const loaded = columns.map((column) => {
     const response = timelines.data?.get(column.run?.runId ?? "");
@@ -45,7 +48,7 @@ export function Grid({ columns, period, selection }: Props) {
       selected: { "data-selected": selection?.selected.includes(column.id) || undefined },
     };
   });
-  const names = stepNames(loaded.map(({ response }) => response));
+  const names = keys ?? stepNames(loaded.map(({ response }) => response));
   // A run that is stuck must not flatten the bars of all others.
   const ended = loaded.filter(({ summary }) => summary && hasEnded(summary));
   const longest = Math.max(0, ...(ended.length > 0 ? ended : loaded).map((it) => it.duration ?? 0));
@@ -54,10 +57,11 @@ export function Grid({ columns, period, selection }: Props) {
 
   const { cell, onKeyDown } = useGridNavigation(
     { row: RUN_ROW, column: columns.length - 1 },
-    ({ row, column }) =>
-      row < FIRST_STEP_ROW
-        ? column < columns.length
-        : (loaded[column]?.steps.has(names[row - FIRST_STEP_ROW]) ?? false),
+    ({ row, column }) => {
+      if (row < FIRST_STEP_ROW) return column < columns.length;
+      const cells = columns[column]?.byKey ?? loaded[column]?.steps;
+      return cells?.has(names[row - FIRST_STEP_ROW] ?? "") ?? false;
+    },
     (from, to, { shiftKey }) => {
       const [start, end] = [columns[from.column], columns[to.column]];
       if (shiftKey && start && end && from.row === to.row) selection?.extend(start.id, end.id);
@@ -73,6 +77,7 @@ export function Grid({ columns, period, selection }: Props) {
   const states = new Set(
     loaded.flatMap(({ column, steps, summary }) => [
       column.state,
+      ...[...(column.byKey?.values() ?? [])].map(({ state }) => state),
       ...[...steps.values()].map((step) => stepState(step, summary)),
     ]),
   );
@@ -83,7 +88,7 @@ export function Grid({ columns, period, selection }: Props) {
           <table
             // biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA allows it on a table
             role="grid"
-            aria-label={period ? "Steps by partition" : "Steps by run"}
+            aria-label={keys ? "Keys by period" : `Steps by ${period ? "partition" : "run"}`}
             class={styles.grid}
             style={{ "--columns": columns.length }}
             onKeyDown={onKeyDown}
@@ -123,9 +128,9 @@ export function Grid({ columns, period, selection }: Props) {
                 ))}
                 <td aria-hidden />
               </tr>
-              <tr class={styles.durations}>
+              <tr class={classes(styles.durations, keys && styles.withoutBars)}>
                 <th scope="row">
-                  <strong>Run</strong>
+                  <strong>{keys ? "All" : "Run"}</strong>
                   {longest > 0 && <span>up to {formatDuration(longest)}</span>}
                 </th>
                 {loaded.map(({ column, summary, duration, selected }, index) => (
@@ -145,18 +150,25 @@ export function Grid({ columns, period, selection }: Props) {
               {names.map((name, row) => (
                 <tr key={name}>
                   <th scope="row" title={name}>
-                    {name}
+                    {keys ? <a href={withQuery({ key: name })}>{name}</a> : name}
                   </th>
                   {loaded.map(({ column, summary, steps, selected }, index) => {
                     const step = steps.get(name);
+                    const partition = column.byKey?.get(name);
+                    const attributes = cell(FIRST_STEP_ROW + row, index);
                     return (
-                      <td key={column.id} class={classes(!step && styles.empty)} {...selected}>
+                      <td
+                        key={column.id}
+                        class={classes(!step && !partition && styles.empty)}
+                        {...selected}
+                      >
+                        {partition && <KeyCell partition={partition} attributes={attributes} />}
                         {step && (
                           <StepCell
                             column={column}
                             summary={summary}
                             step={step}
-                            attributes={cell(FIRST_STEP_ROW + row, index)}
+                            attributes={attributes}
                           />
                         )}
                       </td>

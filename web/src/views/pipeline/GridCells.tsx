@@ -11,6 +11,12 @@ import type { CellAttributes } from "./use-grid-navigation";
 
 const join = (...parts: (string | false | undefined)[]) => parts.filter(Boolean).join(" · ");
 
+/** `Tue, Dec 1: running, late`. */
+function headline({ title, state, isLate }: Column): string {
+  const lateness = isLate && state !== "late" ? ", late" : "";
+  return `${title}: ${STATES[state].label}${lateness}`;
+}
+
 interface RunBarProps {
   column: Column;
   /** Absent while it loads, and for a partition without a run. */
@@ -22,14 +28,14 @@ interface RunBarProps {
 
 /** The duration and the state of a column's run. */
 export function RunBar({ column, summary, duration, longest, attributes }: RunBarProps) {
-  const { title, state, run, remark } = column;
-  const { label, tone } = STATES[state];
+  const { state, run, reason } = column;
+  const { tone } = STATES[state];
   const Icon = STATE_ICONS[state];
   const { version, generation, tag } = summary ?? {};
   const common = {
     ...attributes,
     ...tooltip(
-      `${title}: ${label}`,
+      headline(column),
       join(run?.runId, tag, duration !== undefined && formatDuration(duration)),
       capitalize(
         join(
@@ -38,7 +44,7 @@ export function RunBar({ column, summary, duration, longest, attributes }: RunBa
           !!generation && `retried ${plural(generation, "time")}`,
         ),
       ),
-      remark && capitalize(remark),
+      reason,
     ),
     class: styles.run,
     "data-tone": tone,
@@ -61,6 +67,33 @@ export function RunBar({ column, summary, duration, longest, attributes }: RunBa
   );
 }
 
+/** The partition of one key in one period. */
+export function KeyCell({
+  partition,
+  attributes,
+}: {
+  partition: Column;
+  attributes: CellAttributes;
+}) {
+  const { state, run, reason } = partition;
+  const Icon = STATE_ICONS[state];
+  const common = {
+    ...attributes,
+    ...tooltip(headline(partition), run?.runId, reason),
+    class: styles.cell,
+    "data-tone": STATES[state].tone,
+  };
+  return run ? (
+    <a href={urls.run(run.runId)} {...common}>
+      <Icon aria-hidden />
+    </a>
+  ) : (
+    <span role="img" {...common}>
+      <Icon aria-hidden />
+    </span>
+  );
+}
+
 interface StepCellProps {
   column: Column;
   summary?: RunSummary;
@@ -71,7 +104,10 @@ interface StepCellProps {
 export function StepCell({ column, summary, step, attributes }: StepCellProps) {
   const { path: name, attempts = [] } = step;
   const attempt = attempts.at(-1)?.number ?? 0;
-  const state = stepState(step, summary);
+  const own = stepState(step, summary);
+  // The steps of a stale partition have succeeded, but what they wrote is out of date.
+  const isStale = column.state === "stale" && (own === "done" || own === "cached");
+  const state = isStale ? "stale" : own;
   const { label, tone } = STATES[state];
   const hasFailedItems = hasToleratedFailures(step);
   const Icon = hasFailedItems ? TriangleAlert : STATE_ICONS[state];
@@ -91,6 +127,7 @@ export function StepCell({ column, summary, step, attributes }: StepCellProps) {
         ),
         formatCounts(step.counts),
         capitalize(step.reason ?? ""),
+        column.reason,
       )}
     >
       <Icon aria-hidden />

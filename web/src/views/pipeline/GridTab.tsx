@@ -6,17 +6,18 @@ import { Button } from "@/components/Button";
 import { EmptyState, Loaded } from "@/components/Feedback";
 import { Segmented } from "@/components/Form";
 import { Card } from "@/components/Page";
-import { TableFooter } from "@/components/Table";
 import { plural } from "@/lib/format";
+import { periodNoun } from "@/lib/partitions";
 import { updateQuery, useRoute, withQuery } from "@/lib/router";
-import { describeTriggers, formatList } from "@/lib/triggers";
 import { ActiveBackfills } from "./Backfills";
-import { type Column, partitionColumn, runColumn } from "./columns";
+import { partitionColumn, periodColumns, runColumn } from "./columns";
 import { Grid } from "./Grid";
 import styles from "./Grid.module.css";
+import { KeySelect } from "./KeySelect";
 import { NoRuns } from "./NoRuns";
 import { Paging, usePagedRuns } from "./Paging";
 import { useDeployment } from "./queries";
+import { Reasons } from "./Reasons";
 import { describeRange, type Range } from "./ranges";
 import { type Selection, useSelection } from "./use-selection";
 
@@ -88,23 +89,33 @@ interface PartitionGridProps {
 
 function PartitionGrid({ pipeline, controls, onBackfill }: PartitionGridProps) {
   const { name = "", partitionPeriod: period, partitionTimeZone } = pipeline;
-  const page = useDeployment(name, useRoute().query.partitions);
+  const { query } = useRoute();
+  const page = useDeployment(name, query.partitions, query.key);
   const { partitions = [], olderPartitions, newerPartitions } = page.data ?? {};
-  const columns = partitions.map((partition) => {
-    const column = partitionColumn(partition, period);
-    if (column.state !== "missing") return column;
-    return { ...column, remark: `trigger: ${describeTriggers(pipeline)}` };
-  });
+  const cells = partitions.map((partition) => partitionColumn(partition, period));
+  // The response decides, because the previous one stays on display while another key loads.
+  const keys = [...new Set(partitions.flatMap(({ dimensionKey }) => dimensionKey ?? []))].sort();
+  const isByKey = keys.length > 1;
+  const columns = isByKey ? periodColumns(partitions, period) : cells;
   const selection = useSelection(columns.map(({ id }) => id));
   const canBackfill = useCan("PipelineService/CreateBackfill");
   const link = (range?: string) => range && withQuery({ partitions: range, selected: undefined });
-  const count = plural(columns.length, period ?? "partition");
+  const count = plural(columns.length, periodNoun(period));
   return (
     <Card
       title="History"
       note={columns.length > 0 && [count, partitionTimeZone].filter(Boolean).join(" in ")}
       actions={
         <>
+          {pipeline.dimensionName && (
+            <div>
+              <KeySelect
+                pipeline={pipeline}
+                value={query.key}
+                onChange={(key) => updateQuery({ key })}
+              />
+            </div>
+          )}
           {controls}
           <Paging older={link(olderPartitions)} newer={link(newerPartitions)} />
         </>
@@ -122,10 +133,17 @@ function PartitionGrid({ pipeline, controls, onBackfill }: PartitionGridProps) {
               <Grid
                 columns={columns}
                 period={period}
+                keys={isByKey ? keys : undefined}
                 selection={canBackfill ? selection : undefined}
               />
-              <Waits columns={columns} />
-              {canBackfill && <SelectionBar selection={selection} onBackfill={onBackfill} />}
+              <Reasons partitions={cells} />
+              {canBackfill && (
+                <SelectionBar
+                  selection={selection}
+                  noun={isByKey ? periodNoun(period) : "partition"}
+                  onBackfill={onBackfill}
+                />
+              )}
             </>
           )
         }
@@ -134,31 +152,14 @@ function PartitionGrid({ pipeline, controls, onBackfill }: PartitionGridProps) {
   );
 }
 
-const MAX_NAMED_PARTITIONS = 3;
-
-/** Says what partitions wait for, also to those who cannot hover over them. */
-function Waits({ columns }: { columns: Column[] }) {
-  const waiting = columns.filter(({ state, remark }) => state === "waiting" && remark);
-  return [...new Set(waiting.map(({ remark }) => remark))].map((remark) => {
-    const titles = waiting.filter((it) => it.remark === remark).map(({ title }) => title);
-    const named =
-      titles.length > MAX_NAMED_PARTITIONS
-        ? plural(titles.length, "partition")
-        : formatList(titles);
-    return (
-      <TableFooter key={remark}>
-        {titles.length > 1 ? `Each of ${named}` : named} {remark}.
-      </TableFooter>
-    );
-  });
-}
-
 interface SelectionBarProps {
   selection: Selection;
+  /** What a column stands for. */
+  noun: string;
   onBackfill: (range: Range) => void;
 }
 
-function SelectionBar({ selection: { selected, clear }, onBackfill }: SelectionBarProps) {
+function SelectionBar({ selection: { selected, clear }, noun, onBackfill }: SelectionBarProps) {
   const [first, last] = [selected[0], selected.at(-1)];
   if (!first || !last) return null;
   return (
@@ -168,7 +169,7 @@ function SelectionBar({ selection: { selected, clear }, onBackfill }: SelectionB
         Clear
       </Button>
       <Button small variant="primary" icon={History} onClick={() => onBackfill([first, last])}>
-        Backfill {plural(selected.length, "partition")}
+        Backfill {plural(selected.length, noun)}
       </Button>
     </div>
   );

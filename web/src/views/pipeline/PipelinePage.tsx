@@ -6,6 +6,7 @@ import type { GetPipelineResponse } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { Loaded, Message, Notice } from "@/components/Feedback";
 import { Meta, Page, Tabs } from "@/components/Page";
+import { PartitionTags } from "@/components/PartitionTags";
 import { Tag } from "@/components/Status";
 import { capitalize } from "@/lib/format";
 import { urls, useRoute } from "@/lib/router";
@@ -16,6 +17,7 @@ import { GridTab } from "./GridTab";
 import { PauseSwitch } from "./PauseSwitch";
 import { PipelineFacts } from "./PipelineFacts";
 import { useDeployment } from "./queries";
+import { RebuildButton } from "./RebuildButton";
 import { parseRange, type Range } from "./ranges";
 import { StartRunButton } from "./StartRunButton";
 import { TrendsTab } from "./TrendsTab";
@@ -34,11 +36,14 @@ export function PipelinePage({ name }: { name: string }) {
       crumbs={[{ label: "Home", href: urls.home() }]}
       description={pipeline?.description}
       badges={
-        pipeline?.pausedBy && (
-          <Tag tone="warning" icon={CirclePause}>
-            Paused by {pipeline.pausedBy}
-          </Tag>
-        )
+        <>
+          {pipeline?.partitionCounts && <PartitionTags counts={pipeline.partitionCounts} />}
+          {pipeline?.pausedBy && (
+            <Tag tone="warning" icon={CirclePause}>
+              Paused by {pipeline.pausedBy}
+            </Tag>
+          )}
+        </>
       }
       meta={
         deployment.data ? (
@@ -54,6 +59,7 @@ export function PipelinePage({ name }: { name: string }) {
             <span class="muted small" style={{ minWidth: "3.5em" }} aria-hidden>
               {pipeline.pausedBy ? "Paused" : "Active"}
             </span>
+            {Boolean(pipeline.partitionCounts?.stale) && <RebuildButton pipeline={name} />}
             {pipeline.partitionName && canBackfill && (
               <Button icon={History} onClick={openBackfill}>
                 Backfill

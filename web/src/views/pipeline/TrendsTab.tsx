@@ -5,6 +5,7 @@ import { Chart, ChartGrid } from "@/components/chart";
 import { EmptyState, Loaded } from "@/components/Feedback";
 import { Card } from "@/components/Page";
 import { formatCount, formatDuration, plural } from "@/lib/format";
+import { periodOf } from "@/lib/partitions";
 import { navigate, urls } from "@/lib/router";
 import { hasEnded } from "@/lib/states";
 import { partitionColumn, runColumn, shortLabels } from "./columns";
@@ -22,7 +23,7 @@ export function TrendsTab({ name }: { name: string }) {
   // A backfill runs old partitions late.
   const isByPartition = runs.every(({ partition }) => partition);
   if (isByPartition)
-    runs.sort((a, b) => Date.parse(a.partition ?? "") - Date.parse(b.partition ?? ""));
+    runs.sort((a, b) => Date.parse(periodOf(a.partition)) - Date.parse(periodOf(b.partition)));
   const summary = `${plural(runs.length, "ended run")} by ${isByPartition ? "partition" : "start time"}`;
   return (
     <>
@@ -63,7 +64,9 @@ function Charts({ runs, isByPartition }: { runs: RunSummary[]; isByPartition: bo
   const timelines = useTimelinesOfRuns(runs);
   const metrics = useEachRun("metric summaries", runs, loadMetrics);
   const labels = shortLabels(
-    runs.map((run) => (isByPartition ? partitionColumn({ key: run.partition }) : runColumn(run))),
+    runs.map((run) =>
+      isByPartition ? partitionColumn({ key: periodOf(run.partition) }) : runColumn(run),
+    ),
   );
   const axis = {
     xLabel: "run",

@@ -8,8 +8,9 @@ import type {
   TimelineRow,
 } from "@/api/schema";
 import { formatDay, formatDayAndTime, parseTime } from "@/lib/format";
-import { type State, startedAt, stateOf } from "@/lib/states";
-import { formatList } from "@/lib/triggers";
+import { groupBy } from "@/lib/group-by";
+import { isShorterThanDay, PROBLEM_STATES } from "@/lib/partitions";
+import { STATES, type State, startedAt, stateOf } from "@/lib/states";
 
 export interface Column {
   /** The key of the partition, or the id of the run. */
@@ -22,8 +23,11 @@ export interface Column {
   clock: string;
   state: State;
   run?: PipelineRun | RunSummary;
-  /** What a partition without a run waits for. */
-  remark?: string;
+  /** Why a partition is in its state. */
+  reason?: string;
+  isLate?: boolean;
+  /** The partitions of a column that stands for all keys of a period. */
+  byKey?: ReadonlyMap<string, Column>;
 }
 
 const dateFormat = (options: Intl.DateTimeFormatOptions) =>
@@ -38,22 +42,50 @@ const formatMinute = dateFormat({ hour: "2-digit", minute: "2-digit", hourCycle:
 /** A key is a date in the pipeline's time zone, which must not be shifted to the browser's. */
 const timeOfKey = (key: string) => Date.parse(`${key.slice(0, 10)}T12:00`);
 
-const CONDITIONS = new Map([
-  ["schedule", "its scheduled time"],
-  ["objects", "a new object"],
-]);
-
-/** `waits for its scheduled time and the success of elt`. */
-const describeWait = (conditions: string[]) =>
-  `waits for ${formatList(conditions.map((it) => CONDITIONS.get(it) ?? `the ${it}`))}`;
+function partitionState({ state, isHistory, isLate }: PartitionStatus): State {
+  const own = stateOf(state);
+  if (own === "missing" && isHistory) return "unbuilt";
+  return own === "waiting" && isLate ? "late" : own;
+}
 
 export function partitionColumn(partition: PartitionStatus, period?: string): Column {
-  const { key = "", run, waitingFor = [] } = partition;
-  const [time, clock] = [timeOfKey(key), key.slice(11, 16)];
+  const { key = "", dimensionKey, run, reason, isLate } = partition;
+  const time = timeOfKey(key);
+  const clock = key.slice(11, 16);
   const day = period === "month" ? formatMonthAndYear(time) : formatDay(time);
-  const title = period === "week" ? `Week of ${day}` : [day, clock].filter(Boolean).join(", ");
-  const remark = waitingFor.length > 0 ? describeWait(waitingFor) : undefined;
-  return { id: key, title, time, clock, state: stateOf(partition.state), run, remark };
+  const date = period === "week" ? `Week of ${day}` : day;
+  const title = [date, clock, dimensionKey].filter(Boolean).join(", ");
+  return { id: key, title, time, clock, state: partitionState(partition), run, reason, isLate };
+}
+
+const WORST_FIRST: State[] = [
+  ...PROBLEM_STATES,
+  "cancelled",
+  "running",
+  "queued",
+  "waiting",
+  "unbuilt",
+  "done",
+];
+
+export const worstFirst = (columns: Column[]) =>
+  [...columns].sort((a, b) => WORST_FIRST.indexOf(a.state) - WORST_FIRST.indexOf(b.state));
+
+/** One column for each period, which has the worst state among its keys. */
+export function periodColumns(partitions: PartitionStatus[], period?: string): Column[] {
+  return [...groupBy(partitions, ({ key = "" }) => key)].map(([key, group]) => {
+    const byKey = new Map(
+      group.map((partition) => [partition.dimensionKey ?? "", partitionColumn(partition, period)]),
+    );
+    const sorted = worstFirst([...byKey.values()]);
+    const counts = [...groupBy(sorted, ({ state }) => STATES[state].label)];
+    return {
+      ...partitionColumn({ key }, period),
+      state: sorted[0]?.state ?? "unbuilt",
+      reason: counts.map(([label, { length }]) => `${length} ${label}`).join(", "),
+      byKey,
+    };
+  });
 }
 
 export function runColumn(run: RunSummary): Column {
@@ -86,11 +118,12 @@ const WIDE_GROUP = 3;
 
 /** Labels columns with times if their days have several of them, and otherwise with dates. */
 export function dateAxis(columns: Column[], period?: string): Axis {
-  const hasTimes = period === "hour" || (!period && columns.length >= 2 * countDays(columns));
+  const hasTimes =
+    isShorterThanDay(period) || (!period && columns.length >= 2 * countDays(columns));
   let [long, short] = [formatMonthAndYear, formatMonth];
   let label = ({ time }: Column) => [formatWeekday(time), String(new Date(time).getDate())];
   if (hasTimes) [long, short, label] = [formatDay, formatWeekday, ({ clock }) => [clock]];
-  if (period === "hour") label = ({ clock }) => [clock.replace(/:00$/, "h")];
+  if (isShorterThanDay(period)) label = ({ clock }) => [clock.replace(/:00$/, "h")];
   if (period === "month") {
     [long, short, label] = [formatYear, formatYear, ({ time }) => [formatMonth(time)]];
   }

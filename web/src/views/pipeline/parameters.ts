@@ -1,6 +1,7 @@
 // The fields of the Run form. Values are text, as in `-p name=value`; the service parses them.
 
 import type { GetPipelineResponse, Parameter, ParameterKind } from "@/api/schema";
+import { isShorterThanDay, periodNoun } from "@/lib/partitions";
 
 export type Control =
   | "select"
@@ -52,8 +53,8 @@ function toField(parameter: Parameter, deployment: GetPipelineResponse): Paramet
   let isAutomatic = isBound || json === "null";
 
   if (name === partitionName) {
-    control = partitionPeriod === "hour" ? "datetime" : "date";
-    hints.push(`Leave it empty for the last complete ${partitionPeriod}.`);
+    control = isShorterThanDay(partitionPeriod) ? "datetime" : "date";
+    hints.push(`Leave it empty for the last complete ${periodNoun(partitionPeriod)}.`);
   } else if (isBound) {
     hints.push("Leave it empty to have it set automatically.");
   } else if (control === "url") {

@@ -17,14 +17,13 @@ function nullIfNotFound(error: unknown) {
   throw error;
 }
 
-/** A deployed pipeline with a range of its partitions; null if it is not deployed. */
-export function useDeployment(name: string, partitions?: string) {
+/** A deployed pipeline with a range of its partitions, of one key or all; null if it is not deployed. */
+export function useDeployment(name: string, partitions?: string, key?: string) {
+  const request = { name, partitions, dimensionKeys: key ? [key] : undefined };
   const isOffered = useCan("PipelineService/GetPipeline");
   const load = async (signal: AbortSignal) =>
-    isOffered
-      ? call("PipelineService/GetPipeline", { name, partitions }, signal).catch(nullIfNotFound)
-      : null;
-  return useLoad(["deployment", name, partitions], load, { poll: isOffered, keepPrevious: true });
+    isOffered ? call("PipelineService/GetPipeline", request, signal).catch(nullIfNotFound) : null;
+  return useLoad(["deployment", request], load, { poll: isOffered, keepPrevious: true });
 }
 
 /** One page of the runs of a pipeline, oldest first. */

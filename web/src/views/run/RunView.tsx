@@ -15,6 +15,7 @@ import { Metrics } from "@/views/metrics/Metrics";
 import { Deliveries } from "./Deliveries";
 import { Explanations } from "./Explanations";
 import { Failures } from "./Failures";
+import { Recall } from "./Recall";
 import { RunActions } from "./RunActions";
 import { RunDetails } from "./RunDetails";
 import { RunMeta } from "./RunMeta";
@@ -56,6 +57,7 @@ export function RunView() {
       <StopNotice run={summary} />
       <Failures compact={current !== OVERVIEW} />
       <Explanations path="" compact={current !== OVERVIEW} />
+      <Recall />
       <Deliveries />
       <Tabs label="Parts of the run" tabs={tabs} current={current.id} />
       {current.render()}

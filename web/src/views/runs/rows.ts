@@ -2,6 +2,7 @@
 
 import { call } from "@/api/client";
 import type { ListRunsRequest, NamedValue, RunSummary } from "@/api/schema";
+import { periodOf } from "@/lib/partitions";
 
 const PAGE_SIZE = 50;
 /** A request examines a limited number of runs, so a rare match can take several. */
@@ -46,7 +47,8 @@ export async function loadRows(request: ListRunsRequest, signal: AbortSignal): P
 
 /** The partition `day` implies the parameters `day_start` and `day_end`. */
 export function withoutBounds(parameters: NamedValue[], partition?: string): NamedValue[] {
-  const key = partition && parameters.find(({ json }) => json === JSON.stringify(partition))?.name;
+  const key =
+    partition && parameters.find(({ json }) => json === JSON.stringify(periodOf(partition)))?.name;
   return parameters.filter(
     ({ name }) => !key || (name !== `${key}_start` && name !== `${key}_end`),
   );

@@ -1,1 +1,0 @@
-import{F as e,Jt as t,Kt as n,br as r,fr as i,jt as a}from"./index-Dz4RJZ7H.js";function o({artifact:a,isTruncated:o,grows:c,children:l}){return i(r,{children:[i(n,{label:`Preview of ${a.path}`,class:t(e.viewport,c&&e.grows),children:l}),o&&i(s,{})]})}var s=()=>i(a,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};

@@ -1,2 +1,0 @@
-const __vite__mapDeps=(i,m=__vite__mapDeps,d=(m.f||(m.f=["./Chart-CyzoxBP0.js","./index-Dz4RJZ7H.js","./index-BmNAqO3H.css","./Chart-CnsZ1jie.css"])))=>i.map(i=>d[i]);
-import{Mt as e,Nt as t,fr as n}from"./index-Dz4RJZ7H.js";var r={grid:`grid--K8s`,plot:`plot-hvP2`,value:`value-vUXg`,legend:`legend-1r9r`},i=t(async()=>(await e(async()=>{let{Chart:e}=await import(`./Chart-CyzoxBP0.js`);return{Chart:e}},__vite__mapDeps([0,1,2,3]),import.meta.url)).Chart),a=({children:e})=>n(`div`,{class:r.grid,children:e});export{a as n,r,i as t};

@@ -1,0 +1,56 @@
+import { expect, expectAccessible, test } from "./support/fixtures";
+
+const DAYS = "2025-01-01..2025-01-02";
+
+test("a repaired partition makes its dependant stale until it is rebuilt", async ({
+  page,
+  project,
+}) => {
+  project.write(
+    "orders.yaml",
+    `name: orders
+partition: {day: {every: day, from: 2025-01-01}, customer: [acme, globex]}
+steps: {load: {command: "true"}}`,
+  );
+  project.write(
+    "report.yaml",
+    `name: report
+partition: {day: {every: day, from: 2025-01-01}}
+on: {success: orders}
+steps: {publish: {command: "true"}}`,
+  );
+  const [server] = await project.cluster();
+  await project.dagmar("deploy", "orders.yaml");
+  await project.dagmar("deploy", "report.yaml");
+  await project.dagmar("backfill", "orders", DAYS, "--downstream", "--wait");
+
+  await page.goto(server.url(`/pipeline/orders?partitions=${DAYS}`));
+  await expect(page.getByRole("link", { name: /^Thu, Jan 2, globex: done/ })).toBeVisible();
+  await expectAccessible(page);
+  await page.getByRole("link", { name: "acme", exact: true }).click();
+  await page.getByRole("checkbox", { name: "Jan 2, acme" }).click();
+  await page.getByRole("button", { name: "Backfill 1 partition" }).click();
+  const plan = page.getByRole("list", { name: "Plan" }).getByRole("listitem");
+  await page.getByLabel("Also rebuild").check();
+  await expect(plan).toHaveText(["orders: 2025-01-02/acme", "report: 2025-01-02"]);
+  await page.getByLabel("Also rebuild").uncheck();
+  await page.getByRole("button", { name: "Start backfill" }).click();
+  await expect(page.getByText("Started backfill 2")).toBeVisible();
+
+  await page.goto(server.url("/"));
+  await expect(page.getByText("report is not current")).toBeVisible();
+  await expect(page.getByRole("row", { name: /^report/ })).toContainText("1 stale");
+  const graph = page.getByRole("group", { name: "Graph of pipelines" });
+  await expect(graph.getByRole("link")).toHaveText([/orders[\d,]+ never built/, /report.*1 stale/]);
+  await expectAccessible(page);
+
+  await graph.getByRole("link", { name: "report" }).click();
+  await expect(page.getByRole("link", { name: /^publish: stale.*orders.*acme/ })).toBeVisible();
+  await page.getByRole("button", { name: "Rebuild stale" }).click();
+  await expect(plan).toHaveText(["report: 2025-01-02"]);
+  await expectAccessible(page);
+  await page.getByRole("button", { name: "Start rebuild" }).click();
+  await expect(page.getByText("Started backfill 3")).toBeVisible();
+  await page.goto(server.url(`/pipeline/report?partitions=${DAYS}`));
+  await expect(page.getByRole("link", { name: /^publish: done/ })).toHaveCount(2);
+});
