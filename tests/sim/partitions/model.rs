@@ -94,7 +94,8 @@ struct Build {
     inputs: Inputs,
     /// The builds that it was made from, directly or not.
     ancestors: BTreeSet<BuildNo>,
-    /// It lacked an input at its start, or was stale because of a pipeline that is now forgotten.
+    /// It lacked an input at its start, has an invalidated ancestor, or was stale because of a
+    /// pipeline that is now forgotten.
     is_flawed: bool,
 }
 
@@ -239,6 +240,9 @@ impl Model {
             ancestors.insert(version.build);
             ancestors.extend(&self.builds[version.build].ancestors);
         }
+        let is_invalidated = |other: &BuildNo| self.builds[*other].outcome == Outcome::Invalidated;
+        let is_flawed = !inputs.have_succeeded() || ancestors.iter().any(is_invalidated);
+
         let started = self.moment(now);
         let number = self.builds.len();
         self.builds.push(Build {
@@ -246,7 +250,7 @@ impl Model {
             succeeded: None,
             outcome: Outcome::Running,
             data,
-            is_flawed: !inputs.have_succeeded(),
+            is_flawed,
             inputs,
             ancestors,
         });
@@ -267,6 +271,12 @@ impl Model {
 
     pub fn invalidate(&mut self, build: BuildNo) {
         self.builds[build].outcome = Outcome::Invalidated;
+        for other in &mut self.builds {
+            // One that a user has invalidated already was bad for a reason of its own.
+            if other.ancestors.contains(&build) && other.outcome != Outcome::Invalidated {
+                other.is_flawed = true;
+            }
+        }
     }
 
     /// A leader has seen a partition ready. Its `catch_up` never starts again.
@@ -531,7 +541,7 @@ impl Model {
     fn stale_builds(&self) -> BTreeSet<BuildNo> {
         let mut stale = BTreeSet::new();
         for (number, build) in self.builds.iter().enumerate() {
-            if self.has_bad_origin(build)
+            if build.is_flawed
                 || self.has_differing_input(build)
                 || self.has_stale_input(&build.inputs, &stale)
             {
@@ -539,11 +549,6 @@ impl Model {
             }
         }
         stale
-    }
-
-    fn has_bad_origin(&self, build: &Build) -> bool {
-        let is_invalidated = |other: &BuildNo| self.builds[*other].outcome == Outcome::Invalidated;
-        build.is_flawed || build.ancestors.iter().any(is_invalidated)
     }
 
     fn has_stale_input(&self, inputs: &Inputs, stale: &BTreeSet<BuildNo>) -> bool {
@@ -566,7 +571,7 @@ impl Model {
         has_other_version || self.arrivals(partition).len() != build.inputs.arrivals
     }
 
-    /// A newer success of a pipeline without partitions matters only to a build with a bad origin.
+    /// A newer success of a pipeline without partitions matters only to a build that is flawed.
     /// So does the deploy of an upstream pipeline that did not exist.
     fn has_replacement_input(&self, build: &Build) -> bool {
         let is_newer = |name: Name| {
@@ -578,7 +583,7 @@ impl Model {
                 .is_some_and(|moment| moment.order > build.started.order)
         };
         let entries = &self.pipelines[build.data.pipeline()].definition.upstream;
-        self.has_bad_origin(build)
+        build.is_flawed
             && entries.iter().any(|entry| {
                 build
                     .inputs

@@ -1,4 +1,4 @@
-//! Random histories of about two weeks, in which the engine must agree with the model throughout.
+//! Random histories of about ten days, in which the engine must agree with the model throughout.
 
 use dagmar_common::lease::TrialStatus;
 use dagmar_common::namespace::Namespace;
@@ -13,7 +13,7 @@ use super::world::{FAILURE, World};
 use crate::random::Random;
 use crate::seeds::{Coverage, check_seeds, seed_count};
 
-const STEPS: usize = 400;
+const STEPS: usize = 300;
 const CLOCK_STEPS: [Time; 10] = [
     5 * MINUTE,
     30 * MINUTE,
@@ -41,7 +41,8 @@ impl History {
         let world = &mut self.world;
         match self.random.below(100) {
             0..32 => self.user_acts(),
-            32..52 => world.lead(),
+            32..45 => world.lead(),
+            45..52 => self.overtake_leader(),
             52..70 => self.end_some_steps(),
             70..80 => {
                 world.now += self.random.pick(&CLOCK_STEPS);
@@ -77,6 +78,17 @@ impl History {
             .act(requests, &world.state, &world.reconciler, world.now)
         {
             world.apply(command);
+        }
+    }
+
+    /// Users act after the leader has read the state, but before its proposals are applied.
+    fn overtake_leader(&mut self) {
+        let proposals = self.world.proposals();
+        for _ in 0..3 {
+            self.user_acts();
+        }
+        for command in proposals {
+            self.world.apply(command);
         }
     }
 

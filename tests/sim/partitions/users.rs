@@ -51,13 +51,20 @@ pub struct Users {
     random: Random,
     /// Three days before the clocks change in Oslo.
     pub start: Time,
+    /// With random settings, most partitions wait for something. A careful team has no history, and
+    /// rarely changes a pipeline, so that its data flows all the way and is rebuilt often.
+    is_careful: bool,
 }
 
 impl Users {
     pub fn new(seed: u64) -> Self {
         let mut random = Random::new(seed.rotate_left(24) ^ 3);
         let start = THURSDAY + random.pick(&[0, UNTIL_SPRING]);
-        Users { random, start }
+        Users {
+            random,
+            start,
+            is_careful: seed.is_multiple_of(2),
+        }
     }
 
     /// None if the action that was drawn is not possible in this state.
@@ -75,6 +82,7 @@ impl Users {
         let definition = &deploy.definition;
 
         match self.random.below(100) {
+            0..34 if self.is_careful && self.random.chance(4, 5) => None,
             0 => Some(change(name, PipelineChange::Remove)),
             1..6 => self.cancel(requests, state),
             _ if name == RATES => {
@@ -172,6 +180,16 @@ impl Users {
             definition.from = self.start + self.random.pick(&[-3 * DAY, -DAY, 0, DAY]);
             for setting in SETTINGS {
                 self.edit(&mut definition, setting);
+            }
+            if self.is_careful {
+                definition.from = self.start + 2 * DAY;
+                definition.refresh = Some(30 * DAY);
+                definition.catch_up = None;
+                definition.target = "prod";
+                definition.needs_object &= name == "report";
+                while !definition.has_conditions() {
+                    self.edit(&mut definition, Setting::Schedule);
+                }
             }
         }
         definition

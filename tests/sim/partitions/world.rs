@@ -17,7 +17,9 @@ use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
 use dagmar_coordinator_core::status::Reconciler;
 
 use super::calendar::Time;
+use super::definition::Partition;
 use super::judge::Judge;
+use super::model::Status;
 use super::translation::wall_time;
 use crate::executor::outcome;
 use crate::scenario::state_fixture::StateFixture;
@@ -162,6 +164,7 @@ impl World {
             max_runs: 8,
             ..BackfillRequest::default()
         };
+        let before = self.stale_partitions();
         let mut blocked = 0;
         if let Some(command) = self.judge.requests.backfill(&self.reconciler, request) {
             let Reply::Created(id) = self.apply(command) else {
@@ -176,15 +179,19 @@ impl World {
                 .counts
                 .blocked;
         }
-        let stale: u32 = self
-            .reconciler
-            .all_counts()
-            .map(|(_, counts)| counts.stale)
-            .sum();
+
+        // A rebuild can start a first build downstream, which may have other inputs that are stale.
+        let stale = self.stale_partitions().intersection(&before).count();
         assert!(
-            stale <= blocked,
+            stale <= blocked as usize,
             "{stale} partitions stay stale, but only {blocked} were blocked"
         );
+    }
+
+    fn stale_partitions(&self) -> BTreeSet<Partition> {
+        let mut verdicts = self.judge.model.verdicts(self.now);
+        verdicts.retain(|_, verdict| verdict.status == Status::Stale);
+        verdicts.into_keys().collect()
     }
 
     pub fn end_steps(&mut self, status: &TrialStatus) {
