@@ -180,3 +180,25 @@ fn a_run_needs_attention_once_a_step_that_no_worker_can_take_is_ready() {
     assert_success(cluster.dagmar(&["cancel", "a"]));
     wait_for(&[]);
 }
+
+#[test]
+fn an_invalidated_result_needs_attention_until_it_is_replaced() {
+    let project = TestProject::new();
+    project.write("etl.yaml", &format!("{ETL}result: $rows"));
+    let dagmar = |line: &str| assert_success(project.dagmar(&Vec::from_iter(line.split(' '))));
+    dagmar("run etl.yaml --run-id bad");
+    dagmar("catalog alias rows@prod bad");
+    let api = Api::start(&project, &[]);
+
+    for (command, count) in [
+        ("catalog invalidate bad -m duplicates", 2),
+        ("run etl.yaml --run-id good", 1),
+        ("catalog alias rows@prod good", 0),
+    ] {
+        dagmar(command);
+        wait_until("the expected items need attention", || {
+            let items = api.call("OverviewService/ListAttentionItems", json!({}))["items"].take();
+            (column(&items, "kind") == vec!["ATTENTION_KIND_NOT_CURRENT"; count]).then_some(())
+        });
+    }
+}

@@ -2,7 +2,7 @@
 //! pipelines that are blocked or whose data is not current.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::PoisonError;
 
 use dagmar_common::error::Error;
@@ -11,6 +11,7 @@ use dagmar_common::record::display::format_span_short;
 use dagmar_common::record::timeline::TimelineQuery;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
+use dagmar_common::results::BuildId;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
@@ -18,7 +19,8 @@ use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1::{self, AttentionItem, AttentionKind};
 
 use super::Overview;
-use crate::RunBackend;
+use crate::results::marks;
+use crate::{RunBackend, references};
 
 const ITEMS_PER_KIND: usize = 20;
 
@@ -88,6 +90,7 @@ impl<B: RunBackend> Overview<B> {
         });
         add_items(&mut response, self.blocked_items()?, |item| item);
         add_items(&mut response, self.not_current_items()?, |item| item);
+        add_items(&mut response, self.recalled_items()?, |item| item);
         Ok(response)
     }
 
@@ -116,6 +119,48 @@ impl<B: RunBackend> Overview<B> {
                     message,
                     ..AttentionItem::default()
                 });
+            }
+        }
+        Ok(items)
+    }
+
+    /// The invalidated or stale runs to which an alias or `PIPELINE@latest` still points.
+    fn recalled_items(&self) -> Result<Vec<AttentionItem>, Error> {
+        let registry = self.backend.registry()?;
+        let index = self.index()?;
+        let mut items = Vec::new();
+        for (alias, target) in registry.aliases() {
+            if let Some(cause) = registry.cause_of(&target.build)
+                && let Some(mut run) = index.get(&target.build.run)?
+            {
+                marks::show_in_summary(&registry, &mut run);
+                let message = format!(
+                    "the alias {alias} points to it, but {} was invalidated",
+                    cause.run
+                );
+                items.push(item(AttentionKind::NotCurrent, &run, message));
+            }
+        }
+
+        let invalidated = registry.invalidations().map(|found| &found.build);
+        let stale = registry.stale_builds().map(|found| &found.build);
+        // Partitions are reported by `not_current_items`.
+        let pipelines: BTreeSet<&String> = invalidated
+            .chain(stale)
+            .filter(|build| build.partition.is_none())
+            .map(|build| &build.pipeline)
+            .collect();
+        for pipeline in pipelines {
+            // One run that cannot be read must not hide all other items.
+            if let Ok(Some(latest)) = references::latest_success(&self.backend, pipeline)
+                && let Some(mut run) = index.get(&latest)?
+                && registry
+                    .cause_of(&BuildId::new(&latest, run.generation))
+                    .is_some()
+            {
+                marks::show_in_summary(&registry, &mut run);
+                let message = format!("the latest result of {pipeline} is {}", run.reason);
+                items.push(item(AttentionKind::NotCurrent, &run, message));
             }
         }
         Ok(items)
