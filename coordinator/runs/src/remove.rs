@@ -76,6 +76,7 @@ fn select_and_remove(
     for run in &runs {
         backend.await_archive(run)?;
     }
+    warnings.extend(protection::watermark_warnings(backend, &runs));
     let run_ids = runs.iter().map(RunId::to_string).collect();
     let mut response = v1::RemoveRunsResponse {
         run_ids,

@@ -14,7 +14,7 @@ use crate::recorded_run::RecordedRun;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::not_ended_error;
 use crate::retry::plan::{self, Listing, ReusePlan};
-use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups};
+use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(
     backend: &impl RunBackend,
@@ -70,6 +70,10 @@ pub(crate) fn plan<'a>(
         InvalidationScope::NewRun,
         secrets,
     )?;
+    let earlier = &archive.manifest.record.context;
+    if let Some(reference) = references::first_moved(earlier, &submission.context) {
+        changes.rerun_all(PlanReason::ReferenceMoved(reference));
+    }
     if let Some(cause) = registry.cause_of(&BuildId::new(source, generation)) {
         changes.rerun_all(PlanReason::Invalidated(cause.run.to_string()));
     }

@@ -122,6 +122,54 @@ steps:
 }
 
 #[test]
+fn an_equal_value_from_another_run_does_not_prove_equal_data() {
+    let project = TestProject::new();
+    let extract = "parameters: {table: orders}\nsteps: {a: {command: 'true'}}\nresult: $table";
+    project.write("extract.yaml", extract);
+    let fit = "parameters: {table: {ref: extract@latest}}
+steps:
+  remote: {command: 'echo query $table', cache: {ttl: 1d}}
+  pure: {command: 'echo $table', cache: true}";
+    project.write("fit.yaml", fit);
+    let assert_prints = |line: &str, text: &str| {
+        let output = dagmar(&project, line);
+        assert!(format!("{output:?}").contains(text), "{output:?}");
+    };
+
+    assert_success(dagmar(&project, "run extract.yaml"));
+    assert_success(dagmar(&project, "run fit.yaml --run-id first"));
+    assert_prints("run fit.yaml", "2 cached, 0 ran");
+
+    assert_success(dagmar(&project, "run extract.yaml"));
+    assert_prints("run fit.yaml", "1 cached, 1 ran");
+    assert_prints(
+        "run fit.yaml --use-cached first --dry-run",
+        "has another result",
+    );
+}
+
+#[test]
+fn a_watermark_without_partitions_does_not_move_silently() {
+    let project = TestProject::new();
+    project.write(
+        "load.yaml",
+        &WATERMARK.replace("load, offset: -1", "load@latest"),
+    );
+    assert_success(dagmar(&project, "run load.yaml --run-id a"));
+    assert_success(dagmar(&project, "run load.yaml --run-id b"));
+
+    assert_fails(&dagmar(&project, "retry a --step copy"), "now means b");
+    assert!(
+        dagmar(&project, "retry b --step copy")
+            .out
+            .contains("result 20")
+    );
+
+    let removal = dagmar(&project, "rm b");
+    assert!(removal.err.contains("needs the result of b"), "{removal:?}");
+}
+
+#[test]
 fn a_reference_is_fixed_when_its_run_leaves_the_queue() {
     let deployer = Deployer::new();
     deployer.deploy("train", TRAIN, &[]);

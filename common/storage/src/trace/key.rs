@@ -45,6 +45,7 @@ pub enum KeyPart {
     /// A key of the step that says how it is executed, such as `resources.cpus`.
     Setting(String),
     /// The upstream builds and objects from which the partition of a deployed pipeline is built.
+    /// For a step that may use the network, also the runs that references point to.
     BuildInputs,
 }
 
@@ -141,7 +142,7 @@ impl fmt::Display for KeyPart {
             KeyPart::Variable(name) => write!(f, "variable {name}"),
             KeyPart::Secret(name) => write!(f, "secret {name}"),
             KeyPart::Directory => f.write_str("the project's directory"),
-            KeyPart::BuildInputs => f.write_str("an input of the partition"),
+            KeyPart::BuildInputs => f.write_str("an upstream run or object"),
             KeyPart::HostCpus => f.write_str("the number of CPUs of the machine"),
         }
     }

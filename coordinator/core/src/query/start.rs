@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{BoundTask, Return, Task, is_inside};
-use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
+use dagmar_common::context::RunContext;
+use dagmar_common::encoding;
+use dagmar_common::graph::{BoundTask, CachePolicy, Return, Task, is_inside};
+use dagmar_common::ids::{Digest, Fence, LogIndex, RunId, TaskNo, WorkerNo};
 use dagmar_common::lease::{MapNames, Reuse, StartTrial, StepSurroundings, TrialName};
 
 use super::scope;
@@ -62,9 +64,11 @@ impl State {
         let reuse = if task.cache.is_some() && context.forces(step) {
             Reuse::Nothing
         } else {
-            allowed_reuse(run, row, &path, preceding_steps.is_some())
+            let allowed = allowed_reuse(run, row, &path, preceding_steps.is_some());
+            self.limit_reuse_in_rebuild(run, &task, allowed)
         };
         let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
+        let build_inputs = untraced_inputs(context, &task);
 
         Some(StartTrial {
             fence,
@@ -80,12 +84,55 @@ impl State {
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             outdated_checkpoint,
-            build_inputs: context.inputs_digest(),
+            build_inputs,
             shared_gpu: self.workers.get(lease.worker).gpu_shares.device_of(fence),
             project,
             in_place_snapshot: context.in_place_snapshot,
         })
     }
+
+    /// People rebuild a partition because its data was wrong. The fix is usually on a server, where
+    /// no trace shows it, so a rebuild takes no stored result that may have come over the network.
+    fn limit_reuse_in_rebuild(&self, run: &RunRow, task: &Task, allowed: Reuse) -> Reuse {
+        let Some(previous) = self.run_of_previous_build(run) else {
+            return allowed;
+        };
+        let caches_network = task.cache.as_ref().is_some_and(CachePolicy::allows_network);
+        match allowed {
+            // A retry continues its own work, unless another run has built the partition since.
+            Reuse::OwnResult if *previous == run.id => Reuse::OwnResult,
+            Reuse::OwnResult | Reuse::Cache if !caches_network => Reuse::Cache,
+            _ => Reuse::Nothing,
+        }
+    }
+
+    /// None unless `run` builds a partition that has had a build before.
+    fn run_of_previous_build(&self, run: &RunRow) -> Option<&RunId> {
+        let context = &run.context.fields;
+        let partition = context.partition.as_ref().filter(|_| context.counts())?;
+        let name = &context.deployment.as_ref()?.pipeline;
+        let pipeline = self.deployments[&run.namespace].get(name)?;
+        let row = pipeline.partitions.get(&partition.id())?;
+        row.previous_run.as_ref()
+    }
+}
+
+/// Identifies the data of other runs that a step may read without its trace showing it.
+///
+/// A reference can keep its value, such as the name of a table, while the data behind that value
+/// changes. So if a step is cached although it uses the network, the targets of references count.
+fn untraced_inputs(context: &RunContext, task: &Task) -> Option<Digest> {
+    let caches_network_use = task.cache.as_ref().is_some_and(CachePolicy::allows_network);
+    if !caches_network_use || context.references.is_empty() {
+        return context.inputs_digest();
+    }
+
+    let mut bytes = Vec::new();
+    encoding::encode_into(&context.inputs_digest(), &mut bytes);
+    for target in context.reference_targets() {
+        encoding::encode_into(&(&target.uid, target.generation), &mut bytes);
+    }
+    Some(Digest::of(&bytes))
 }
 
 fn surroundings(run: &RunRow, frame: u32) -> StepSurroundings {

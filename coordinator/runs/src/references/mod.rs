@@ -19,8 +19,8 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{Graph, Parameter, ParameterKind};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::limits::{REFERENCE_TARGETS_MAX, REFERENCED_VALUES_BYTES_MAX, REFERENCES_MAX};
-use dagmar_common::record::{RunRecord, Submission};
-use dagmar_common::reference::{self, ResultReference};
+use dagmar_common::record::{RunRecord, RunStatus, Submission};
+use dagmar_common::reference::{self, ReferenceSource, ResultReference};
 use dagmar_common::value::Value;
 use dagmar_common::{large_value, parameter, python_objects};
 
@@ -86,27 +86,63 @@ pub(crate) fn prepare_reproduction(
     Ok(())
 }
 
-/// A reference that means other runs in a retry than it did before. Even if its value is the same,
-/// such as the name of a table, the data behind that value may not be.
-pub(crate) fn first_moved(
-    earlier: &RunContext,
-    retry: &RunContext,
-) -> Result<Option<String>, Error> {
-    let mut moved = None;
-    for reference in &retry.references {
+/// A reference that means other runs than it did in an earlier run or generation. Even if its value
+/// is the same, such as the name of a table, the data behind that value may not be.
+pub(crate) fn first_moved(earlier: &RunContext, current: &RunContext) -> Option<String> {
+    let moved = current.references.iter().find(|reference| {
         let before = earlier.reference_in(&reference.parameter);
-        let Some(before) = before.filter(|before| before.targets != reference.targets) else {
+        before.is_some_and(|before| before.targets != reference.targets)
+    });
+    moved.map(RunReference::label)
+}
+
+/// Refuses a retry that would continue from the wrong watermark.
+pub(crate) fn check_retry(earlier: &RunRecord, retry: &RunContext) -> Result<(), Error> {
+    for reference in &retry.references {
+        let before = earlier.context.reference_in(&reference.parameter);
+        let Some(before) = before.filter(|before| before.definition == reference.definition) else {
             continue;
         };
         let label = reference.label();
-        // A watermark must not start again from its default because its source has expired.
-        if reference.targets.is_empty() && reference.definition == before.definition {
-            let message = format!("the result that this run took from {label} is gone");
-            return Err(Error::new(Code::NotFound, message).with_help("start a new run"));
+        let old_target = before.targets.first();
+
+        let Some(target) = reference.targets.first() else {
+            // A watermark must not start again from its default because its source has expired.
+            if old_target.is_some() {
+                let message = format!("the result that this run took from {label} is gone");
+                return Err(Error::new(Code::NotFound, message).with_help("start a new run"));
+            }
+            continue;
+        };
+
+        // Later runs have continued from where this one ended. With their watermark, the retry
+        // would process other data, and then pass for a repair of its own.
+        if earlier.status == RunStatus::Succeeded
+            && is_watermark(retry, reference)
+            && old_target.is_none_or(|old| old.run_id != target.run_id)
+        {
+            let message = format!(
+                "a retry of {} would not repeat its work, because {label} now means {}",
+                earlier.run_id, target.run_id
+            );
+            return Err(Error::new(Code::Usage, message)
+                .with_help("start a new run, and pass the value to start from with `-p`"));
         }
-        moved.get_or_insert(label);
     }
-    Ok(moved)
+    Ok(())
+}
+
+/// Whether a run without a partition refers to the latest success of its own pipeline.
+pub(crate) fn is_watermark(context: &RunContext, reference: &RunReference) -> bool {
+    let Ok(parsed) = ResultReference::from_value(&Value::infer(&reference.definition)) else {
+        return false;
+    };
+    match &parsed.source {
+        ReferenceSource::LatestSuccess(pipeline) | ReferenceSource::Upstream(pipeline) => {
+            context.partition.is_none() && context.is_of_pipeline(pipeline)
+        }
+        ReferenceSource::Alias(_) => false,
+    }
 }
 
 /// Lists the references of a submission in its context, without targets. Any targets and values that

@@ -84,6 +84,27 @@ pub(crate) fn check_unused(backend: &impl RunBackend, runs: &BTreeSet<RunId>) ->
     Ok(())
 }
 
+/// A warning for each of these runs from whose result the next run of its pipeline would continue.
+pub(crate) fn watermark_warnings(backend: &impl RunBackend, runs: &BTreeSet<RunId>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    // Errors are ignored, since it must be possible to remove a run that cannot be read.
+    for run in latest_successes(backend, runs).unwrap_or_default() {
+        if runs.contains(&run)
+            && let Ok(Some(archive)) = backend.archive_if_ended(&run)
+        {
+            let context = &archive.manifest.record.context;
+            let mut all = context.references.iter();
+            if all.any(|reference| references::is_watermark(context, reference)) {
+                warnings.push(format!(
+                    "the next run of {} needs the result of {run}, and will repeat older work or fail without it; see `dagmar help references`",
+                    context.pipeline()
+                ));
+            }
+        }
+    }
+    warnings
+}
+
 fn runs_in_use(backend: &impl RunBackend) -> Result<BTreeMap<RunId, Protection>, Error> {
     let mut used = BTreeMap::new();
     for reference in backend.live_references()? {

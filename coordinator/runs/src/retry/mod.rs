@@ -177,6 +177,7 @@ impl<'a> NextGeneration<'a> {
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
         references::prepare_with_values(backend, &mut submission)?;
+        references::check_retry(record, &submission.context)?;
 
         // Find what has changed, and from that, which steps run again.
         let recorded = RecordedRun::open(backend, archive)?;
@@ -193,8 +194,10 @@ impl<'a> NextGeneration<'a> {
         let has_new_inputs = update_inputs_digest(backend, &mut submission.context, &graph)?;
         if has_new_inputs || is_early_without_digest(record) {
             changes.rerun_all(PlanReason::BuildInputsChanged);
+        } else if let Some(other) = replacing_run(backend, &record.run_id, &record.context)? {
+            changes.rerun_all(PlanReason::PartitionRebuilt(other.to_string()));
         }
-        if let Some(reference) = references::first_moved(&record.context, &submission.context)? {
+        if let Some(reference) = references::first_moved(&record.context, &submission.context) {
             changes.rerun_all(PlanReason::ReferenceMoved(reference));
         }
         let previous = BuildId::new(&record.run_id, record.generation);
@@ -265,6 +268,29 @@ fn update_inputs_digest(
     let has_changed = deployment.inputs_digest != current;
     deployment.inputs_digest = current;
     Ok(has_changed)
+}
+
+/// The run that has taken over the partition of `run`. It may have overwritten, perhaps only in
+/// part, whatever the steps of `run` have written to a database.
+fn replacing_run(
+    backend: &impl RunBackend,
+    run: &RunId,
+    context: &RunContext,
+) -> Result<Option<RunId>, Error> {
+    let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
+        return Ok(None);
+    };
+    // A run that does not count, such as one for a test database, has never had the partition.
+    if context.build().is_some_and(|build| !build.counts) {
+        return Ok(None);
+    }
+    let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)? else {
+        return Ok(None);
+    };
+    let latest = pipeline.partitions.build(&partition.id());
+    Ok(latest
+        .map(|build| build.run.clone())
+        .filter(|other| other != run))
 }
 
 /// Whether 0.1.0, which recorded no inputs, has run a deployed partition before its end.
