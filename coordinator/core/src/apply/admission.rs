@@ -245,7 +245,7 @@ impl State {
 
     /// Reports a successful build to the pipelines without partitions that depend on its pipeline.
     /// Those with partitions need no report, because the leader reads the record of the build.
-    fn trigger_downstream(&mut self, slot: u32) {
+    pub(super) fn trigger_downstream(&mut self, slot: u32) {
         let run = self.runs.get(slot);
         let name = run.context.fields.pipeline();
         let deployments = &mut self.deployments[&run.namespace];

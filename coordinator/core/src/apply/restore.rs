@@ -10,7 +10,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
-use crate::deployment::HandledEvent;
+use crate::deployment::{Build, HandledEvent};
 use crate::members::MemberTable;
 use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
@@ -160,6 +160,22 @@ impl State {
             // the time in microseconds exceeds any position that the old cluster has reached.
             archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
             archived.forgotten = archived.position;
+        }
+    }
+
+    /// Triggers the dependants of a run that was queued at the backup, and has succeeded since. Only
+    /// the history knows that such a run has counted. Call this just before
+    /// [`Self::mark_archived_after_backup`], which triggers those of a run that had started.
+    pub fn report_success_of_queued(&mut self, namespace: &Namespace, event: &HandledEvent) {
+        let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(&event.run) else {
+            return;
+        };
+        let run = self.runs.get(slot);
+        let deployment = run.context.fields.deployment.as_ref();
+        let is_queued = deployment.is_some_and(|deployment| deployment.build.is_none());
+        let has_succeeded = event.build.as_ref().is_some_and(Build::has_succeeded);
+        if is_queued && has_succeeded && run.generation <= event.generation {
+            self.trigger_downstream(slot);
         }
     }
 

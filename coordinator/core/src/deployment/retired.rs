@@ -29,6 +29,8 @@ use crate::alerts::OpenFailures;
 
 /// Everything in the backup gets this one stamp, so that none of its builds makes another stale.
 const STAMP: Stamp = Stamp(1);
+/// The conversion itself, which comes after all that.
+const UPGRADE_STAMP: Stamp = Stamp(2);
 
 #[derive(Decode)]
 struct OldRows {
@@ -39,6 +41,7 @@ struct OldRows {
 }
 
 #[derive(Decode)]
+#[cfg_attr(test, derive(Default))]
 struct OldPipeline {
     created: WallTime,
     versions: BTreeMap<u32, OldVersion>,
@@ -81,6 +84,7 @@ struct OldVersion {
 }
 
 #[derive(Decode)]
+#[cfg_attr(test, derive(Default))]
 struct OldSettings {
     partition: Option<OldPartitioning>,
     schedule: Option<OldSchedule>,
@@ -114,6 +118,7 @@ struct OldPartition {
 }
 
 #[derive(Decode)]
+#[cfg_attr(test, derive(Default))]
 struct OldConditions {
     scheduled_time: Option<WallTime>,
     successes: BTreeMap<String, RunId>,
@@ -133,9 +138,9 @@ struct OldRun {
 struct OldDueRun {
     ticket: u64,
     _trigger: TriggerKind,
-    _partition: Option<PartitionNo>,
+    partition: Option<PartitionNo>,
     met: OldConditions,
-    _backfill: Option<u64>,
+    backfill: Option<u64>,
 }
 
 #[derive(Decode)]
@@ -176,7 +181,7 @@ pub(crate) fn decode_retired_rows(bytes: &[u8]) -> Option<DeploymentRows> {
     }
 
     let mut rows = DeploymentRows {
-        stamp: STAMP,
+        stamp: UPGRADE_STAMP,
         last_ticket: old.last_ticket,
         backfills: Backfills::starting_after(old.last_backfill),
         ..DeploymentRows::default()
@@ -193,10 +198,12 @@ impl OldPipeline {
         let versions = self.versions.into_values();
         let mut pipeline = DeployedPipeline {
             created: self.created,
-            changed: STAMP,
+            changed: UPGRADE_STAMP,
             activated: STAMP,
             reset: STAMP,
-            versions: versions.map(|old| (old.number, old.convert())).collect(),
+            versions: versions
+                .map(|old| (old.number, Arc::new(old.convert())))
+                .collect(),
             current: self.current,
             description: self.description,
             settings: self.settings.convert(),
@@ -239,6 +246,16 @@ impl OldPipeline {
             if let Some(run) = partition.latest.filter(|run| !run.is_early) {
                 let inputs = old_inputs(&pipeline.settings, number, first_partitions);
                 pipeline.record_build(Some(&number.into()), run.into_build(inputs));
+            }
+        }
+
+        // A partition from before the first deploy starts only when new data arrives for it. If that
+        // has happened and its run was still due, record an arrival, or the run would be forgotten.
+        let triggered = self.due.iter().filter(|due| due.backfill.is_none());
+        for number in triggered.filter_map(|due| due.partition) {
+            let row = pipeline.row_mut(&number.into());
+            if row.build.is_none() {
+                row.objects_changed = Some(UPGRADE_STAMP);
             }
         }
         pipeline
@@ -347,5 +364,34 @@ impl OldDueRun {
             (None, None) => DueEvent::Successes(self.met.successes.into_values().collect()),
         };
         DueRun::new(self.ticket, event)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_whose_run_was_due_has_data_that_is_newer_than_its_deploy() {
+        let number = PartitionNo(-1);
+        let mut old = OldPipeline::default();
+        old.settings.partition = Some(OldPartitioning {
+            name: "day".into(),
+            period: Period::Day,
+            first: number,
+            time_zone: "UTC".into(),
+        });
+        old.due.push(OldDueRun {
+            ticket: 1,
+            _trigger: TriggerKind::Success,
+            partition: Some(number),
+            met: OldConditions::default(),
+            backfill: None,
+        });
+
+        let pipeline = old.convert(&FirstPartitions::new());
+        let deploy = pipeline.expectations.get(&number.into()).unwrap().since;
+        let row = pipeline.partitions.get(&number.into()).unwrap();
+        assert!(row.objects_changed > Some(deploy));
     }
 }

@@ -224,3 +224,16 @@ fn a_rebuild_that_was_lost_with_its_cluster_leaves_its_partition_failed() {
         Some(RunStatus::Cancelled)
     );
 }
+
+#[test]
+fn a_run_that_was_queued_at_the_backup_and_has_succeeded_triggers_its_dependants() {
+    let mut cluster = Cluster::with(&[("a", plain().max_runs(1)), ("b", plain().after(&["a"]))]);
+    let running = cluster.start("a", None);
+    let queued = cluster.start("a", None);
+    let backup = cluster.backup();
+    cluster.succeed(&running);
+    cluster.succeed(&queued);
+
+    cluster.restore(backup);
+    assert_eq!(cluster.pipeline("b").due.len(), 2);
+}
