@@ -46,6 +46,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
             Error::new(Code::RunIdTaken, format!("run id {run} is already in use"))
                 .with_help("choose another --run-id, or omit it")
         }
+        Refusal::Results(refusal) => refusal.into(),
         Refusal::NoSuchRun { run } => no_such_run(&run),
         Refusal::RunEnded { run, status } => {
             let status = display::run_status_label(status);
@@ -244,21 +245,59 @@ pub(crate) fn pipeline_error(refusal: PipelineRefusal) -> Error {
                 "remove an `on.success` or a `type: run` step from one of these pipelines",
             )
         }
-        PipelineRefusal::PeriodMismatch {
+        PipelineRefusal::PeriodMismatch { .. } | PipelineRefusal::PeriodInUse => {
+            Error::new(Code::Usage, "this request was refused before the upgrade")
+                .with_help("deploy again")
+        }
+        PipelineRefusal::NeedsReset(name) => {
+            let message = format!("the partitions of {name} would get another period or time zone");
+            Error::new(Code::Usage, message)
+                .with_detail("the records of which partitions are built would no longer apply")
+                .with_help("--reset    discards these records for good; runs and their data stay")
+        }
+        PipelineRefusal::ResetWhileBusy(name) => {
+            let message = format!("cannot change the partitions of {name} while runs are pending");
+            Error::new(Code::StillRunning, message).with_help(format!(
+                "dagmar pipeline show {name}    lists the runs to wait for"
+            ))
+        }
+        PipelineRefusal::MissingDependency {
+            pipeline,
+            dependency,
+        } => {
+            let message = format!("{pipeline} needs {dependency}, which the release lacks");
+            Error::new(Code::BadPipeline, message).with_help(format!(
+                "add {dependency} to the directory, or deploy it first"
+            ))
+        }
+        PipelineRefusal::UnpartitionedUpstream { pipeline, upstream } => {
+            let message = format!(
+                "{pipeline} has an offset or a window on {upstream}, which has no partitions"
+            );
+            Error::new(Code::BadPipeline, message)
+                .with_help(format!("remove it, or give {upstream} a `partition`"))
+        }
+        PipelineRefusal::MissingKey {
+            pipeline,
             upstream,
-            downstream,
+            key,
         } => {
             let message =
-                format!("{downstream} waits for {upstream}, whose partitions have another length");
+                format!("{pipeline} has the key {key}, which its upstream {upstream} lacks");
             Error::new(Code::BadPipeline, message)
-                .with_detail("a success counts for the same partition of the downstream pipeline")
-                .with_help("give both pipelines the same `every`")
+                .with_detail("those partitions would wait forever")
+                .with_help("dagmar deploy DIR    changes the keys of both pipelines at once")
         }
-        PipelineRefusal::PeriodInUse => Error::new(
-            Code::StillRunning,
-            "cannot change the partitions while runs are pending",
+        PipelineRefusal::TooLarge { pipeline, size } => {
+            let message = format!("{pipeline} would be too large: {size}");
+            Error::new(Code::BadPipeline, message)
+                .with_help("use longer periods, fewer keys or a shorter `window`")
+        }
+        PipelineRefusal::TooManyBackfills => Error::new(
+            Code::Usage,
+            "the unfinished backfills of this namespace leave no room for another",
         )
-        .with_help("dagmar pipeline show NAME    lists the runs and backfills to wait for"),
+        .with_help("dagmar backfill ls    lists those to wait for, or to cancel"),
         PipelineRefusal::NoSuchBackfill(id) => {
             Error::new(Code::NotFound, format!("backfill {id} not found"))
                 .with_help("dagmar backfill ls")

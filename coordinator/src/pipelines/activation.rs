@@ -6,7 +6,7 @@ use dagmar_common::graph::{Graph, PipelineSettings};
 use dagmar_common::ids::RequestId;
 use dagmar_common::record::Submission;
 use dagmar_coordinator_core::deployment::{
-    Activation, DeployedPipeline, NewVersion, first_expected,
+    Activation, DeployedPipeline, NewVersion, check_initial_size, first_expected,
 };
 use dagmar_daemon::clock;
 
@@ -35,6 +35,11 @@ impl Pipelines {
         version: NewVersion,
         reset: bool,
     ) -> Result<Activation, Error> {
+        // The result depends on the date, which must not keep anyone from changing only the code.
+        if pipeline.is_none_or(|pipeline| pipeline.settings != graph.settings) {
+            check_initial_size(&graph.settings, clock::wall())?;
+        }
+
         let schedule = graph.settings.cluster_schedule()?;
         let url = |settings: &PipelineSettings| {
             settings

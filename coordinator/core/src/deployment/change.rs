@@ -14,6 +14,7 @@ use dagmar_common::time::WallTime;
 use super::build::InputPlan;
 use super::observations::Observation;
 use super::release::{Membership, ReleaseOrigin, RolloutState};
+use super::size_limits::ExcessiveSize;
 use super::{BackfillPlan, BackfillState, ClosedTarget, ObjectBatch, ObjectWatch, PipelineVersion};
 use crate::command::Command;
 
@@ -170,6 +171,11 @@ pub enum PipelineRefusal {
     },
     /// The unfinished backfills of the namespace leave no room for another.
     TooManyBackfills,
+    /// The periods, keys and windows of this pipeline together exceed a limit.
+    TooLarge {
+        pipeline: String,
+        size: ExcessiveSize,
+    },
 }
 
 impl PipelineChange {

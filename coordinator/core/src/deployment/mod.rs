@@ -28,6 +28,7 @@ mod release;
 mod release_check;
 mod restore;
 mod retired;
+mod size_limits;
 mod table;
 
 pub use backfill::{
@@ -62,5 +63,6 @@ pub use release::{
 };
 pub use restore::HandledEvent;
 pub(crate) use retired::decode_retired_rows;
+pub use size_limits::{ExcessiveSize, check_initial_size};
 pub(crate) use table::DeploymentRows;
 pub use table::{Deployments, Templates};

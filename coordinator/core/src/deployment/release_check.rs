@@ -12,6 +12,7 @@ use dagmar_common::partition::PartitionKey;
 use super::change::{Activation, NewVersion, PipelineRefusal, ReleaseAction, ReleaseChange};
 use super::pipeline::DeployedPipeline;
 use super::release::{Membership, Releases, RolloutState};
+use super::size_limits::check_size;
 use super::table::Deployments;
 
 impl DeployedPipeline {
@@ -114,12 +115,25 @@ impl<'a> ProposedPipelines<'a> {
         if let Some(cycle) = self.find_cycle() {
             return Err(PipelineRefusal::Cycle(cycle));
         }
+        // This includes withdrawn pipelines, because the leader still derives their status.
+        for name in &affected {
+            self.check_size(name)?;
+        }
         // A withdrawn pipeline may need what a rollback takes away, but it does not run.
         affected.retain(|name| self.is_active(name));
         for name in affected {
             self.check_dependencies(name)?;
         }
         Ok(())
+    }
+
+    fn check_size(&self, name: &str) -> Result<(), PipelineRefusal> {
+        let Some(settings) = self.settings(name) else {
+            return Ok(());
+        };
+        let pipeline = name.to_owned();
+        check_size(settings, |upstream| self.settings(upstream))
+            .map_err(|size| PipelineRefusal::TooLarge { pipeline, size })
     }
 
     fn check_dependencies(&self, name: &str) -> Result<(), PipelineRefusal> {

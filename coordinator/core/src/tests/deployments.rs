@@ -2,6 +2,7 @@
 
 mod backfills;
 mod builds;
+mod size_limits;
 mod status;
 
 use std::collections::BTreeMap;
@@ -427,6 +428,9 @@ impl Cluster {
         state.skip_history_until(now);
         state.skip_stamps_until(now);
         for record in &ended {
+            if let Some(event) = HandledEvent::of(record) {
+                state.report_success_of_queued(&Namespace::DEFAULT, &event);
+            }
             state.mark_archived_after_backup(&Namespace::DEFAULT, &record.run_id, 0, record.status);
             self.history
                 .insert(record.run_id.clone(), (record.status, now));
