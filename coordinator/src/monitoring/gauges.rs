@@ -16,7 +16,7 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
 use dagmar_coordinator_core::query::{NamespaceStatus, QueueClock, StateTotals, WorkerDemand};
-use dagmar_coordinator_core::status::{PartitionCounts, Reconciler};
+use dagmar_coordinator_core::status::PartitionCounts;
 use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
 use dagmar_runs::overview::DeployedPipelines as _;
@@ -152,14 +152,13 @@ impl Monitor {
             });
             let mut partitioned = Vec::new();
             for (namespace, services) in &services {
-                let read = |reconciler: &Reconciler| partitioned_pipelines(namespace, reconciler);
-                // This fails only while the coordinator stops.
-                partitioned.extend(
-                    services
-                        .pipelines
-                        .with_local_status(read)
-                        .unwrap_or_default(),
-                );
+                for (name, counts) in services.pipelines.last_unfinished_counts() {
+                    partitioned.push(PartitionedPipeline {
+                        namespace: namespace.clone(),
+                        name,
+                        counts,
+                    });
+                }
             }
             write_partitions(out, &partitioned);
         }
@@ -457,27 +456,6 @@ fn write_pipelines(
         "1 for each deployed pipeline whose runs the leader cannot start",
         &|pipeline| is_blocked(&pipeline.namespace, &pipeline.name).then_some(1.0),
     );
-}
-
-/// Leaves out the pipelines that a release has withdrawn, because nobody waits for their data.
-fn partitioned_pipelines(
-    namespace: &Namespace,
-    reconciler: &Reconciler,
-) -> Vec<PartitionedPipeline> {
-    let is_withdrawn = |name: &str| {
-        reconciler
-            .pipeline(name)
-            .is_some_and(|pipeline| pipeline.rollout.is_withdrawn())
-    };
-    reconciler
-        .all_counts()
-        .filter(|(name, _)| !is_withdrawn(name))
-        .map(|(name, counts)| PartitionedPipeline {
-            namespace: namespace.clone(),
-            name: name.clone(),
-            counts,
-        })
-        .collect()
 }
 
 fn write_partitions(out: &mut Gauges, pipelines: &[PartitionedPipeline]) {

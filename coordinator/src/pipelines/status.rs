@@ -3,19 +3,24 @@
 //! Whoever asks first brings the [`Reconciler`] up to date, on their own thread. So what users see
 //! is what the launcher acts on, and the thread of the state machine evaluates no calendars.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::deployment::ON_TIME;
-use dagmar_coordinator_core::status::Reconciler;
+use dagmar_coordinator_core::status::{PartitionCounts, Reconciler};
 use dagmar_daemon::clock;
 
 use super::Pipelines;
 use crate::raft::peers::Roster;
 
+type CountsByPipeline = BTreeMap<Arc<str>, PartitionCounts>;
+
 pub struct SharedReconciler {
     reconciler: Mutex<Reconciler>,
+    /// A copy from the last update, which can be read during the next one.
+    unfinished: Mutex<CountsByPipeline>,
     /// None for a coordinator without peers.
     roster: Option<Arc<Roster>>,
 }
@@ -24,6 +29,7 @@ impl SharedReconciler {
     pub fn new(roster: Option<Arc<Roster>>) -> Self {
         SharedReconciler {
             reconciler: Mutex::default(),
+            unfinished: Mutex::default(),
             roster,
         }
     }
@@ -37,6 +43,13 @@ impl SharedReconciler {
     /// Frees the memory. The next reader derives everything again.
     pub(super) fn clear(&self) {
         *self.lock() = Reconciler::default();
+        self.unfinished().clear();
+    }
+
+    fn unfinished(&self) -> MutexGuard<'_, CountsByPipeline> {
+        self.unfinished
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Reconciler> {
@@ -74,8 +87,30 @@ impl Pipelines {
             now = now.max(reconciler.now());
         }
         reconciler.update(changes, now);
+        *self.status.unfinished() = unfinished_counts(&reconciler);
         Ok(read(&reconciler))
     }
+
+    /// The pipelines whose partitions were not all current at the last update, which the launcher
+    /// makes every second. This never waits for an update, so that one busy namespace cannot hold
+    /// up the metrics of the whole cluster.
+    pub fn last_unfinished_counts(&self) -> CountsByPipeline {
+        self.status.unfinished().clone()
+    }
+}
+
+/// Leaves out the pipelines that a release has withdrawn, because nobody waits for their data.
+fn unfinished_counts(reconciler: &Reconciler) -> CountsByPipeline {
+    let is_withdrawn = |name: &str| {
+        reconciler
+            .pipeline(name)
+            .is_some_and(|pipeline| pipeline.rollout.is_withdrawn())
+    };
+    reconciler
+        .all_counts()
+        .filter(|(name, counts)| counts.unfinished() > 0 && !is_withdrawn(name))
+        .map(|(name, counts)| (name.clone(), counts))
+        .collect()
 }
 
 /// This host's time, unless it is far from the time that a majority of coordinators has reached.

@@ -58,7 +58,8 @@ impl PartitionCounts {
         }
     }
 
-    fn unfinished(self) -> u32 {
+    /// The partitions that are neither done nor history.
+    pub fn unfinished(self) -> u32 {
         self.stale + self.running + self.failed + self.waiting + self.missing
     }
 }
