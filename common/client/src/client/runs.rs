@@ -362,6 +362,37 @@ impl RunService for Client {
         })
     }
 
+    fn set_alias(
+        &self,
+        request: v1::SetAliasRequest,
+        _user: &str,
+    ) -> Result<v1::SetAliasResponse, Error> {
+        self.call(async |mut rpc| rpc.set_alias(request).await)
+    }
+
+    fn aliases(&self, request: v1::ListAliasesRequest) -> Result<Vec<v1::Alias>, Error> {
+        let response = self.call(async |mut rpc| rpc.list_aliases(request).await)?;
+        Ok(response.aliases)
+    }
+
+    fn invalidate(
+        &self,
+        request: v1::InvalidateRunRequest,
+        _user: &str,
+    ) -> Result<v1::InvalidateRunResponse, Error> {
+        // Like a removal, this may have to read much of the history.
+        self.call_idempotent(REMOVAL_TIMEOUT, request, async |mut rpc, request| {
+            rpc.invalidate_run(request).await
+        })
+    }
+
+    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error> {
+        let request = v1::GetRecallRequest {
+            run_id: run.to_string(),
+        };
+        self.call(async |mut rpc| rpc.get_recall(request).await)
+    }
+
     fn deliveries(
         &self,
         request: v1::ListDeliveriesRequest,
