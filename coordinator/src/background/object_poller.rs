@@ -2,13 +2,16 @@
 //!
 //! Each bucket has its own queue and threads, so a slow one delays only the pipelines that watch it.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{ObjectTrigger, PipelineSettings};
-use dagmar_coordinator_core::deployment::{ObjectId, ObjectPattern, ObjectWatch};
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::deployment::{
+    NewObject, ObjectId, ObjectPattern, ObjectWatch, PipelineChange,
+};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::{clock, spawn_thread};
@@ -46,6 +49,9 @@ struct PollStatus {
     /// Whether a poll is queued or in progress.
     is_pending: bool,
     error: Option<String>,
+    /// What the last poll has found, if a pipeline with partitions watches a directory. A file that
+    /// is moved there keeps its old modification time, so this is what shows that it has arrived.
+    files: Option<Arc<BTreeSet<ObjectId>>>,
 }
 
 #[derive(Default)]
@@ -172,13 +178,14 @@ impl Poller {
 
     fn drain(&self, bucket: &str) {
         while let Some(queued) = self.next_poll(bucket) {
-            let error = isolated(|| self.poll(&queued.pipeline)).err().map(one_line);
+            let error = isolated(|| self.poll(&queued)).err().map(one_line);
             self.lock().finish(&queued, error);
         }
     }
 
     /// Lists the prefix of a pipeline, and proposes as many new objects as it has room for.
-    fn poll(&self, name: &Arc<str>) -> Result<(), Error> {
+    fn poll(&self, queued: &QueuedPoll) -> Result<(), Error> {
+        let name = &queued.pipeline;
         if !self.is_leader() {
             return Ok(());
         }
@@ -190,13 +197,26 @@ impl Poller {
             return Ok(());
         };
 
-        let Some(pattern) = ObjectPattern::of(&pipeline.settings)? else {
+        // After a deploy of another URL, the next tick queues a poll for that one.
+        let pattern = ObjectPattern::of(&pipeline.settings)?;
+        let Some(pattern) = pattern.filter(|pattern| pattern.url() == queued.url) else {
             return Ok(());
         };
 
         let prefix = WatchedPrefix::parse(pattern.directory())?;
         let now = clock::wall();
+        let remembers_files =
+            pipeline.settings.partition.is_some() && !matches!(prefix, WatchedPrefix::Bucket(_));
+        let earlier = self
+            .lock()
+            .status_of(queued)
+            .and_then(|status| status.files.clone());
+        let mut files = BTreeSet::new();
         let objects = prefix.list(&self.allowed, |object| {
+            let id = id_of(&object);
+            if remembers_files {
+                files.insert(id);
+            }
             // In a file system, a recently modified file may still be being written.
             let is_settled = prefix
                 .settle_time()
@@ -204,19 +224,46 @@ impl Poller {
             if !is_settled {
                 return None;
             }
-            let selected = pattern.select(&object.path, id_of(&object));
-            selected.filter(|selected| pipeline.is_unreported(selected))
+            let mut selected = pattern.select(&object.path, id)?;
+            selected.was_absent = earlier.as_ref().is_some_and(|files| !files.contains(&id));
+            pipeline.is_unreported(&selected).then_some(selected)
         })?;
+
+        let postponed = self.report(name, &pattern, pipeline.unreported(objects), now)?;
+        files.retain(|id| !postponed.contains(id));
+        if let Some(status) = self.lock().status_of(queued) {
+            status.files = remembers_files.then(|| Arc::new(files));
+        }
+        Ok(())
+    }
+
+    /// Proposes the objects of a listing. Returns the arrivals that the state has not taken yet.
+    fn report(
+        &self,
+        name: &Arc<str>,
+        pattern: &ObjectPattern<'_>,
+        objects: Vec<NewObject>,
+        now: WallTime,
+    ) -> Result<BTreeSet<ObjectId>, Error> {
+        let arrivals = objects.iter().filter(|object| object.was_absent);
+        let mut postponed: BTreeSet<ObjectId> = arrivals.map(|object| object.id).collect();
+
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;
-        for change in pattern.changes(pipeline.unreported(objects), room, now) {
-            let command = change.into_command(self.driver.namespace().clone(), name.clone());
+        for change in pattern.changes(objects, room, now) {
+            let namespace = self.driver.namespace().clone();
+            let command = change.clone().into_command(namespace, name.clone());
             if self.driver.cluster().propose(command)? != Reply::Done {
                 // The next poll, by whichever leader, finds the remaining objects again.
                 break;
             }
+            if let PipelineChange::Objects(batch) = change {
+                for object in batch.objects {
+                    postponed.remove(&object.id);
+                }
+            }
         }
-        Ok(())
+        Ok(postponed)
     }
 }
 
@@ -231,6 +278,7 @@ impl Polls {
                 last_poll: None,
                 is_pending: false,
                 error: None,
+                files: None,
             });
             let is_due = status
                 .last_poll
@@ -248,11 +296,15 @@ impl Polls {
         }
     }
 
+    /// None if the trigger was removed or changed after the poll was queued.
+    fn status_of(&mut self, poll: &QueuedPoll) -> Option<&mut PollStatus> {
+        let status = self.pipelines.get_mut(&poll.pipeline);
+        status.filter(|status| status.url == poll.url)
+    }
+
     /// Records the result of a poll. Of several failures in a row, only the first is logged.
     fn finish(&mut self, poll: &QueuedPoll, error: Option<String>) {
-        let status = self.pipelines.get_mut(&poll.pipeline);
-        let Some(status) = status.filter(|status| status.url == poll.url) else {
-            // The trigger was removed or changed during the poll, so the result is obsolete.
+        let Some(status) = self.status_of(poll) else {
             return;
         };
         if let Some(error) = &error

@@ -162,3 +162,34 @@ fn a_queued_run_names_the_run_that_it_waits_for() {
         (json(&cluster, &["show", &second])["state"] == "awaiting_approval").then_some(())
     });
 }
+
+#[test]
+fn an_old_file_that_is_moved_in_makes_a_built_partition_stale() {
+    let (cluster, inbox) = cluster();
+    let pipeline = format!(
+        "name: load\npartition: {{day: {{every: day, from: 2020-01-01}}}}\n\
+         on: {{objects: {{prefix: 'file://{}/${{day}}', every: 1s}}}}\n\
+         steps: {{a: {{command: 'true'}}}}",
+        inbox.path().display()
+    );
+    // The first day has more files than the state remembers, and the second has none.
+    for number in 0..70 {
+        put(&inbox, &format!("2020-01-01.{number}"));
+    }
+    cluster.project.write("p.yaml", &pipeline);
+    assert_success(cluster.dagmar(&["deploy", "p.yaml"]));
+    put(&inbox, "2020-01-03");
+    wait_for_runs(&cluster, 1);
+    assert_success(cluster.dagmar(&["backfill", "load", "2020-01-01..2020-01-02", "--wait"]));
+
+    for name in ["2020-01-01.late", "2020-01-02.late"] {
+        let hidden = inbox.path().join(".old");
+        let file = std::fs::File::create(&hidden).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        std::fs::rename(hidden, inbox.path().join(name)).unwrap();
+    }
+    wait_until("both days are stale", || {
+        let shown = json(&cluster, &["pipeline", "show", "load"]);
+        (shown["partition_counts"]["stale"] == 2).then_some(())
+    });
+}

@@ -72,6 +72,11 @@ impl<'a> ObjectPattern<'a> {
         }))
     }
 
+    /// The URL as it was deployed, with its placeholders.
+    pub fn url(&self) -> &'a str {
+        self.url
+    }
+
     /// The URL to list.
     pub fn directory(&self) -> &'a str {
         self.directory
@@ -502,6 +507,21 @@ mod tests {
         );
         assert!(pipeline.partitions.objects(&partition).is_none());
         assert_eq!(changed(&pipeline), Some(replaced));
+    }
+
+    #[test]
+    fn a_version_that_is_put_back_arrives_again() {
+        let mut pipeline = deployed("s3://b/${day}/", Some(Period::Day), &[]);
+        for modified in [day(1), day(2), day(1)] {
+            let listing = [("2026-12-01/a", modified), ("2026-12-01/b", day(1))];
+            let changes = poll(&pipeline, &listing, day(2));
+            assert_eq!(changes.len(), 1);
+            apply(&mut pipeline, &changes);
+
+            let row = pipeline.partitions.get(&PartitionNo(DEPLOY_DAY).into());
+            assert_eq!(row.unwrap().objects_changed, Some(pipeline.changed));
+            assert_eq!(poll(&pipeline, &listing, day(2)), []);
+        }
     }
 
     #[test]

@@ -19,6 +19,17 @@ const HASH_BITS: u32 = 88;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ObjectId(u128);
 
+/// Identifies an object across its versions, in less memory than its URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub(super) struct UrlHash([u8; 8]);
+
+impl UrlHash {
+    pub fn of(url: &str) -> Self {
+        let digest = Digest::of(url.as_bytes());
+        UrlHash(std::array::from_fn(|index| digest.0[index]))
+    }
+}
+
 /// The objects that are not new: those modified before `since`, and those in `seen`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ObjectWatch {

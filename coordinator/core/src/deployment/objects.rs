@@ -14,7 +14,7 @@ use dagmar_common::time::WallTime;
 
 use super::build::Moment;
 use super::due_runs::DueEvent;
-use super::object_watch::{ObjectId, ObjectWatch};
+use super::object_watch::{ObjectId, ObjectWatch, UrlHash};
 use super::partition_rows::PartitionObjects;
 use super::pipeline::DeployedPipeline;
 
@@ -61,7 +61,7 @@ impl DeployedPipeline {
         self.objects.is_some() && (self.paused_by.is_none() || self.settings.partition.is_some())
     }
 
-    /// Whether an object is new, or a partition has room for its id and lacks it.
+    /// Whether an object is new, or one of its partitions lacks this version.
     pub fn is_unreported(&self, object: &NewObject) -> bool {
         self.is_new_object(object.id) || !self.partitions_lacking(object).is_empty()
     }
@@ -79,7 +79,7 @@ impl DeployedPipeline {
                     continue;
                 }
                 *count += 1;
-                object.was_absent = lacking
+                object.was_absent |= lacking
                     .iter()
                     .any(|partition| self.partitions.objects(partition).is_some());
             }
@@ -88,14 +88,26 @@ impl DeployedPipeline {
         selected
     }
 
-    /// The partitions of an object that have certainly not seen it. A full row cannot tell.
+    /// The partitions of an object that have certainly not seen it, or have seen it replaced.
     fn partitions_lacking(&self, object: &NewObject) -> Vec<PartitionId> {
         let mut partitions = self.partitions_of(object);
         partitions.retain(|partition| {
             let known = self.partitions.latest_objects(partition);
-            known.len() < LATEST_OBJECTS_MAX && !known.contains(&object.id)
+            // A full row may have forgotten the object, so only the listings can tell.
+            let can_tell = known.len() < LATEST_OBJECTS_MAX || object.was_absent;
+            (can_tell && !known.contains(&object.id)) || self.has_other_version(partition, object)
         });
         partitions
+    }
+
+    /// Whether the version that a partition has last seen at the URL of this object is another one.
+    fn has_other_version(&self, partition: &PartitionId, object: &NewObject) -> bool {
+        let Some(objects) = self.partitions.objects(partition) else {
+            return false;
+        };
+        let url = UrlHash::of(&object.url);
+        let position = objects.url_hashes.iter().rposition(|other| *other == url);
+        position.is_some_and(|position| objects.latest[position] != object.id)
     }
 
     fn is_new_object(&self, id: ObjectId) -> bool {
@@ -200,12 +212,11 @@ impl DeployedPipeline {
             self.partitions_lacking(&object)
         };
         for partition in partitions {
-            // After a restore, a partition can know an object that the watch does not.
-            if self
-                .partitions
-                .latest_objects(&partition)
-                .contains(&object.id)
-            {
+            // A partition can know the object after a restore, or if the report is an old one. That
+            // is news only if somebody has put an earlier version back.
+            let known = self.partitions.latest_objects(&partition);
+            let is_back = object.was_absent && self.has_other_version(&partition, &object);
+            if known.contains(&object.id) && !is_back {
                 continue;
             }
             self.add_object(&partition, object.id, &object.url, seen);
@@ -227,12 +238,15 @@ impl DeployedPipeline {
                 first_seen: seen,
                 url: String::new(),
                 latest: Vec::new(),
+                url_hashes: Vec::new(),
             })
         });
         url.clone_into(&mut objects.url);
         if objects.latest.len() == LATEST_OBJECTS_MAX {
             objects.latest.remove(0);
+            objects.url_hashes.remove(0);
         }
         objects.latest.push(id);
+        objects.url_hashes.push(UrlHash::of(url));
     }
 }

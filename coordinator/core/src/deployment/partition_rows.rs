@@ -8,11 +8,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::ids::RunId;
 use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
 use dagmar_common::time::WallTime;
 
 use super::build::{Build, InputPartitions, Moment, Stamp};
-use super::object_watch::ObjectId;
+use super::object_watch::{ObjectId, UrlHash};
 
 /// The consecutive periods of one key that share a page.
 const PAGE_PERIODS: i32 = 32;
@@ -23,6 +24,8 @@ pub struct PartitionRow {
     pub changed: Stamp,
     /// The build that started last, whatever its outcome.
     pub build: Option<Build>,
+    /// The run of the build before that one. After a retry, it is the same run.
+    pub previous_run: Option<RunId>,
     /// When a build of the partition first succeeded.
     pub first_success: Option<WallTime>,
     /// The objects that have been seen below the URL that the pipeline watches now.
@@ -39,6 +42,8 @@ pub struct PartitionObjects {
     pub url: String,
     /// The versions that were seen last, in that order.
     pub(super) latest: Vec<ObjectId>,
+    /// For each of `latest`, a hash of its URL. It tells which versions belong to the same object.
+    pub(super) url_hashes: Vec<UrlHash>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
