@@ -148,6 +148,11 @@ impl Pipelines {
             open_parameters: open_parameters(&graph, &new.parameters),
             ..describe_version(&new)
         };
+        if graph.settings.partition.is_some() {
+            for parameter in &version.open_parameters {
+                warnings.push(open_parameter_warning(&name, parameter));
+            }
+        }
         if is_changed && let Some(pipeline) = &pipeline {
             warnings.extend(changed_project_warning(&name, pipeline, &version));
         }
@@ -230,11 +235,19 @@ fn draft(candidate: &Candidate) -> DeployedPipeline {
     draft.current = draft.next_version();
     version.number = draft.current;
     version.created = clock::wall();
-    draft.versions.insert(draft.current, version);
+    draft.versions.insert(draft.current, version.into());
     draft.description = activation.description;
     draft.settings = activation.settings;
     draft.next_time = activation.next_time;
     draft
+}
+
+/// Without a deployed value, nothing tells a test run from the real one.
+fn open_parameter_warning(name: &str, parameter: &str) -> String {
+    format!(
+        "{parameter} has no value, so a run of {name} with any value completes its partition; \
+         deploy with -p {parameter}=VALUE if only one should"
+    )
 }
 
 /// Warns if a version comes from another project than the one that it replaces.
@@ -488,9 +501,9 @@ mod tests {
             },
         };
 
-        let versions = [(0, describe_version(&from("host/a", "https://host/a")))].into();
+        let version = describe_version(&from("host/a", "https://host/a"));
         let mut pipeline = DeployedPipeline::default();
-        pipeline.versions = versions;
+        pipeline.versions.insert(0, version.into());
         let is_allowed = |new, replaces| check_same_project("p", &pipeline, &new, replaces).is_ok();
         assert!(is_allowed(from("host/a", "git@host:a"), false));
         assert!(is_allowed(from("laptop:/copy", ""), false));

@@ -14,6 +14,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::logical_time;
 use dagmar_common::record::{RunRecord, Submission};
 use dagmar_common::value::Value;
+use dagmar_coordinator_core::deployment::is_compared_parameter;
 use dagmar_runs::blobs::follow_snapshots;
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, regular_file};
@@ -158,7 +159,19 @@ pub fn latest_for(
         RequestId::default(),
     )?;
     let graph = submission.decode_graph()?;
-    let own = record.own_parameters(&graph);
+    let mut own = record.own_parameters(&graph);
+    let mut deployment = deployment.clone();
+    // The run of a backfill must count as a build, so it gives up its arguments for the deployed
+    // values. The state machine would otherwise cancel it, and the backfill would try for ever.
+    if deployment.backfill.is_some() {
+        let may_differ = |name: &str| {
+            !is_compared_parameter(&graph.settings, name)
+                || version.open_parameters.iter().any(|open| open == name)
+        };
+        own.retain(|(name, _)| may_differ(name));
+        deployment.arguments.retain(|name, _| may_differ(name));
+        deployment.matching_version = Some(version.number);
+    }
     let Submission {
         parameters,
         context,

@@ -96,3 +96,52 @@ fn the_cache_restores_no_result_that_was_made_from_other_inputs() {
     assert!(is_cached("2"));
     assert!(!is_cached("3"));
 }
+
+#[test]
+fn a_repair_repeats_a_cached_query() {
+    let deployer = Deployer::new();
+    let steps = "steps:
+      query: {command: 'echo query >> DIR/log', cache: {ttl: 1d, ignore: [DIR/log]}}
+      pure: {command: 'echo pure >> DIR/log', cache: {ignore: [DIR/log]}}";
+    deployer.deploy("load", &format!("{DAILY}{steps}"), &[]);
+    build(&deployer, "load");
+    deployer.take_log();
+
+    build(&deployer, "load");
+    assert_eq!(deployer.take_log(), ["query"]);
+}
+
+#[test]
+fn a_retry_keeps_no_step_after_another_run_has_built_its_partition() {
+    let deployer = Deployer::new();
+    let steps = "steps:
+      fill: {command: 'echo fill >> DIR/log', cache: {ttl: 1d, ignore: [DIR/log]}}
+      check: {needs: [fill], command: 'test -e DIR/fixed'}";
+    deployer.deploy("load", &format!("{DAILY}{steps}"), &[]);
+    for _ in 0..2 {
+        assert_exit(deployer.dagmar(&format!("run load -p day={DAY}")), 1, &[]);
+    }
+    deployer.take_log();
+
+    deployer.cluster.project.write("fixed", "");
+    assert_success(deployer.dagmar(&format!("retry load-{DAY}")));
+    assert_eq!(deployer.take_log(), ["fill"]);
+}
+
+#[test]
+fn a_backfill_of_one_step_uses_the_deployed_parameters() {
+    let deployer = Deployer::new();
+    let load =
+        "parameters: {target: {type: text}}\nsteps: {work: {command: 'echo $target >> DIR/log'}}";
+    let load = format!("{DAILY}{load}");
+    assert_exit(
+        deployer.try_deploy("load", &load, &[]),
+        0,
+        &["target has no value"],
+    );
+    assert_success(deployer.dagmar(&format!("run load -p day={DAY} -p target=old")));
+
+    deployer.deploy("load", &load, &["-p", "target=new"]);
+    assert_success(deployer.dagmar(&format!("backfill load {DAY} --step work --wait")));
+    assert_eq!(deployer.take_log(), ["old", "new"]);
+}

@@ -33,8 +33,8 @@ pub struct DeployedPipeline {
     /// When the records of builds were last empty: at the first deploy, or at a reset. A build that
     /// started earlier cannot have read any partition that is recorded now.
     pub reset: Stamp,
-    /// By number. Never empty.
-    pub versions: BTreeMap<u32, PipelineVersion>,
+    /// By number. Never empty. They are shared, because most changes copy the pipeline.
+    pub versions: BTreeMap<u32, Arc<PipelineVersion>>,
     /// The number of the current version, from which the next three fields come.
     pub current: u32,
     pub description: String,
@@ -373,12 +373,29 @@ impl DeployedPipeline {
         Some(run)
     }
 
+    /// The build that `NAME@latest` means. With partitions, the newest period wins, so that the
+    /// repair of an old day does not replace today's result.
+    pub fn latest_success(&self) -> Option<&Build> {
+        if self.settings.partition.is_none() {
+            return self.last_success.as_ref();
+        }
+        self.partitions
+            .iter()
+            .filter_map(|(id, row)| Some((id.number, row.build.as_ref()?)))
+            .filter(|(_, build)| build.status == RunStatus::Succeeded)
+            .max_by_key(|(period, build)| (*period, build.started.stamp))
+            .map(|(_, build)| build)
+    }
+
     /// Records the start or the end of a build, unless a later build is recorded already.
-    pub(crate) fn record_build(&mut self, partition: Option<&PartitionId>, build: Build) {
+    pub(crate) fn record_build(&mut self, partition: Option<&PartitionId>, mut build: Build) {
         let has_succeeded = build.status == RunStatus::Succeeded;
         if let Some(partition) = partition {
-            for input in &build.inputs {
-                if input.partitions.is_some() {
+            for input in &mut build.inputs {
+                if let Some(name) = self.built_from.get(&input.pipeline) {
+                    // Thousands of records can share one copy of the name.
+                    input.pipeline = name.clone();
+                } else if input.partitions.is_some() {
                     self.built_from.insert(input.pipeline.clone());
                 }
             }
@@ -386,6 +403,11 @@ impl DeployedPipeline {
             let row = self.row_mut(partition);
             if has_succeeded && row.first_success.is_none() {
                 row.first_success = build.ended.map(|ended| ended.time);
+            }
+            if let Some(previous) = &row.build
+                && previous.started.stamp < build.started.stamp
+            {
+                row.previous_run = Some(previous.run.clone());
             }
             build.replace_earlier(&mut row.build);
         } else if build.ended.is_some() {

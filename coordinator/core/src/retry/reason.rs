@@ -35,6 +35,8 @@ pub enum PlanReason {
     WritersReordered(Arc<str>),
     /// An upstream partition or an object has changed, or the period of the run has ended since.
     BuildInputsChanged,
+    /// This other run has built the same partition since.
+    PartitionRebuilt(String),
     /// This reference, such as `churn@prod`, now means other runs.
     ReferenceMoved(String),
     /// This run was invalidated. It is the earlier run, or one that the earlier run was built from.
@@ -104,6 +106,7 @@ impl fmt::Display for PlanReason {
                 write!(f, "order of the steps that write {value} changed")
             }
             Self::NotSynced => f.write_str("files not synced before a reboot"),
+            Self::PartitionRebuilt(run) => write!(f, "{run} has run for this partition since"),
             Self::BuildInputsChanged => f.write_str("inputs of the partition changed"),
             Self::Invalidated(run) => write!(f, "{run} was invalidated"),
             Self::ReferenceMoved(reference) => write!(f, "{reference} has another result"),
