@@ -89,7 +89,7 @@ impl Pipelines {
                 .versions
                 .values()
                 .rev()
-                .map(version_to_wire)
+                .map(|version| version_to_wire(version))
                 .collect(),
             parameters,
             declared_parameters,

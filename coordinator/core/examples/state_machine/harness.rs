@@ -27,6 +27,7 @@ pub struct Bench {
 }
 
 pub const WORKER: WorkerId = WorkerId(1);
+const START: WallTime = WallTime(1_700_000_000_000_000);
 
 impl Bench {
     /// Starts a leader and these workers, with their capacities in milli-CPUs.
@@ -37,7 +38,7 @@ impl Bench {
         let mut bench = Bench {
             state,
             index: 0,
-            wall: WallTime(1_700_000_000_000_000),
+            wall: START,
             total_time,
             longest_entry,
             applied,
@@ -73,7 +74,7 @@ impl Bench {
     pub fn apply(&mut self, commands: Vec<Command>) {
         self.index += 1;
         let term = Term(1);
-        let at = LogTime(self.index * 100);
+        let at = LogTime(self.index * 100) + self.wall.since(START);
         let batch = CommandBatch {
             term,
             at,
@@ -128,7 +129,7 @@ pub fn outcome(fence: Fence, duration_us: u64) -> Outcome {
     Outcome {
         fence,
         status: TrialStatus::Succeeded,
-        started_at: WallTime(1_700_000_000_000_000),
+        started_at: START,
         duration: Span(duration_us),
         outputs: Vec::new(),
         log: None,

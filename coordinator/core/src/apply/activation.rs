@@ -200,7 +200,7 @@ fn switch_version(pipeline: &mut DeployedPipeline, activation: &Activation, now:
                 created: now,
                 ..version.clone()
             };
-            pipeline.versions.insert(number, version);
+            pipeline.versions.insert(number, Arc::new(version));
             number
         }
     };
