@@ -172,7 +172,6 @@ impl Model {
         }
 
         let keys = new.partition_keys();
-        pipeline.expected.retain(|key, _| keys.contains(key));
         pipeline
             .ready
             .retain(|partition, _| keys.contains(&partition.key));

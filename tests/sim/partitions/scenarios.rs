@@ -378,3 +378,19 @@ fn a_clock_that_was_weeks_ahead_does_not_stop_the_pipeline() {
     world.settle_at(FRIDAY + NOON);
     assert_eq!(world.status("load", THURSDAY), Status::Done);
 }
+
+#[test]
+fn a_key_that_comes_back_loses_no_day() {
+    let with_keys = |keys: &[Name]| Definition {
+        keys: keys.to_vec(),
+        ..load()
+    };
+    let mut world = World::with([with_keys(&["acme", "bolt"])]);
+    world.deploy(with_keys(&["bolt"]));
+    world.settle_at(SATURDAY + 7 * DAY);
+
+    world.deploy(with_keys(&["acme", "bolt"]));
+    world.settle();
+    assert!(world.was_alerted("load", THURSDAY, Alert::Missing));
+    assert_eq!(world.status("load", FRIDAY), Status::Done);
+}

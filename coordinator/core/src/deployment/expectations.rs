@@ -10,7 +10,8 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_common::error::Error;
 use dagmar_common::graph::PipelineSettings;
-use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo};
+use dagmar_common::limits::PARTITION_KEYS_MAX;
+use dagmar_common::partition::{PartitionId, PartitionKey, PartitionNo, Partitioning};
 use dagmar_common::time::WallTime;
 
 use super::build::{Moment, Stamp};
@@ -19,6 +20,9 @@ use super::build::{Moment, Stamp};
 pub struct Expectations {
     /// Each key has its own history, because a later version can add a key.
     by_key: Arc<BTreeMap<Option<PartitionKey>, Expectation>>,
+    /// The keys that a deploy has removed. If a rollback brings one back, it is not new: the periods
+    /// in between are built or reported as missing.
+    removed_keys: Arc<Vec<(Option<PartitionKey>, Expectation)>>,
     has_had_conditions: bool,
     /// When a deploy last changed what the partitions wait for.
     pub conditions_changed: WallTime,
@@ -94,29 +98,42 @@ impl Expectations {
             self.conditions_changed = deploy.time;
         }
 
-        let by_key = Arc::make_mut(&mut self.by_key);
         // A pipeline that was run by hand for a year must not fill its gaps when it gets a schedule.
         if has_conditions(new) && !self.has_had_conditions {
             self.has_had_conditions = true;
-            by_key.clear();
+            self.by_key = Arc::default();
+            self.removed_keys = Arc::default();
         }
-        by_key.retain(|key, _| partitioning.has_key(key.as_ref()));
+        self.move_known_keys(partitioning);
 
-        // The past periods that an earlier `from` adds are history too.
-        if let Some(previous) = &old.partition
-            && partitioning.first < previous.first
-        {
-            let end_of_history = previous.first.min(upcoming);
-            for expected in by_key.values_mut() {
-                expected.first = expected.first.max(end_of_history);
+        let from_now = Expectation {
+            first: upcoming.max(partitioning.first),
+            since: deploy.stamp,
+        };
+        let old_first = old.partition.as_ref().map(|previous| previous.first);
+        let starts_earlier = old_first.is_some_and(|first| partitioning.first < first);
+        let by_key = Arc::make_mut(&mut self.by_key);
+        for key in partitioning.keys() {
+            let expected = by_key.entry(key).or_insert(from_now);
+            // Of the periods that an earlier `from` adds, only the past ones are history.
+            if starts_earlier {
+                expected.first = expected.first.min(from_now.first);
             }
         }
+    }
 
-        for key in partitioning.keys() {
-            by_key.entry(key).or_insert(Expectation {
-                first: upcoming,
-                since: deploy.stamp,
-            });
-        }
+    /// Sets aside the keys that `partitioning` lacks, and takes back those that it has again.
+    fn move_known_keys(&mut self, partitioning: &Partitioning) {
+        let removed = Arc::unwrap_or_clone(std::mem::take(&mut self.removed_keys));
+        let current = Arc::unwrap_or_clone(std::mem::take(&mut self.by_key));
+        let (listed, mut unlisted): (Vec<_>, Vec<_>) = removed
+            .into_iter()
+            .chain(current)
+            .partition(|(key, _)| partitioning.has_key(key.as_ref()));
+
+        // Those that were removed longest ago come first.
+        unlisted.drain(..unlisted.len().saturating_sub(PARTITION_KEYS_MAX));
+        self.removed_keys = Arc::new(unlisted);
+        self.by_key = Arc::new(BTreeMap::from_iter(listed));
     }
 }
