@@ -104,7 +104,7 @@ fn a_bad_child_makes_its_parent_and_only_later_children_stale() {
 #[test]
 fn retention_keeps_the_watermark_for_the_next_partition() {
     let deployer = Deployer::new();
-    let watermark = "name: load\nparameters: {since: {ref: load, offset: -1, default: 0}}";
+    let watermark = "name: load\nparameters: {since: {ref: load, offset: -2, default: 0}}";
     deployer.deploy("load", &format!("{DAILY}{watermark}\n{STEPS}"), &[]);
     for day in ["01", "02", "03", "01"] {
         deployer.json(&format!("run load -p day=2026-01-{day}"));
@@ -115,6 +115,20 @@ fn retention_keeps_the_watermark_for_the_next_partition() {
         &["an unbuilt partition of load"],
     );
     deployer.json("run load -p day=2026-01-04");
+}
+
+#[test]
+fn the_repair_of_an_old_day_is_not_the_latest_success() {
+    let deployer = Deployer::new();
+    deployer.deploy("train", &format!("{DAILY}{STEPS}"), &[]);
+    let reference = "parameters: {model: {ref: train@latest}}";
+    deployer.deploy("score", &format!("{reference}\n{STEPS}"), &[]);
+    deployer.json("run train -p day=2026-01-02 --run-id newest");
+    deployer.json("run train -p day=2026-01-01 --run-id repair");
+
+    deployer.json("run score --run-id scored");
+    let shown = deployer.dagmar("show scored");
+    assert_exit(shown, 0, &["train@latest from newest"]);
 }
 
 #[test]

@@ -354,9 +354,8 @@ fn find_latest_success(
     except: Option<&RunId>,
 ) -> Result<Option<Target>, Error> {
     let deployed = backend.deployed_pipeline(pipeline)?;
-    // The state has the latest success only of a pipeline without partitions.
     if let Some(deployed) = &deployed
-        && let Some(build) = &deployed.last_success
+        && let Some(build) = deployed.latest_success()
         && Some(&build.run) != except
     {
         return Ok(Some(Target::of_build(build)));
