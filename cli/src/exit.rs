@@ -91,6 +91,7 @@ impl Exit {
             | Code::NamespaceFull
             | Code::NothingToRetry
             | Code::FilesMissing
+            | Code::Invalidated
             | Code::Damaged
             | Code::Storage
             | Code::Newer

@@ -78,6 +78,10 @@ pub enum EnvelopeKind {
     AuditSegment = 33,
     /// The deliveries that the runs of a project still owe.
     DeliveryLedger = 34,
+    /// The aliases and invalidations of a project or a namespace.
+    ResultRegistry = 36,
+    /// What removed runs were built from.
+    RemovedBuilds = 37,
     /// The cluster that owns an epoch of a shared store.
     EpochClaim = 50,
     /// The objects that an epoch has inherited from earlier ones.

@@ -128,6 +128,11 @@ codes! {
     fix: "Import the run again with its files, or recreate them with `dagmar retry RUN --step \
           NAME`. If a submission failed, submit it again.";
 
+    /// Somebody has marked the results of the run as bad, with `dagmar catalog invalidate`.
+    Invalidated = 315 => "INVALIDATED",
+    fix: "Compute them again with `dagmar retry RUN`, or use another run. Move any alias to the new \
+          result.";
+
     /// The namespace has reached a limit on its state, or on its queued or due runs. Nothing was
     /// started.
     NamespaceFull = 320 => "NAMESPACE_FULL",

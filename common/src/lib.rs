@@ -36,6 +36,8 @@ pub mod project_path;
 pub mod python_objects;
 pub mod record;
 pub mod redraw;
+pub mod reference;
+pub mod results;
 pub mod rule_level;
 pub mod run_result;
 pub mod schedule;

@@ -4,6 +4,7 @@
 //! executes it: its owner. Other processes reach the owner over a Unix socket. If the lock is free,
 //! the run is interrupted.
 
+mod results;
 mod retention;
 
 use std::collections::HashMap;

@@ -37,6 +37,7 @@ mod python_environments;
 mod python_path;
 mod recorded_code;
 mod rehearsal;
+mod result_registry;
 mod run_sinks;
 pub mod schedules;
 pub mod send;

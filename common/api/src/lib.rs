@@ -132,6 +132,28 @@ pub trait RunService: RunAccess {
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error>;
 
+    /// Points an alias at a result, or deletes it. `user` is never sent: a coordinator records the
+    /// authenticated caller.
+    fn set_alias(
+        &self,
+        request: v1::SetAliasRequest,
+        user: &str,
+    ) -> Result<v1::SetAliasResponse, Error>;
+
+    /// Lists the aliases, or the history of one.
+    fn aliases(&self, request: v1::ListAliasesRequest) -> Result<Vec<v1::Alias>, Error>;
+
+    /// Marks the results of a run as bad, and what was built from them as stale. `user` is treated
+    /// as in [`Self::set_alias`].
+    fn invalidate(
+        &self,
+        request: v1::InvalidateRunRequest,
+        user: &str,
+    ) -> Result<v1::InvalidateRunResponse, Error>;
+
+    /// Says whether a run is invalidated or stale, and which aliases point to it.
+    fn recall(&self, run: &RunId) -> Result<v1::GetRecallResponse, Error>;
+
     /// Returns one page of the deliveries that are pending or were given up.
     fn deliveries(
         &self,

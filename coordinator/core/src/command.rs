@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_common::context::RunContext;
 use dagmar_common::delivery::DeliveryChange;
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
@@ -17,12 +18,14 @@ use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSet};
 use dagmar_common::record::{ApprovalDecision, RunStatus};
+use dagmar_common::results::RegistryChange;
 use dagmar_common::rule_level::{LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::usage::Enforcement;
+use dagmar_common::value::Value;
 
 use crate::audit::AuditRecord;
-use crate::deployment::PipelineChange;
+use crate::deployment::{BackfillChange, PipelineChange, ReleaseChange};
 use crate::members::{Authorization, MemberChange};
 use crate::namespaces::NamespaceChange;
 use crate::ruleset::Ruleset;
@@ -195,6 +198,34 @@ pub enum Command {
     Maintenance {
         enabled: bool,
     },
+    /// Changes the versions of several deployed pipelines: all of them, or none.
+    Release {
+        namespace: Namespace,
+        change: Box<ReleaseChange>,
+    },
+    /// Changes the aliases of a namespace, or which of its runs are invalidated or stale.
+    Results {
+        namespace: Namespace,
+        change: Box<RegistryChange>,
+    },
+    /// The leader's answer to a run that waits for its references: encoded [`ResolvedReferences`],
+    /// or the reason with which the run fails.
+    SupplyReferences {
+        run: RunNo,
+        outcome: Result<Payload, String>,
+    },
+    Backfill {
+        namespace: Namespace,
+        change: BackfillChange,
+    },
+}
+
+/// What the leader has found for the parameters of a run that refer to the results of other runs.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ResolvedReferences {
+    pub values: Vec<(Arc<str>, Value)>,
+    /// Only its `references` are set.
+    pub context: RunContext,
 }
 
 /// The result of a node's decision request.
@@ -215,6 +246,8 @@ pub enum NodeDecision {
     WaitUntil(WallTime),
     /// The condition reads a step in the state `upstream_failed`, which it does not name.
     Blocked,
+    /// The result of the step's child run, as JSON.
+    ChildResult(Payload),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -227,7 +260,7 @@ pub struct SubmitRun {
     pub graph: Payload,
     /// Initial values as [`encode_parameters`](crate::stored) bytes, already merged and checked.
     pub parameters: Payload,
-    /// An encoded [`RunContext`](dagmar_common::context::RunContext), which names the namespace.
+    /// An encoded [`RunContext`], which names the namespace.
     pub context: Vec<u8>,
     pub history: HistoryLookup,
 }
@@ -358,7 +391,10 @@ impl Command {
             | Command::RetryStep(RetryStep { namespace, .. })
             | Command::Archived { namespace, .. }
             | Command::Delivery { namespace, .. }
+            | Command::Results { namespace, .. }
             | Command::Pipeline { namespace, .. }
+            | Command::Release { namespace, .. }
+            | Command::Backfill { namespace, .. }
             | Command::SetPool { namespace, .. } => Some(namespace),
             _ => None,
         }
@@ -398,6 +434,9 @@ impl Command {
                 }
                 Command::Member(change) => change.encoded_size(),
                 Command::Delivery { change, .. } => change.encoded_size(),
+                Command::Backfill { change, .. } => change.encoded_size(),
+                Command::Release { change, .. } => change.encoded_size(),
+                Command::Results { change, .. } => change.encoded_size(),
                 Command::SetPool { name, .. } => name.len(),
                 Command::Pipeline { name, change, .. } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),
@@ -421,6 +460,9 @@ impl Command {
                 Command::Returned { returned, .. } => {
                     returned.iter().map(ReturnedLease::bytes).sum()
                 }
+                Command::SupplyReferences { outcome, .. } => outcome
+                    .as_ref()
+                    .map_or_else(String::len, Payload::estimated_size),
                 Command::Decided { decision, .. } => decision.estimated_size(),
                 Command::AuditChange(record) => record.estimated_size(),
                 Command::Audit(records) => records.iter().map(AuditRecord::estimated_size).sum(),
@@ -438,9 +480,9 @@ impl NodeDecision {
         match self {
             NodeDecision::Error(text) => text.len(),
             NodeDecision::Approval(approval) => approval.user.len() + approval.comment.len(),
-            NodeDecision::Section(payload) | NodeDecision::Items(payload) => {
-                payload.estimated_size()
-            }
+            NodeDecision::Section(payload)
+            | NodeDecision::Items(payload)
+            | NodeDecision::ChildResult(payload) => payload.estimated_size(),
             _ => 0,
         }
     }

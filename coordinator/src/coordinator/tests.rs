@@ -562,6 +562,9 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     };
 
     assert!(is_taken());
+    // The latest success of a pipeline expires only once there is a later one.
+    cluster.submit("latest").unwrap();
+    cluster.wait_until_archived();
     assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
     assert!(!is_taken());
 }
@@ -582,6 +585,8 @@ fn a_run_does_not_expire_while_a_delivery_is_pending() {
         import: None,
     };
     cluster.live.launch(&launch, None).unwrap();
+    cluster.wait_until_archived();
+    cluster.submit("successor").unwrap();
     cluster.wait_until_archived();
     assert_eq!(backend.expire_runs(clock::wall()), Ok(0));
 

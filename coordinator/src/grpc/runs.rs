@@ -393,6 +393,45 @@ impl run_service_server::RunService for RunGrpc {
             .map(Response::new)
     }
 
+    async fn set_alias(
+        &self,
+        request: Request<v1::SetAliasRequest>,
+    ) -> Result<Response<v1::SetAliasResponse>, Status> {
+        let user = Caller::of(request.extensions()).submitter().name;
+        self.blocking(move |runs| runs.set_alias(request.into_inner(), &user))
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_aliases(
+        &self,
+        request: Request<v1::ListAliasesRequest>,
+    ) -> Result<Response<v1::ListAliasesResponse>, Status> {
+        let aliases = self
+            .blocking(|runs| runs.aliases(request.into_inner()))
+            .await?;
+        Ok(Response::new(v1::ListAliasesResponse { aliases }))
+    }
+
+    async fn invalidate_run(
+        &self,
+        request: Request<v1::InvalidateRunRequest>,
+    ) -> Result<Response<v1::InvalidateRunResponse>, Status> {
+        let user = Caller::of(request.extensions()).submitter().name;
+        self.analyze(move |runs| runs.invalidate(request.into_inner(), &user))
+            .await
+    }
+
+    async fn get_recall(
+        &self,
+        request: Request<v1::GetRecallRequest>,
+    ) -> Result<Response<v1::GetRecallResponse>, Status> {
+        let run = parse_run_id(&request.into_inner().run_id)?;
+        self.blocking(move |runs| runs.recall(&run))
+            .await
+            .map(Response::new)
+    }
+
     async fn list_deliveries(
         &self,
         request: Request<v1::ListDeliveriesRequest>,

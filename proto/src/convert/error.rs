@@ -109,6 +109,7 @@ fn grpc_code(code: Code) -> tonic::Code {
         | Code::StillRunning
         | Code::NothingToRetry
         | Code::FilesMissing
+        | Code::Invalidated
         | Code::Older => tonic::Code::FailedPrecondition,
         Code::Busy | Code::NamespaceFull => tonic::Code::ResourceExhausted,
         Code::Forbidden => tonic::Code::PermissionDenied,

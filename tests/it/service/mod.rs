@@ -6,6 +6,7 @@ mod environments;
 mod inspection;
 mod lifecycle;
 mod metrics;
+mod recall;
 mod retention;
 mod retry;
 mod run_views;

@@ -39,6 +39,7 @@ impl State {
         self.staging.remove(namespace);
         self.deployments.remove(namespace);
         self.deliveries.remove(namespace);
+        self.results.remove(namespace);
         self.scheduler.pools.sizes.remove(namespace);
         self.scheduler.pools.usage.remove(namespace);
         self.namespaces.remove(namespace)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::context::RunContext;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
@@ -88,6 +89,10 @@ impl<'a> RunView<'a> {
 
     pub fn run_id(&self) -> &'a RunId {
         &self.run.id
+    }
+
+    pub fn context(&self) -> &'a RunContext {
+        &self.run.context.fields
     }
 
     pub fn ended_at(&self) -> Option<WallTime> {

@@ -37,6 +37,7 @@ use cow_table::Column;
 use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::results::ResultRegistry;
 use dagmar_common::time::LogTime;
 use graph::SharedGraph;
 use lease::Leases;
@@ -87,6 +88,8 @@ pub struct State {
     pub(crate) members: Arc<MemberTable>,
     pub(crate) alerts: Alerts,
     pub(crate) deliveries: PerNamespace<DeliveryLedger>,
+    /// Shared with readers on other threads, and copied if it changes meanwhile.
+    pub(crate) results: PerNamespace<Arc<ResultRegistry>>,
     pub(crate) deployments: PerNamespace<Deployments>,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
@@ -151,6 +154,7 @@ impl State {
             members: Arc::default(),
             alerts: Alerts::default(),
             deliveries: PerNamespace::default(),
+            results: PerNamespace::default(),
             deployments: PerNamespace::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),

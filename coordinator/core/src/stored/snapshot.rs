@@ -55,6 +55,7 @@ impl State {
             members: self.members.clone(),
             alerts: self.alerts.clone(),
             deliveries: self.deliveries.clone(),
+            results: self.results.clone(),
             deployments: self.deployments.freeze(|all| all.freeze()),
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
@@ -226,6 +227,7 @@ impl Pack for State {
         self.lost_processes.pack(writer);
         if u32::from(writer.version()) != RETIRED_LEVEL {
             self.deliveries.pack(writer);
+            self.results.pack(writer);
             self.is_in_maintenance.pack(writer);
         }
     }
@@ -257,9 +259,10 @@ impl Pack for State {
         state.file_holders = Pack::unpack(reader)?;
         state.deployments = Pack::unpack(reader)?;
         state.lost_processes = Pack::unpack(reader)?;
-        // A backup of 0.1.0 has neither ledgers nor a maintenance mode.
+        // A backup of 0.1.0 has no ledgers, no aliases and no maintenance mode.
         if u32::from(reader.version()) != RETIRED_LEVEL {
             state.deliveries = Pack::unpack(reader)?;
+            state.results = Pack::unpack(reader)?;
             state.is_in_maintenance = Pack::unpack(reader)?;
         }
         Ok(state)

@@ -22,6 +22,8 @@ pub(super) const FENCED_DIRS: &[&str] = &[
     "checkpoints",
     "history",
     "kept",
+    "lineage",
+    "registry",
 ];
 const EPOCH_SEPARATOR: &str = ".e";
 
