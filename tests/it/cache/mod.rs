@@ -15,4 +15,5 @@ pub mod random_edits;
 pub mod rewritten_inputs;
 pub mod secrets;
 pub mod side_files;
+pub mod unusual_calls;
 pub mod use_cached;
