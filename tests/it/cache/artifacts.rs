@@ -39,3 +39,24 @@ steps:
     project.edit("touch new");
     assert_eq!(plan(), "m  keeps its result\ns  runs: new was added\n");
 }
+
+#[test]
+fn a_removed_file_that_was_put_from_a_working_directory_is_a_miss() {
+    let pipeline =
+        "steps: {s: {cache: true, working_dir: sub, command: 'true', catalog: {put: [data]}}}";
+    EditedProject::new(pipeline).check(&[
+        ("mkdir -p sub/data; touch sub/data/a sub/data/b", "s", ""),
+        ("", "", ""),
+        ("rm sub/data/b", "s", ""),
+    ]);
+}
+
+#[test]
+fn a_result_whose_artifact_is_lost_is_made_again() {
+    let pipeline = "steps: {s: {cache: true, command: 'seq 400000 > out', catalog: {put: [out]}}}";
+    EditedProject::new(pipeline).check(&[
+        ("echo --isolated > $OUT/flags", "s", ""),
+        ("", "", ""),
+        ("rm -f $(find .dagmar/catalog -size +1000k)", "s", ""),
+    ]);
+}

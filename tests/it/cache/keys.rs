@@ -166,3 +166,33 @@ steps:
     project.edit("echo start > log");
     assert_plans(&project, "run --use-cached r1", "a  runs: log changed");
 }
+
+#[test]
+fn a_file_in_the_home_of_a_run_prevents_caching_unless_it_is_ignored() {
+    let cluster = Cluster::with("");
+    // With a second namespace, each run has its own `HOME`.
+    assert_success(cluster.dagmar(&["namespace", "create", "other"]));
+    let pipeline = "steps:
+  m: {command: 'cat in > ~/note'}
+  s: {needs: [m], cache: true, command: 'cat ~/note'}
+  lax: {needs: [m], cache: {ignore: ['~/note']}, command: 'cat ~/note'}";
+    EditedProject::new(pipeline)
+        .on(&cluster)
+        .check(&[("echo 1 > in", "lax m s", "1"), ("echo 2 > in", "m s", "2")]);
+}
+
+#[test]
+fn the_type_of_a_parameter_that_a_call_sets_besides_its_result_counts() {
+    let project = EditedProject::new(
+        "
+cache: true
+parameters: {n: {type: int, default: 0}}
+steps:
+  s: {command_type: python, command: 'flow:f', convert_values: false, with: {}, returns: [a]}",
+    );
+    let flow = "import os\ndef f(): return os.system('echo n=1 >> $DAGMAR_OUTPUT')";
+    project.project.write("flow.py", flow);
+    assert_eq!(project.run().log["parameters"]["n"], 1);
+    project.edit("sed -i 's/int, default: 0/string, default: a/' pipeline.yaml");
+    assert_eq!(project.run().log["parameters"]["n"], "1");
+}

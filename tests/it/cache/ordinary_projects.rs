@@ -376,3 +376,94 @@ fn a_file_that_the_step_left_outside_of_the_project_must_be_unchanged() {
         ("rm $OUT/out", "s", "done"),
     ]);
 }
+
+#[test]
+fn storing_a_large_file_leaves_it_in_the_project() {
+    let project = EditedProject::new(&cached_script("seq 400000 > out"));
+    project.run();
+    project.edit("seq 400000 | cmp - out; test $(stat -c %h out) = 1");
+}
+
+#[test]
+fn a_hit_never_overwrites_content_that_is_newer_than_the_snapshot() {
+    let pipeline = "steps:
+  edit: {command: 'echo $DAGMAR_RUN > out'}
+  s: {cache: true, needs: [edit], command: 'echo result > out'}";
+    EditedProject::new(pipeline).check(&[("", "edit s", ""), ("", "edit s", "")]);
+}
+
+#[test]
+fn an_outside_file_that_changes_between_two_items_counts() {
+    let project = EditedProject::new(
+        "
+parameters: {items: [a, b]}
+steps:
+  each:
+    type: map
+    iterate_on: items
+    iterate_as: x
+    max_parallel: 1
+    branch:
+      steps:
+        s: {cache: true, command: 'cat $OUT/data > $x'}
+        edit: {needs: [s], command: 'cmp -s next $OUT/data || cp next $OUT/data'}",
+    );
+    project.edit("echo old | tee next > $OUT/data");
+    project.run();
+    project.edit("echo new > next");
+    project.run();
+    assert_eq!(
+        ["a", "b"].map(|item| project.project.read(item)),
+        ["old\n", "new\n"]
+    );
+}
+
+#[test]
+fn the_declared_type_of_a_returned_parameter_counts() {
+    let project = EditedProject::new(
+        "
+parameters: {n: {type: int, default: 0}}
+steps: {s: {cache: true, with: {}, command: 'echo n=1 >> $DAGMAR_OUTPUT', returns: [n]}}",
+    );
+    assert_eq!(project.run().log["parameters"]["n"], 1);
+    project.edit("sed -i 's/int, default: 0/string, default: a/' pipeline.yaml");
+    assert_eq!(project.run().log["parameters"]["n"], "1");
+}
+
+#[test]
+fn requirements_count_although_the_step_never_reads_them() {
+    let project = EditedProject::new(
+        "python: {requirements: requirements.txt}\nsteps: {s: {cache: true, command: 'true'}}",
+    );
+    // An installer that needs no package index, and whose interpreter only prints its version.
+    project.edit(
+        r#"echo XDG_CACHE_HOME=$OUT/cache > $OUT/variables
+        mkdir $OUT/bin; cd $OUT/bin
+        echo '#!/bin/sh' | tee uv > version
+        echo 'echo 3.12' >> version
+        echo '[ $1 != venv ] || { mkdir -p $3/bin; cp $(command -v version) $3/bin/python; }' >> uv
+        chmod +x uv version"#,
+    );
+    for (version, executed) in [(1, "s"), (1, ""), (2, "s")] {
+        project.edit(&format!("echo tool=={version} > requirements.txt"));
+        assert_eq!(project.run().executed().join(" "), executed);
+    }
+
+    // A copy installs an editable package for good, so all of its source counts.
+    project.edit("echo --isolated > $OUT/flags; mkdir lib; echo ' -e ./lib' > requirements.txt");
+    for (version, executed) in [(1, "s"), (1, ""), (2, "s")] {
+        project.edit(&format!("echo V={version} > lib/tool.py"));
+        assert_eq!(project.run().executed().join(" "), executed);
+    }
+}
+
+#[test]
+fn a_diff_names_a_listed_file_that_became_a_directory() {
+    let project = EditedProject::new(&cached_script("echo $OUT/data/*"));
+    for edit in ["mkdir data; touch data/a", "rm data/a; mkdir data/a"] {
+        project.edit(&format!("cd $OUT; {edit}"));
+        project.run();
+    }
+    let diff = project.dagmar(&["diff", "r1", "r2"]).out;
+    assert!(diff.contains("present → directory"), "{diff}");
+}

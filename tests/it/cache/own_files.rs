@@ -495,3 +495,20 @@ fn truncating_a_path_tests_whether_it_exists() {
         &[("echo 1 > a", "s", ""), ("rm a", "s", "missing")],
     );
 }
+
+#[test]
+fn a_step_builds_on_an_equal_one_with_another_name() {
+    let project = check(COUNT, &[("", "s", "1")]);
+    project.edit("sed -i 's/{s:/{other:/' pipeline.yaml");
+    project.run();
+    assert_eq!(project.project.read("count"), "2\n");
+}
+
+#[test]
+fn an_added_item_in_a_copy_builds_on_an_equal_one_of_an_earlier_run() {
+    let project = EditedProject::new(&map_over("[a]", &format!("cd $OUT; {COUNT}")));
+    project.edit("echo --isolated > $OUT/flags");
+    project.run();
+    project.edit("sed -i 's/\\[a]/[a, a]/' pipeline.yaml");
+    assert!(project.run().executed().contains(&"each[1].s"));
+}

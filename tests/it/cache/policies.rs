@@ -62,3 +62,16 @@ steps:
 ";
     EditedProject::new(pipeline).check(&[("", "s short", "long"), ("", "short", "long")]);
 }
+
+#[test]
+fn an_ignored_variable_is_not_taken_for_an_unset_one() {
+    let pipeline = "steps: {s: {cache: {ignore_env: [FLAVOR]}, command: echo $FLAVOR}}";
+    EditedProject::new(pipeline).check(&[
+        ("echo FLAVOR=a > $OUT/variables", "s", "a"),
+        (
+            "rm $OUT/variables; sed -i s/FLAVOR/OTHER/ pipeline.yaml",
+            "s",
+            "",
+        ),
+    ]);
+}

@@ -60,3 +60,63 @@ fn a_step_runs_again_if_the_file_that_it_updated_is_gone() {
     let edits = [("", KEPT), ("rm data", "runs: data was removed")];
     check_retry(pipeline, "echo first > data", &edits);
 }
+
+#[test]
+fn a_new_entry_counts_in_a_directory_that_the_step_made_and_listed() {
+    let pipeline = "steps:
+  s: {trace: true, command: 'mkdir -p data; ls data'}
+  last: {needs: [s], command: 'false'}";
+    let edits = [("", KEPT), ("touch data/a", "runs: data/a was added")];
+    check_retry(pipeline, "", &edits);
+}
+
+#[test]
+fn an_edited_credential_file_is_a_change() {
+    let pipeline = "steps:
+  s: {trace: true, command: 'cat api.key'}
+  last: {needs: [s], command: 'false'}";
+    let edits = [("", KEPT), ("echo 2 > api.key", "runs: api.key changed")];
+    check_retry(pipeline, "echo 1 > api.key", &edits);
+}
+
+#[test]
+fn the_original_of_a_file_that_was_updated_in_a_copy_counts() {
+    let project =
+        EditedProject::new("steps: {s: {trace: true, command: 'cat data; echo b >> data'}}");
+    project.edit("echo --isolated > $OUT/flags; echo a > data");
+    project.run();
+    project.edit("echo mine > data");
+    let plan = project.dagmar(&["retry", "r1", "pipeline.yaml", "--dry-run"]);
+    assert!(plan.out.contains(CHANGED), "{plan:?}");
+}
+
+#[test]
+fn a_retry_does_not_take_the_result_that_another_run_got_from_the_edit() {
+    let project = EditedProject::new("steps: {s: {trace: true, command: 'echo $WHO $(cat data)'}}");
+    project.check(&[
+        ("echo 1 > data", "s", "1"),
+        (
+            "echo 2 > data; echo WHO=other > $OUT/variables",
+            "s",
+            "other 2",
+        ),
+    ]);
+    project.edit("rm $OUT/variables");
+    project.dagmar(&["retry", "r1"]);
+    assert_eq!(project.dagmar(&["logs", "r1/s"]).out, "1\n2\n");
+}
+
+#[test]
+fn a_retry_keeps_a_step_whose_input_is_made_again_with_the_same_content() {
+    let project = EditedProject::new(
+        "steps:
+  m: {trace: true, command: 'sort in > made'}
+  s: {trace: true, needs: [m], command: 'cat made /proc/sys/kernel/random/uuid > out'}",
+    );
+    project.edit("seq 2 > in");
+    project.run();
+    let first = project.project.read("out");
+    project.edit("seq 2 | tac > in");
+    assert_eq!(project.dagmar(&["retry", "r1"]).code, Some(0));
+    assert_eq!(project.project.read("out"), first);
+}

@@ -67,3 +67,63 @@ fn secret_and_installed_inputs_count_but_are_not_stored() {
         &[SECRET, "installed-file"],
     );
 }
+
+#[test]
+fn credentials_that_the_step_reads_without_declaring_them_are_not_stored() {
+    let project = project_with_secret("cat local/* local/.git/config > /dev/null");
+    project.edit(
+        "echo local > .gitignore
+        mkdir -p local/.git
+        echo canary-by-name > local/api.key
+        echo 'password: canary-7Hq2x' > local/settings.yaml
+        echo canary-of-git > local/.git/config",
+    );
+    project.run();
+    assert_not_stored(&project.project.path(".dagmar"), &["canary"]);
+}
+
+#[test]
+fn the_name_of_an_ignored_file_reveals_no_secret() {
+    let project = project_with_secret("echo line >> logs/$K");
+    project.edit("mkdir logs; sed -i 's/cache: true/cache: {ignore: [logs]}/' pipeline.yaml");
+    project.run();
+    assert_not_stored(&project.project.path(".dagmar"), &[SECRET]);
+}
+
+#[test]
+fn a_retry_does_not_keep_a_step_whose_inputs_were_withheld() {
+    let project = EditedProject::new(
+        "secrets: {type: dotenv}
+steps:
+  m: {trace: true, command: 'cat in > made'}
+  s: {trace: true, needs: [m], secrets: [K], command: 'touch of-$K; cat made > out'}",
+    );
+    project.edit(&format!("echo K={SECRET} > .env; echo 1 > in"));
+    project.run();
+    project.edit("echo 2 > in");
+    project.dagmar(&["retry", "r1"]);
+    assert_eq!(project.project.read("out"), "2\n");
+}
+
+#[test]
+fn each_copy_is_keyed_on_its_own_file_of_secrets() {
+    let project = EditedProject::new(
+        "
+cache: true
+secrets: {type: dotenv, location: values}
+parameters: {items: [one, two]}
+steps:
+  each:
+    type: map
+    iterate_on: items
+    iterate_as: x
+    max_parallel: 1
+    branch:
+      steps:
+        m: {command: 'echo K=canary-$x > values', catalog: {put: [values]}}
+        s: {needs: [m], secrets: [K], command: 'true', catalog: {get: [values]}}",
+    );
+    project.edit("echo --isolated > $OUT/flags; echo K=canary > values");
+    project.run();
+    assert_eq!(project.run().executed().join(" "), "");
+}
