@@ -119,6 +119,9 @@ fn limit_error(exceeded: &LimitExceeded) -> Error {
         NamespaceLimit::DueRuns(_) => full.with_help(
             "dagmar pipeline ls    resume or remove the pipelines whose runs cannot start",
         ),
+        NamespaceLimit::Partitions(_) => {
+            full.with_help("dagmar pipeline rm NAME    forgets all partitions of that pipeline")
+        }
         NamespaceLimit::Requirements(_) => full.with_help(
             "use fewer combinations of resources, labels, priority, pool, mutex and time_limit",
         ),

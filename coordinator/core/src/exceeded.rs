@@ -32,6 +32,8 @@ pub enum NamespaceLimit {
     DueRuns(u32),
     /// Distinct requirements of steps, each of which is a scheduling class.
     Requirements(u32),
+    /// Partitions with the record of a build or an object.
+    Partitions(u64),
 }
 
 impl LimitExceeded {
@@ -88,6 +90,13 @@ impl fmt::Display for LimitExceeded {
                 formatter,
                 "the steps in namespace {namespace} would exceed its limit of {limit} different \
                  requirements"
+            ),
+            // The advice is in the message, because a blocked pipeline shows nothing else.
+            NamespaceLimit::Partitions(limit) => write!(
+                formatter,
+                "namespace {namespace} would exceed its limit of {limit} recorded partitions; \
+                 remove a pipeline that is no longer needed, or have an operator add 1 GB to \
+                 `--state-limit`"
             ),
         }
     }

@@ -167,6 +167,8 @@ constants! {
     47 listed_deliveries: u32 = limits::LISTED_DELIVERIES_MAX, baseline 10_000;
     48 backfills: u32 = limits::NAMESPACE_BACKFILLS_MAX, baseline 1_000;
     49 backfill_targets: u32 = limits::NAMESPACE_BACKFILL_PARTITIONS_MAX, baseline 500_000;
+    /// The partitions with a record that a namespace may have for each GB of its state limit.
+    50 partition_rows_per_gb: u32 = 2_000_000, baseline 2_000_000;
 }
 
 impl Ruleset {
@@ -196,6 +198,11 @@ impl Ruleset {
     /// The state limit of each namespace, in bytes.
     pub fn state_limit(&self) -> u64 {
         u64::from(self.state_limit_kb) * 1_000
+    }
+
+    /// How many partitions of a namespace may have a record. A part of a GB counts as a whole one.
+    pub(crate) fn partition_rows_limit(&self) -> u64 {
+        u64::from(self.partition_rows_per_gb) * self.state_limit().div_ceil(1_000_000_000)
     }
 
     /// The `lost_after` of a worker with this setting.

@@ -19,6 +19,7 @@ use dagmar_storage::bucket::{AllowedPrefixes, ListedObject, WatchedPrefix};
 
 use crate::raft::handle::NamespaceHandle;
 use crate::raft::peers::{LeaderLocation, Roster};
+use crate::refusals::check_reply;
 
 /// How often the poller looks for pipelines that are due, and so the shortest interval of polls.
 const TICK: Duration = Duration::from_secs(1);
@@ -229,31 +230,37 @@ impl Poller {
             pipeline.is_unreported(&selected).then_some(selected)
         })?;
 
-        let postponed = self.report(name, &pattern, pipeline.unreported(objects), now)?;
+        let objects = pipeline.unreported(objects);
+        let arrivals = objects.iter().filter(|object| object.was_absent);
+        let mut postponed: BTreeSet<ObjectId> = arrivals.map(|object| object.id).collect();
+        let reported = self.report(name, &pattern, objects, now, &mut postponed);
+        // Even after an error, the files that the state has taken must not arrive a second time.
         files.retain(|id| !postponed.contains(id));
         if let Some(status) = self.lock().status_of(queued) {
             status.files = remembers_files.then(|| Arc::new(files));
         }
-        Ok(())
+        reported
     }
 
-    /// Proposes the objects of a listing. Returns the arrivals that the state has not taken yet.
+    /// Proposes the objects of a listing, and removes those that the state takes from `postponed`.
     fn report(
         &self,
         name: &Arc<str>,
         pattern: &ObjectPattern<'_>,
         objects: Vec<NewObject>,
         now: WallTime,
-    ) -> Result<BTreeSet<ObjectId>, Error> {
-        let arrivals = objects.iter().filter(|object| object.was_absent);
-        let mut postponed: BTreeSet<ObjectId> = arrivals.map(|object| object.id).collect();
-
+        postponed: &mut BTreeSet<ObjectId>,
+    ) -> Result<(), Error> {
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;
         for change in pattern.changes(objects, room, now) {
             let namespace = self.driver.namespace().clone();
             let command = change.clone().into_command(namespace, name.clone());
-            if self.driver.cluster().propose(command)? != Reply::Done {
+            let reply = self.driver.cluster().propose(command)?;
+            if matches!(reply, Reply::Refused(_)) {
+                return check_reply(reply);
+            }
+            if reply != Reply::Done {
                 // The next poll, by whichever leader, finds the remaining objects again.
                 break;
             }
@@ -263,7 +270,7 @@ impl Poller {
                 }
             }
         }
-        Ok(postponed)
+        Ok(())
     }
 }
 

@@ -126,6 +126,40 @@ impl State {
         Err(self.too_many_due_runs(namespace))
     }
 
+    /// Refuses the first run of a partition if there is no room for its record. The record is made
+    /// when the run starts, so the limit can be exceeded by the runs that are queued already.
+    pub(super) fn check_partition_row(
+        &self,
+        namespace: &Namespace,
+        context: &RunContext,
+    ) -> Result<(), LimitExceeded> {
+        let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
+            return Ok(());
+        };
+        let is_new = self.deployments[namespace]
+            .get(&deployment.pipeline)
+            .is_some_and(|pipeline| pipeline.partitions.get(&partition.id()).is_none());
+        self.check_room_for_rows(namespace, usize::from(is_new))
+    }
+
+    /// Refuses records for `added` more partitions if they do not fit. Old records are never dropped
+    /// to make room, because their partitions would then look as if they had not been built.
+    pub(super) fn check_room_for_rows(
+        &self,
+        namespace: &Namespace,
+        added: usize,
+    ) -> Result<(), LimitExceeded> {
+        let limit = self.ruleset.partition_rows_limit();
+        let total = self.deployments[namespace].partition_rows() + added;
+        if added > 0 && total as u64 > limit {
+            return Err(LimitExceeded::new(
+                namespace,
+                NamespaceLimit::Partitions(limit),
+            ));
+        }
+        Ok(())
+    }
+
     pub(super) fn too_many_due_runs(&self, namespace: &Namespace) -> LimitExceeded {
         LimitExceeded::new(namespace, NamespaceLimit::DueRuns(self.ruleset.due_runs))
     }

@@ -111,6 +111,14 @@ impl State {
         name: &str,
         batch: ObjectBatch,
     ) -> Reply {
+        let added_rows = self.deployments[namespace]
+            .get(name)
+            .map_or(0, |pipeline| pipeline.rows_added_by(&batch));
+        // The objects stay unknown, so the leader reports them again after each poll.
+        if let Err(exceeded) = self.check_room_for_rows(namespace, added_rows) {
+            return Reply::Refused(exceeded.into());
+        }
+
         let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
         let is_applied = self.deployments[namespace].change(name, |pipeline, last_ticket| {
             pipeline.on_objects(batch, last_ticket, room, entry.wall)

@@ -174,6 +174,7 @@ impl State {
         let id = self.free_run_id(namespace, &submit, generation)?;
         self.check_queue(namespace, &context.fields, parent.is_some())?;
         self.check_downstream(namespace, &context.fields)?;
+        self.check_partition_row(namespace, &context.fields)?;
 
         self.require_staged(namespace, &submit.graph, StagedPart::Graph)?;
         self.require_staged(namespace, &submit.parameters, StagedPart::Parameters)?;

@@ -110,6 +110,17 @@ impl DeployedPipeline {
         position.is_some_and(|position| objects.latest[position] != object.id)
     }
 
+    /// How many partitions would get their first record from this batch.
+    pub(crate) fn rows_added_by(&self, batch: &ObjectBatch) -> usize {
+        let added: BTreeSet<PartitionId> = batch
+            .objects
+            .iter()
+            .flat_map(|object| self.partitions_of(object))
+            .filter(|partition| self.partitions.get(partition).is_none())
+            .collect();
+        added.len()
+    }
+
     fn is_new_object(&self, id: ObjectId) -> bool {
         self.objects.as_ref().is_some_and(|watch| watch.is_new(id))
     }

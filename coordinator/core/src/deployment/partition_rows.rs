@@ -50,6 +50,8 @@ pub struct PartitionObjects {
 pub struct PartitionRows {
     /// By key, and then by the number of the page.
     pages: BTreeMap<Option<PartitionKey>, BTreeMap<i32, Arc<Page>>>,
+    /// The number of rows in all pages.
+    len: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -84,6 +86,10 @@ impl Page {
 }
 
 impl PartitionRows {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
@@ -167,6 +173,7 @@ impl PartitionRows {
             page.rows.reserve_exact(1);
             page.rows
                 .insert(index, (id.number, PartitionRow::default()));
+            self.len += 1;
             index
         });
 

@@ -60,6 +60,7 @@ struct DeploymentIndex {
     /// The number of due runs.
     due: usize,
     queued: usize,
+    partition_rows: usize,
 }
 
 impl DeploymentIndex {
@@ -82,6 +83,7 @@ impl DeploymentIndex {
 
         self.due += pipeline.due.len();
         self.queued += pipeline.queued.len();
+        self.partition_rows += pipeline.partitions.len();
         for upstream in upstream_pipelines(&pipeline.settings) {
             if *upstream != **name {
                 self.edges.insert((upstream.into(), name.clone()));
@@ -99,6 +101,7 @@ impl DeploymentIndex {
         self.with_runs.remove(name);
         self.due -= pipeline.due.len();
         self.queued -= pipeline.queued.len();
+        self.partition_rows -= pipeline.partitions.len();
         for upstream in upstream_pipelines(&pipeline.settings) {
             self.edges.remove(&(upstream.into(), name.clone()));
         }
@@ -213,6 +216,11 @@ impl Deployments {
     /// The runs that wait for a slot in their pipelines.
     pub(crate) fn queued_runs(&self) -> usize {
         self.index.queued
+    }
+
+    /// How many partitions of all pipelines have a record.
+    pub(crate) fn partition_rows(&self) -> usize {
+        self.index.partition_rows
     }
 
     /// How many more runs schedules and objects may make due. They may fill only half of

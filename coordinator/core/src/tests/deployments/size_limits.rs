@@ -1,10 +1,16 @@
 //! Definitions in which periods, keys and windows multiply beyond what a leader can follow.
 
+use dagmar_common::graph::ObjectTrigger;
 use dagmar_common::partition::{KeyDimension, PartitionKey, Period};
+use dagmar_common::time::Span;
 
-use super::{Cluster, Settings, plain, refused, utc};
-use crate::deployment::{ExcessiveSize, PipelineRefusal, check_initial_size};
+use super::{Cluster, Settings, daily, day, plain, refused, refused_limit, utc};
+use crate::deployment::{
+    ExcessiveSize, NewObject, ObjectBatch, ObjectId, PipelineChange, PipelineRefusal,
+    check_initial_size,
+};
 use crate::effect::Reply;
+use crate::exceeded::NamespaceLimit;
 
 fn every(period: Period) -> Settings {
     plain().partition(period, "UTC")
@@ -59,4 +65,39 @@ fn short_periods_cannot_have_many_keys_or_a_rare_schedule() {
     let check = |cron| check_initial_size(&every(minute).schedule(cron, None).0, utc(10, 0, 0));
     assert!(check("0 0 1 * *").is_ok());
     assert!(check("0 0 1 1 *").is_err());
+}
+
+#[test]
+fn a_full_namespace_rebuilds_its_partitions_but_records_no_new_one() {
+    let url = "s3://in/${day}.csv";
+    let mut watching = daily();
+    watching.0.triggers.objects = Some(ObjectTrigger {
+        url: url.to_owned(),
+        poll_interval: Span::from_secs(60),
+    });
+    let arrival = PipelineChange::Objects(ObjectBatch {
+        url: url.to_owned(),
+        partitioning: watching.0.partition.clone(),
+        objects: vec![NewObject {
+            id: ObjectId::new("2024-01-09.csv", "", utc(10, 0, 0)),
+            url: "s3://in/2024-01-09.csv".to_owned(),
+            partition: Some(day(9).into()),
+            was_absent: true,
+        }],
+        since: utc(10, 0, 0),
+    });
+    let mut cluster = Cluster::with(&[("a", daily()), ("b", watching)]);
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.partition_rows_per_gb = 1);
+    cluster.run("a", Some(day(9)));
+
+    let full = NamespaceLimit::Partitions(1);
+    assert_eq!(refused_limit(cluster.try_start("a", Some(day(8)))), full);
+    assert_eq!(refused_limit(cluster.change("b", arrival.clone())), full);
+    cluster.run("a", Some(day(9)));
+
+    cluster.change("a", PipelineChange::Remove);
+    assert_eq!(cluster.change("b", arrival), Reply::Done);
+    assert_eq!(cluster.launch(), ["b-2024-01-09"]);
 }
