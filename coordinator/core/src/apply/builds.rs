@@ -14,7 +14,7 @@ use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::WallTime;
 
 use crate::deployment::{
-    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest,
+    Build, DeployedPipeline, Deployments, Input, InputPlan, parameters_digest, retry_digest,
 };
 use crate::effect::Reply;
 use crate::rules::EntryContext;
@@ -55,8 +55,18 @@ struct Start {
     partition: Option<PartitionId>,
     build: RunBuild,
     inputs_digest: Option<Digest>,
+    /// The digest that a retry would have if it were planned now.
+    retry_digest: Option<Digest>,
     upstream_runs: Vec<String>,
     object: Option<String>,
+}
+
+impl Start {
+    /// Whether a retry that was planned with this digest may still keep the steps that it chose.
+    fn may_keep_steps(&self, planned: Option<Digest>) -> bool {
+        // A run that does not count is not affected by who has built the partition.
+        planned == self.retry_digest || (!self.build.counts && planned == self.inputs_digest)
+    }
 }
 
 impl State {
@@ -111,9 +121,8 @@ impl State {
                 self.detach_from_backfill(slot);
             }
             Verdict::Start(start) => {
-                // A retry was planned for the inputs of that time, and may have queued for long.
-                let has_same_inputs = start.inputs_digest == deployment.inputs_digest;
-                if has_same_inputs || self.discard_kept_steps(slot) {
+                // A retry was planned for the facts of that time, and may have queued for long.
+                if start.may_keep_steps(deployment.inputs_digest) || self.discard_kept_steps(slot) {
                     self.record_start(slot, *start, entry.wall);
                 }
             }
@@ -190,7 +199,8 @@ impl State {
         };
         if let Some(path) = imported.first_non_idempotent_result(&run.graph.graph) {
             let reason = format!(
-                "its inputs changed while it was queued, and {} must not run twice; retry it again",
+                "its partition or its inputs changed while it was queued, and {} must not run \
+                 twice; retry it again",
                 format_step_path(&path)
             );
             self.cancel_unless_stopping(run.number, &reason);
@@ -256,7 +266,10 @@ fn judge(
         return Verdict::Start(start);
     };
 
-    let plan = admitted.plan.as_ref();
+    // If a deploy has removed all dependencies, a user's run must not go back into the queue: the
+    // leader would send no new plan, so nothing would admit it again.
+    let uses_plan = deployment.plan.is_some() || pipeline.settings.dependencies().next().is_some();
+    let plan = admitted.plan.as_ref().filter(|_| uses_plan);
     let inputs = plan.map_or(&[][..], |plan| &plan.inputs);
     let is_outdated = match plan {
         Some(plan) => !deployments.has_definitions_of(pipeline, plan),
@@ -280,6 +293,8 @@ fn judge(
     let objects = pipeline.partitions.latest_objects(partition);
     start.partition = Some(partition.clone());
     start.inputs_digest = deployments.inputs_digest(inputs, objects, period_end <= now);
+    let replacing = pipeline.replacing_build(partition, &run.id, &run.graph.graph.settings);
+    start.retry_digest = retry_digest(start.inputs_digest, replacing);
     start.upstream_runs = deployments.newest_runs_of(inputs);
     start.object = pipeline
         .partitions

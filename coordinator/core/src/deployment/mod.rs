@@ -46,7 +46,7 @@ pub use due_runs::{DueEvent, DueRun};
 pub(crate) use expectations::has_conditions;
 pub use expectations::{Expectation, Expectations, first_expected};
 pub use input_planner::{InputWork, inputs_of};
-pub use inputs::SOURCES_MAX;
+pub use inputs::{SOURCES_MAX, retry_digest};
 pub(crate) use launch::LAUNCHES_MAX;
 pub use launch::{BackfillStart, Launch, LaunchTarget, PartitionStart, StepRetry};
 pub use object_pattern::ObjectPattern;

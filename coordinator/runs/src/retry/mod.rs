@@ -21,6 +21,7 @@ use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
 use dagmar_common::results::{BuildId, BuildSummary, RegistryChange};
 use dagmar_common::step_path::format_step_path;
+use dagmar_coordinator_core::deployment::{Build, retry_digest};
 use dagmar_coordinator_core::retry::{PlanReason, RetryPlanner};
 use dagmar_integrations::mlflow;
 use dagmar_proto::v1;
@@ -191,11 +192,13 @@ impl<'a> NextGeneration<'a> {
             scope,
             SecretLookups::Forbidden,
         )?;
-        let has_new_inputs = update_inputs_digest(backend, &mut submission.context, &graph)?;
+        let replacing = replacing_build(backend, record, &graph)?;
+        let has_new_inputs =
+            update_inputs_digest(backend, &mut submission.context, &graph, replacing.as_ref())?;
         if has_new_inputs || is_early_without_digest(record) {
             changes.rerun_all(PlanReason::BuildInputsChanged);
-        } else if let Some(other) = replacing_run(backend, &record.run_id, &record.context)? {
-            changes.rerun_all(PlanReason::PartitionRebuilt(other.to_string()));
+        } else if let Some(other) = replacing {
+            changes.rerun_all(PlanReason::PartitionRebuilt(other.run.to_string()));
         }
         if let Some(reference) = references::first_moved(&record.context, &submission.context) {
             changes.rerun_all(PlanReason::ReferenceMoved(reference));
@@ -260,23 +263,25 @@ fn update_inputs_digest(
     backend: &impl RunBackend,
     context: &mut RunContext,
     graph: &Graph,
+    replacing: Option<&Build>,
 ) -> Result<bool, Error> {
     let current = backend.current_inputs_digest(context, &graph.settings)?;
     let Some(deployment) = &mut context.deployment else {
         return Ok(false);
     };
     let has_changed = deployment.inputs_digest != current;
-    deployment.inputs_digest = current;
+    deployment.inputs_digest = retry_digest(current, replacing);
     Ok(has_changed)
 }
 
-/// The run that has taken over the partition of `run`. It may have overwritten, perhaps only in
-/// part, whatever the steps of `run` have written to a database.
-fn replacing_run(
+/// The build that has taken over the partition of a run. It may have overwritten, perhaps only in
+/// part, whatever the steps of that run have written to a database.
+fn replacing_build(
     backend: &impl RunBackend,
-    run: &RunId,
-    context: &RunContext,
-) -> Result<Option<RunId>, Error> {
+    record: &RunRecord,
+    graph: &Graph,
+) -> Result<Option<Build>, Error> {
+    let context = &record.context;
     let (Some(deployment), Some(partition)) = (&context.deployment, &context.partition) else {
         return Ok(None);
     };
@@ -287,10 +292,8 @@ fn replacing_run(
     let Some(pipeline) = backend.deployed_pipeline(&deployment.pipeline)? else {
         return Ok(None);
     };
-    let latest = pipeline.partitions.build(&partition.id());
-    Ok(latest
-        .map(|build| build.run.clone())
-        .filter(|other| other != run))
+    let replacing = pipeline.replacing_build(&partition.id(), &record.run_id, &graph.settings);
+    Ok(replacing.cloned())
 }
 
 /// Whether 0.1.0, which recorded no inputs, has run a deployed partition before its end.

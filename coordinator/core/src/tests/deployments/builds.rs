@@ -129,6 +129,15 @@ fn a_queued_run_gets_the_dependencies_that_are_deployed_when_it_starts() {
 }
 
 #[test]
+fn a_queued_run_starts_after_a_deploy_has_removed_all_its_dependencies() {
+    let mut cluster = pair();
+    let [first, queued] = [(); 2].map(|()| cluster.start("p", Some(day(9))));
+    cluster.deploy("p", daily());
+    cluster.succeed(&first);
+    assert_eq!(cluster.running(), [queued]);
+}
+
+#[test]
 fn an_automatic_run_does_not_start_if_its_input_fails_while_it_awaits_the_quota() {
     let mut cluster = pair();
     cluster.set_run_quota(Some(0));
@@ -172,6 +181,24 @@ fn a_retry_loses_its_kept_steps_if_an_input_changes_while_it_is_queued() {
         cluster.build_of("p", 9).map(|build| build.generation),
         Some(0)
     );
+}
+
+#[test]
+fn a_retry_loses_its_kept_steps_if_another_run_builds_its_partition_while_it_is_queued() {
+    let mut cluster = Cluster::with(&[]);
+    let steps = graph(&[task("read"), task("write").needs(&["read"])]);
+    cluster.deploy_graph("p", daily(), steps);
+    let run = cluster.start("p", Some(day(9)));
+    cluster.succeed(&run);
+    cluster.end(&run, FAILED);
+
+    cluster.set_run_quota(Some(0));
+    let other = cluster.start("p", Some(day(9)));
+    cluster.queue_retry(&run);
+    cluster.set_run_quota(None);
+    cluster.end(&other, FAILED);
+    assert_eq!(cluster.running(), [run]);
+    assert_eq!(cluster.harness.running_paths(), ["read"]);
 }
 
 #[test]
