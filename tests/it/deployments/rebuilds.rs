@@ -118,6 +118,20 @@ fn a_retry_rebuilds_downstream_only_if_it_succeeds() {
 }
 
 #[test]
+fn a_retry_that_does_not_count_says_why_nothing_was_rebuilt() {
+    let deployer = built_chain();
+    assert_success(deployer.dagmar(&format!("run raw -p day={DAY} -p target=dev")));
+    let retry = deployer.dagmar(&format!("retry raw-{DAY}-2 --step work --downstream"));
+    let repair = format!("dagmar backfill raw {DAY} --downstream");
+    assert_exit(
+        retry,
+        1,
+        &["nothing was rebuilt", "parameters differ", &repair],
+    );
+    assert_built(&deployer, &["raw", "raw"]);
+}
+
+#[test]
 fn a_rebuild_waits_for_a_paused_pipeline_and_ends_when_that_is_removed() {
     let deployer = built_chain();
     assert_success(deployer.dagmar("pipeline pause clean"));

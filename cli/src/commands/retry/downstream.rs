@@ -48,6 +48,13 @@ impl<'a> DownstreamRebuild<'a> {
             dry_run: true,
             ..request.clone()
         })?;
+        // This is no refusal, because a retry can count although the run before it did not.
+        if let Some(reason) = context.reason_not_counted() {
+            session.notices().warn(format!(
+                "{} did not count as a build ({reason}); unless its retry does, it repairs nothing",
+                record.run_id
+            ));
+        }
         for warning in &preview.warnings {
             session.notices().warn(warning);
         }
@@ -103,6 +110,17 @@ impl<'a> DownstreamRebuild<'a> {
         if exit == Exit::Failed {
             return Ok(exit);
         }
+
+        // Such a retry has left its partition as it was, so the backfill had no new input.
+        let run = &self.record.run_id;
+        let context = session.service.run_log(run)?.record.context;
+        if let Some(reason) = context.reason_not_counted() {
+            session.notices().warn(format!(
+                "nothing was rebuilt from {run}, which does not count: {reason}"
+            ));
+            session.hint(&self.new_run_help());
+            return Ok(Exit::Failed);
+        }
         Ok(backfill::report_end(session, &ended))
     }
 
@@ -138,6 +156,10 @@ impl<'a> DownstreamRebuild<'a> {
         if self.record.status != RunStatus::Succeeded {
             return error;
         }
+        error.with_help(self.new_run_help())
+    }
+
+    fn new_run_help(&self) -> String {
         let mut words = vec![
             self.request.pipeline.clone(),
             self.request.partitions.clone(),
@@ -148,9 +170,9 @@ impl<'a> DownstreamRebuild<'a> {
                 .iter()
                 .map(|key| format!("--key {key}")),
         );
-        error.with_help(format!(
+        format!(
             "dagmar backfill {} --downstream    repairs it with a new run",
             words.join(" ")
-        ))
+        )
     }
 }
