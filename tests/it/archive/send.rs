@@ -255,5 +255,8 @@ fn output_that_stayed_on_the_laptop_is_not_compared() {
 
     let diff = cluster.dagmar(&["diff", "one", "two"]);
     assert_eq!(diff.code, Some(8), "{diff:?}");
-    assert!(diff.out.contains("a log is missing"), "{diff:?}");
+    assert!(
+        diff.out.contains("stdout of a: a log is missing"),
+        "{diff:?}"
+    );
 }

@@ -1,6 +1,7 @@
 //! Comparing runs.
 
 mod causes;
+mod credentials;
 mod later_steps;
 mod metrics;
 mod printed_output;
