@@ -259,3 +259,16 @@ fn a_command_is_not_cached_if_only_its_tracer_has_noticed_a_signal() {
     };
     assert_ne!(run(), run());
 }
+
+#[test]
+fn a_file_that_is_mapped_and_then_emptied_was_read() {
+    let program = "
+file = os.open('a', os.O_RDWR)
+content = mmap.mmap(file, 0)[:]
+os.ftruncate(file, 0)
+print(content.decode())";
+    check_python(
+        program,
+        &[("printf 1 > a", "s", "1"), ("printf 2 > a", "s", "2")],
+    );
+}

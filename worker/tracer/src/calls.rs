@@ -45,6 +45,11 @@ pub enum Call {
     LookUp(PathArgument),
     Execute(PathArgument),
     List(PathArgument),
+    /// Maps a file into memory. Anonymous memory and the loader's libraries are not traced.
+    Map {
+        flags: usize,
+        descriptor: usize,
+    },
     /// Changes permissions, owner or times.
     SetMetadata(PathArgument),
     /// The length is the second argument.
@@ -122,6 +127,13 @@ const COMMON: &[(c_long, Call)] = &[
     (libc::SYS_execve, Call::Execute(path(0, Always))),
     (libc::SYS_execveat, Call::Execute(at(0, ByDefault(4)))),
     (libc::SYS_getdents64, Call::List(DESCRIPTOR)),
+    (
+        libc::SYS_mmap,
+        Call::Map {
+            flags: 3,
+            descriptor: 4,
+        },
+    ),
     (libc::SYS_fchmod, Call::SetMetadata(DESCRIPTOR)),
     (libc::SYS_fchmodat, Call::SetMetadata(at(0, Always))),
     (SYS_FCHMODAT2, Call::SetMetadata(at(0, ByDefault(3)))),

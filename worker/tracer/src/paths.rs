@@ -54,7 +54,7 @@ struct Creation {
 
 /// A file that was opened for reading and writing. `read` is not traced, so the file counts as
 /// read. That is taken back if the thread discards the content before its process has read another
-/// byte.
+/// byte or has mapped the file.
 struct AssumedRead {
     thread: Tracee,
     /// The value of [`Tracee::bytes_read`] when the file was opened.
@@ -333,6 +333,11 @@ impl Paths {
                 self.other_writers.note_own_open(&creation.path);
             }
         }
+    }
+
+    /// Call it when a file is mapped: reading it from memory leaves no sign in any counter.
+    pub fn confirm_read(&mut self, path: &Path) {
+        self.assumed_reads.remove(path.as_os_str());
     }
 
     fn assume_read(&mut self, thread: Tracee, path: &Path) {

@@ -186,6 +186,11 @@ impl<'a> Recorder<'a> {
                 self.on_path(stop, path, |paths, path| paths.execute(thread, path))?
             }
             Call::List(path) => self.list(stop, path)?,
+            Call::Map { descriptor, .. } => {
+                if let Ok(path) = thread.descriptor(arguments[descriptor] as i32) {
+                    self.paths.confirm_read(&path);
+                }
+            }
             Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
             Call::Truncate(argument) => self.on_path(stop, argument, |paths, path| {
                 // Unlike `ftruncate`, `truncate` also tells the step whether the file exists.

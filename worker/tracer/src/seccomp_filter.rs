@@ -3,7 +3,9 @@
 use std::io;
 use std::mem::offset_of;
 
-use libc::{BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
+use libc::{
+    BPF_ABS, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter,
+};
 
 use crate::calls::{self, Call};
 
@@ -23,6 +25,9 @@ const X32_CALLS: u32 = 0x4000_0000;
 /// have such a descriptor, and the kernel ignores it if the path is absolute. Python's import hooks
 /// in `_dagmar_imports.py` have the same constant.
 const UNOBSERVED: u32 = 0x7fff_ffda;
+
+/// The flags of memory without a file, and of the libraries that the loader has opened read-only.
+const UNTRACED_MAPPINGS: u32 = (libc::MAP_ANONYMOUS | libc::MAP_DENYWRITE) as u32;
 
 /// Installs the filter for this process and all that it starts. Without an attached tracer the
 /// traced calls then fail.
@@ -91,9 +96,10 @@ fn program() -> Vec<sock_filter> {
     for (number, call) in calls::all() {
         let action = match call {
             // `send` is `sendto` with an address of length 0, and must cost nothing.
-            Call::Connect { length, .. } => trace_unless(length, 0),
+            Call::Connect { length, .. } => trace_unless(length, BPF_JEQ, 0),
+            Call::Map { flags, .. } => trace_unless(flags, BPF_JSET, UNTRACED_MAPPINGS),
             Call::Open(path, _) | Call::LookUp(path) => match path.directory {
-                Some(directory) => trace_unless(directory, UNOBSERVED),
+                Some(directory) => trace_unless(directory, BPF_JEQ, UNOBSERVED),
                 None => vec![trace],
             },
             _ => vec![trace],
@@ -105,13 +111,13 @@ fn program() -> Vec<sock_filter> {
     program
 }
 
-/// Traces the call unless the argument with this index has this value.
-fn trace_unless(argument: usize, value: u32) -> Vec<sock_filter> {
+/// Traces the call unless the argument with this index compares to `value` in this way.
+fn trace_unless(argument: usize, comparison: u32, value: u32) -> Vec<sock_filter> {
     // An argument has 64 bits and BPF loads 32, which are enough for a length or a descriptor.
     let low_half = offset_of!(libc::seccomp_data, args) + 8 * argument;
     vec![
         load(low_half),
-        skip_unless(BPF_JEQ, value, 1),
+        skip_unless(comparison, value, 1),
         verdict(libc::SECCOMP_RET_ALLOW),
         verdict(libc::SECCOMP_RET_TRACE),
     ]
