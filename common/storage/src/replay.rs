@@ -91,6 +91,16 @@ impl RecordedResults {
         metered::load(source, blob)
     }
 
+    /// A parameter that only the reproduction starts with is new to the early steps, even if a late
+    /// step of the original has returned the same value under that name.
+    pub fn forget_added_parameters(&mut self, initial: &[(Arc<str>, Value)]) {
+        for (name, value) in initial {
+            if !self.parameters.contains_key(name) {
+                self.known_values.remove(&fingerprint(name, value));
+            }
+        }
+    }
+
     pub fn to_bytes(&self) -> Vec<u8> {
         metered::seal(self)
     }

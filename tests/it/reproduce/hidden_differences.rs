@@ -218,3 +218,16 @@ fn the_snapshot_does_not_stand_in_for_a_file_that_was_edited_during_the_run() {
     traced.dagmar(&["reproduce", "r", "--run-id", "s"]);
     assert_eq!(dagmar(&traced, "logs s/b", 0).out, "new\n");
 }
+
+#[test]
+fn a_parameter_has_changed_even_if_a_later_step_returned_its_new_value() {
+    let pipeline = "
+steps:
+  early: {cache: true, command: printenv n || true}
+  late: {needs: [early], cache: true, command: echo n=2 >> $DAGMAR_OUTPUT}";
+    for original in ["run --run-id r -p n=1", "run --run-id r"] {
+        let project = TestProject::with(pipeline);
+        dagmar(&project, original, 0);
+        dagmar(&project, "reproduce r --with-changes -p n=2", DIFFERENT);
+    }
+}

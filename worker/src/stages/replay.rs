@@ -470,9 +470,21 @@ impl<'a> ValueComparison<'a> {
 
         !self.is_used(key)
             || self.step.index_names.iter().any(|name| **name == **key)
-            || self
-                .matches_recorded(key, value)
-                .unwrap_or_else(|| self.occurs_in_original(key, value))
+            || self.had_parameter(key, value)
+    }
+
+    /// The record of a step omits the run's initial parameters. A later step may have given one of
+    /// them another value, which this step did not see.
+    fn had_parameter(&self, key: &str, value: &Value) -> bool {
+        match self
+            .step
+            .inputs
+            .get(key)
+            .or(self.results.parameters.get(key))
+        {
+            Some(recorded) => *recorded == fingerprint(key, value),
+            None => self.occurs_in_original(key, value),
+        }
     }
 
     fn has_same_lists(&self) -> bool {
@@ -482,7 +494,7 @@ impl<'a> ValueComparison<'a> {
         };
         parameters::lists(scope, maps)
             .iter()
-            .all(|(name, list)| self.occurs_in_original(name, list))
+            .all(|(name, list)| self.had_parameter(name, list))
     }
 
     /// None if the record of the step omits this value.

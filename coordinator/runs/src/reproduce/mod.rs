@@ -111,8 +111,9 @@ pub(crate) fn reproduce(
     replayed_results::replay_waits(&mut graph, &reproduction, is_cluster);
     let snapshot = recording.snapshots().get(submission.context.snapshot())?;
     let packages = PackageCheck::new(backend, &recording, snapshot.as_deref());
-    let recorded =
+    let mut recorded =
         replayed_results::collect(&archive, &recording, &graph, &reproduction, packages)?;
+    recorded.forget_added_parameters(&submission.parameters);
     reproduction.recorded_results = Some(store_results(backend, &recorded)?);
 
     mark_as_reproduction(&mut submission.context, reproduction);
