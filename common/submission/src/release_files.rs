@@ -92,12 +92,8 @@ impl<'a> ReleaseDirectory<'a> {
                 Some("py") if is_deployed => {
                     programs.insert(path);
                 }
-                Some("py") => {
-                    // A project whose pipelines are all YAML needs no Python on this machine.
-                    if self.read(&name)?.contains("dagmar") {
-                        other_programs.push(path);
-                    }
-                }
+                // A project whose pipelines are all YAML needs no Python on this machine.
+                Some("py") if self.read(&name)?.contains("dagmar") => other_programs.push(path),
                 _ if is_deployed => found.pipelines.push(PipelineFile::at(path)),
                 Some("yaml" | "yml") => {
                     if dagmar_compiler::is_pipeline(&self.read(&name)?) {

@@ -71,10 +71,14 @@ impl Judge {
                 (Command::Pipeline { name, change, .. }, Reply::Done | Reply::Created(_)) => {
                     self.on_change(name, change, now);
                 }
-                (Command::Backfill { change, .. }, Reply::Created(id)) => {
-                    if let BackfillChange::Create { plan, .. } = change {
-                        self.backfill_limits.insert(*id, plan.request.max_runs);
-                    }
+                (
+                    Command::Backfill {
+                        change: BackfillChange::Create { plan, .. },
+                        ..
+                    },
+                    Reply::Created(id),
+                ) => {
+                    self.backfill_limits.insert(*id, plan.request.max_runs);
                 }
                 (Command::Results { change, .. }, Reply::Done) => self.on_recall(change),
                 (Command::Submit(_), Reply::Refused(Refusal::Pipeline(_))) => {

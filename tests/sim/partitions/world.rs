@@ -196,7 +196,7 @@ impl World {
 
     pub fn end_steps(&mut self, status: &TrialStatus) {
         for fence in self.leases.clone() {
-            self.end_step(fence, status.clone());
+            self.end_step(fence, *status);
         }
     }
 

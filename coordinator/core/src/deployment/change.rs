@@ -60,6 +60,7 @@ pub struct Activation {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[expect(clippy::large_enum_variant, reason = "most activations deploy")]
 pub enum NewVersion {
     /// `apply` sets its number and its time.
     Deployed(PipelineVersion),
