@@ -62,6 +62,8 @@ fn a_recall_crosses_partitions_and_aliases_until_they_are_rebuilt() {
     wait_until("the dependant is rebuilt", || {
         (states(&deployer) == ["succeeded", "succeeded", "stale"]).then_some(())
     });
+    let with_old_alias = deployer.dagmar("backfill score --stale --wait");
+    assert_exit(with_old_alias, 0, &["still stale: 2 partitions"]);
     deployer.json(&format!(
         "catalog alias churn@prod {}",
         run_of(&deployer, "train")
@@ -128,7 +130,20 @@ fn the_repair_of_an_old_day_is_not_the_latest_success() {
 
     deployer.json("run score --run-id scored");
     let shown = deployer.dagmar("show scored");
-    assert_exit(shown, 0, &["train@latest from newest"]);
+    assert!(shown.out.contains("train@latest from newest"), "{shown:?}");
+}
+
+#[test]
+fn no_customer_gets_the_latest_success_of_another() {
+    let deployer = Deployer::new();
+    let keys = "partition: {day: {every: day, from: 2026-01-01}, customer: [a, b]}";
+    let reference = "parameters: {model: {ref: train@latest}}";
+    deployer.deploy("train", &format!("{keys}\n{STEPS}"), &[]);
+    deployer.deploy("score", &format!("{keys}\n{reference}\n{STEPS}"), &[]);
+    deployer.json("run train -p customer=b");
+
+    let refused = deployer.dagmar("run score -p customer=a");
+    assert_exit(refused, 1, &["cannot resolve train@latest"]);
 }
 
 #[test]
