@@ -10,9 +10,10 @@ use std::sync::Arc;
 use dagmar_api::new_request_id;
 use dagmar_common::context::{Partition, RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::Graph;
+use dagmar_common::graph::{Graph, PipelineSettings};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::limits::CHILD_PARAMETERS_BYTES_MAX;
+use dagmar_common::partition::Period;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
 use dagmar_common::{logical_time, parameter};
@@ -212,11 +213,13 @@ impl ChildStarter for Pipelines {
             pipeline,
             parameters,
             partition,
+            period,
             parent,
             submitter,
             initiators,
         } = request;
         check_child_parameters(&parameters)?;
+        check_child_period(&self.find(&pipeline)?.settings, period, &parameters)?;
         let given = || {
             parameters
                 .iter()
@@ -247,6 +250,31 @@ impl ChildStarter for Pipelines {
         submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }
+}
+
+/// Refuses to pass the parent's partition to a child with periods of another length. The month of a
+/// parent would otherwise succeed after its child had built only the first day.
+fn check_child_period(
+    child: &PipelineSettings,
+    parent_period: Option<Period>,
+    parameters: &[(Arc<str>, Value)],
+) -> Result<(), Error> {
+    let Some((partitioning, parent_period)) = child.partition.as_ref().zip(parent_period) else {
+        return Ok(());
+    };
+    let name = partitioning.name.as_str();
+    let is_selected = parameters.iter().any(|(given, _)| **given == *name);
+    if is_selected || partitioning.period == parent_period {
+        return Ok(());
+    }
+
+    // The step shows only the message of the error, so the advice is part of it.
+    let message = format!(
+        "it runs for one {}, not one {}; pass `{name}`, or depend on it with `on.success`",
+        partitioning.period.noun(),
+        parent_period.noun()
+    );
+    Err(Error::new(Code::BadPipeline, message))
 }
 
 /// Limits the total size of the values before they are parsed. A limit for each value is not

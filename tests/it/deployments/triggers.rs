@@ -154,3 +154,19 @@ fn a_child_gets_the_partition_and_the_arguments_of_its_parent() {
     let cycle = format!("{DAILY}steps: {{up: {{type: run, pipeline: parent}}}}");
     assert_exit(deployer.try_deploy("child", &cycle, &[]), 2, &["cycle"]);
 }
+
+#[test]
+fn a_child_does_not_take_its_first_day_for_the_month_of_its_parent() {
+    let deployer = Deployer::new();
+    let child = "steps: {a: {command: 'echo $day >> DIR/log'}}";
+    let parent = "partition: {month: {every: month, from: 2026-01-01}}
+steps:
+  chosen: {type: run, pipeline: child, with: {day: 2026-01-15}}
+  inherited: {type: run, pipeline: child, needs: [chosen]}";
+    deployer.deploy("child", &format!("{DAILY}{child}"), &[]);
+    deployer.deploy("parent", parent, &[]);
+
+    let refused = deployer.dagmar("run parent -p month=2026-01");
+    assert_exit(refused, 1, &["one day, not one month"]);
+    assert_eq!(deployer.take_log(), ["2026-01-15"]);
+}

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::context::{ParentRun, Partition, Submitter};
 use dagmar_common::graph::{BindError, Wait};
+use dagmar_common::partition::Period;
 use dagmar_common::record::{RunStatus, child_run, display};
 use dagmar_common::template::TemplateValues;
 use dagmar_common::value::Value;
@@ -23,6 +24,8 @@ pub struct ChildRequest {
     /// The parent's partition. The child inherits it if its pipeline has partitions and
     /// `parameters` does not select one.
     pub partition: Option<Partition>,
+    /// The length of the parent's partition.
+    pub period: Option<Period>,
     /// Goes into the child's `RunDeployment`. At most one submission with it is accepted.
     pub parent: ParentRun,
     /// The user who started the parent.
@@ -75,6 +78,7 @@ impl RunRow {
                     pipeline: pipeline.clone(),
                     parameters: self.bind_arguments(row, wait).ok()?,
                     partition: context.partition.clone(),
+                    period: self.graph.graph.settings.period(),
                     parent: ParentRun {
                         run_id: self.id.to_string(),
                         step: self.path(row),
