@@ -138,7 +138,7 @@ fn create(
         BackfillFilter::Unspecified
     };
 
-    let mut response = service.create_backfill(v1::CreateBackfillRequest {
+    let request = v1::CreateBackfillRequest {
         // Only `--stale` can leave these out, and then selects everything.
         pipeline: arguments.name.clone().unwrap_or_default(),
         partitions: arguments.partitions.clone().unwrap_or_default(),
@@ -151,7 +151,8 @@ fn create(
         dry_run: arguments.dry_run,
         // The client generates the id.
         request_id: Vec::new(),
-    })?;
+    };
+    let mut response = service.create_backfill(request.clone())?;
     for warning in &response.warnings {
         session.notices().warn(warning);
     }
@@ -168,6 +169,9 @@ fn create(
                 print_line(render::status_line(backfill))?;
             }
             exit = report_end(session, backfill);
+            if arguments.stale && exit == Exit::Success {
+                warn_if_still_stale(session, service, request)?;
+            }
         }
         Some(backfill) => {
             let id = backfill.id;
@@ -181,6 +185,28 @@ fn create(
         print_json(&render::plan_json(&response))?;
     }
     Ok(exit)
+}
+
+/// A backfill moves no alias and runs no pipeline without partitions. A partition that reads a stale
+/// result from one of those is therefore stale again after its rebuild.
+fn warn_if_still_stale(
+    session: &Session,
+    service: &dyn PipelineService,
+    request: v1::CreateBackfillRequest,
+) -> Result<(), Error> {
+    let remaining = service.create_backfill(v1::CreateBackfillRequest {
+        dry_run: true,
+        downstream: false,
+        ..request
+    })?;
+    if !remaining.partitions.is_empty() {
+        let count = format_count(remaining.partitions.len() as u64, "partition");
+        session.notices().warn(format!(
+            "still stale: {count}; add --dry-run to see why. A backfill moves no alias, and \
+             rebuilds no pipeline without partitions"
+        ));
+    }
+    Ok(())
 }
 
 /// Summarizes the plan of a new backfill, or lists all partitions that a dry run has found.

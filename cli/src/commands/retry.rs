@@ -160,10 +160,26 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
             follow_options,
         )
     };
-    match downstream {
-        Some(downstream) => downstream.run_after(started, follow),
-        None => follow(started?),
+    if let Some(downstream) = downstream {
+        return downstream.run_after(started, follow);
     }
+
+    let exit = follow(started?)?;
+    if exit == Exit::Success && record.context.deployment.is_some() {
+        warn_if_not_counted(session, &run)?;
+    }
+    Ok(exit)
+}
+
+/// A retry can succeed and yet repair nothing, for example after a deploy has changed a parameter.
+fn warn_if_not_counted(session: &Session, run: &RunId) -> Result<(), Error> {
+    let context = session.service.run_log(run)?.record.context;
+    if let Some(reason) = context.reason_not_counted() {
+        session.notices().warn(format!(
+            "{run} does not count as a build, and triggers nothing: {reason}"
+        ));
+    }
+    Ok(())
 }
 
 fn follow_retry(

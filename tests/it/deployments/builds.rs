@@ -33,7 +33,8 @@ fn only_a_run_with_the_deployed_parameters_counts() {
     let deployer = load_and_report("{work: {command: 'true'}}");
     let dev = deployer.dagmar(&format!("run load -p day={DAY} -p target=dev"));
     assert_exit(dev, 0, &["does not count"]);
-    assert_success(deployer.dagmar(&format!("retry load-{DAY} --latest --step work")));
+    let retried = deployer.dagmar(&format!("retry load-{DAY} --latest --step work"));
+    assert_exit(retried, 0, &["does not count"]);
     let shown = deployer.dagmar(&format!("show load-{DAY}")).out;
     assert!(shown.contains("does not count: its parameters"), "{shown}");
     assert_eq!(state(&deployer, "load"), "missing");
