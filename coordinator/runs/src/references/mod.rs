@@ -125,8 +125,13 @@ pub(crate) fn check_retry(earlier: &RunRecord, retry: &RunContext) -> Result<(),
                 "a retry of {} would not repeat its work, because {label} now means {}",
                 earlier.run_id, target.run_id
             );
-            return Err(Error::new(Code::Usage, message)
-                .with_help("start a new run, and pass the value to start from with `-p`"));
+            // A deployed pipeline ignores a run with other parameters, so its watermark would stay.
+            let help = if retry.deployment.is_some() {
+                "deploy the value to start from with `-p`, run it once, and deploy with `--unset`"
+            } else {
+                "start a new run, and pass the value to start from with `-p`"
+            };
+            return Err(Error::new(Code::Usage, message).with_help(help));
         }
     }
     Ok(())

@@ -158,6 +158,7 @@ impl<B: RunBackend> TargetFinder<'_, B> {
     fn select_latest(&self, pipeline: &str) -> Result<Selection, Error> {
         let found = find_latest_success(self.backend, pipeline, self.own_run())?;
         if let Some(target) = found {
+            check_has_no_key(pipeline, &target.open(self.backend)?.record)?;
             return Ok(Selection::One(target));
         }
         if self.has_lost_success(pipeline)? {
@@ -341,6 +342,19 @@ fn is_always_within(dependant: &Partitioning, upstream: &Partitioning) -> bool {
         (None, _) => false,
     };
     fits && dependant.time_zone == upstream.time_zone
+}
+
+/// Refuses the latest success of a pipeline with keys. It belongs to just one of them, so one
+/// customer would get the model or the watermark of another.
+fn check_has_no_key(pipeline: &str, latest: &RunRecord) -> Result<(), Error> {
+    let partition = latest.context.partition.as_ref();
+    if partition.is_none_or(|partition| partition.dimension_key.is_none()) {
+        return Ok(());
+    }
+    let message = format!("{pipeline} has a latest success for each of its keys");
+    Err(Error::new(Code::BadPipeline, message).with_help(format!(
+        "refer to `{pipeline}` from a pipeline with partitions, or use an alias"
+    )))
 }
 
 /// The run that `PIPELINE@latest` means.
