@@ -87,7 +87,7 @@ fn a_release_has_the_pipelines_of_a_directory_and_runs_no_other_script() {
         "prod"
     );
     assert_eq!(deployer.release(&flags)["is_changed"], false);
-    deployer.assert_release_refused(&["-p", "targt=prod"], "declares the parameter targt");
+    deployer.assert_release_refused(&["-p", "stage=prod"], "declares the parameter stage");
 
     // A release of a subdirectory leaves the rest of the project alone.
     parse(deployer.in_checkout(&["deploy", "jobs", "-o", "json"]));
