@@ -74,8 +74,12 @@ fn every_method_refuses_oversized_requests() {
             };
             let status = arena.call(&arena.connect(token), rule.path, &message);
 
-            // A single coordinator has no service for peers.
-            if !is_bidirectional(&method) && method.parent_service().name() != "PeerService" {
+            if method.name() == "PutBlobParts" {
+                // A removed method does not read its stream.
+                assert_refused(status, "was removed");
+            } else if !is_bidirectional(&method) && method.parent_service().name() != "PeerService"
+            {
+                // A single coordinator has no service for peers.
                 assert_refused(status, reason);
             }
 
