@@ -3,8 +3,8 @@
 
     python3 tests/bench/deployed.py DAGMAR [BENCHMARK…]
 
-BENCHMARK is `idle`, `schedules`, `trigger` or `waits`. Each starts its own cluster of one coordinator
-and one worker. SCALE=0.1 in the environment makes them smaller. Needs Linux.
+BENCHMARK is `idle`, `schedules`, `trigger`, `partitions` or `waits`. Each starts its own cluster of one
+coordinator and one worker. SCALE=0.1 in the environment makes them smaller. Needs Linux.
 """
 
 import base64
@@ -26,7 +26,7 @@ STEPS = {"work": {"command": ["true"]}}
 
 
 def main():
-    benchmarks = {"idle": idle, "schedules": schedules, "trigger": trigger, "waits": waits}
+    benchmarks = {"idle": idle, "schedules": schedules, "trigger": trigger, "partitions": partitions, "waits": waits}
     for name in sys.argv[2:] or benchmarks:
         with start_cluster() as cluster:
             print(f"{name}: {benchmarks[name](cluster)}", flush=True)
@@ -64,13 +64,23 @@ def schedules(cluster):
 
 
 def trigger(cluster):
+    return downstream_latency(cluster, [{}] * max(scaled(100), 2))
+
+
+def partitions(cluster):
+    first = datetime.date(2025, 1, 1)
+    days = [{"day": str(first + datetime.timedelta(days))} for days in range(max(scaled(100), 2))]
+    return downstream_latency(cluster, days, partition={"day": {"every": "day", "from": str(first)}})
+
+
+def downstream_latency(cluster, parameters_of_runs, **settings):
     def mark(name):
         return {"mark": {"command": f"date +%s.%N >> {cluster.directory}/{name}"}}
 
-    cluster.deploy("upstream", steps=mark("upstream"))
-    cluster.deploy("downstream", on={"success": ["upstream"]}, steps=mark("downstream"))
-    for done in range(max(scaled(100), 2)):
-        cluster.call("PipelineService/StartPipeline", name="upstream")
+    cluster.deploy("upstream", steps=mark("upstream"), **settings)
+    cluster.deploy("downstream", on={"success": ["upstream"]}, steps=mark("downstream"), **settings)
+    for done, parameters in enumerate(parameters_of_runs):
+        cluster.call("PipelineService/StartPipeline", name="upstream", parameters=parameters)
         wait_until(lambda: len(cluster.lines("downstream")) > done)
     pairs = zip(cluster.lines("upstream"), cluster.lines("downstream"))
     millis = sorted(1000 * (float(after) - float(before)) for before, after in pairs)
