@@ -74,13 +74,14 @@ fn every_method_refuses_oversized_requests() {
             };
             let status = arena.call(&arena.connect(token), rule.path, &message);
 
-            if method.name() == "PutBlobParts" {
-                // A removed method does not read its stream.
-                assert_refused(status, "was removed");
-            } else if !is_bidirectional(&method) && method.parent_service().name() != "PeerService"
-            {
+            match method.name() {
+                // These two refuse before they read their stream.
+                "PutBlobParts" => assert_refused(status, "was removed"),
+                "PutChunkList" => assert_refused(status, "no shared store"),
                 // A single coordinator has no service for peers.
-                assert_refused(status, reason);
+                _ if is_bidirectional(&method)
+                    || method.parent_service().name() == "PeerService" => {}
+                _ => assert_refused(status, reason),
             }
 
             let response = arena.post(rule, &json);
