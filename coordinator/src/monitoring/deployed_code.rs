@@ -10,6 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_count;
+use dagmar_coordinator_core::deployment::Stamp;
 use dagmar_daemon::panics::isolated;
 use dagmar_storage::references::BlobUses;
 
@@ -36,10 +37,19 @@ struct Finding {
 #[derive(Default)]
 pub struct DeployedCode {
     findings: BTreeMap<CurrentVersion, Finding>,
+    /// The last change to the pipelines of each namespace that `findings` includes.
+    seen: BTreeMap<Namespace, Stamp>,
 }
 
 impl DeployedCode {
     pub fn update(&mut self, namespaces: &NamespaceRegistry) -> Result<(), Error> {
+        // Listing thousands of idle pipelines each time would keep the Raft thread busy.
+        let stamps = last_changes(namespaces)?;
+        if stamps == self.seen && self.findings.values().all(Finding::is_current) {
+            return Ok(());
+        }
+        self.seen = stamps;
+
         let mut earlier = std::mem::take(&mut self.findings);
         for services in namespaces.opened().values() {
             let namespace = services.live.namespace.clone();
@@ -102,6 +112,17 @@ impl Finding {
     fn is_current(&self) -> bool {
         self.is_complete == Some(true) || self.checked_at.elapsed() < RECHECK_INTERVAL
     }
+}
+
+fn last_changes(namespaces: &NamespaceRegistry) -> Result<BTreeMap<Namespace, Stamp>, Error> {
+    let mut stamps = BTreeMap::new();
+    for services in namespaces.opened().values() {
+        let namespace = services.live.namespace.clone();
+        let handle = services.live.handle.monotonic();
+        let stamp = handle.read(move |state| state.within(&namespace).deployments().stamp())?;
+        stamps.insert(services.live.namespace.clone(), stamp);
+    }
+    Ok(stamps)
 }
 
 fn has_all_blobs(blobs: &ClusterBlobs, digest: Digest) -> Result<bool, Error> {
