@@ -269,7 +269,11 @@ fn judge(
     // If a deploy has removed all dependencies, a user's run must not go back into the queue: the
     // leader would send no new plan, so nothing would admit it again.
     let uses_plan = deployment.plan.is_some() || pipeline.settings.dependencies().next().is_some();
-    let plan = admitted.plan.as_ref().filter(|_| uses_plan);
+    let plan = if uses_plan {
+        admitted.plan.as_ref()
+    } else {
+        None
+    };
     let inputs = plan.map_or(&[][..], |plan| &plan.inputs);
     let is_outdated = match plan {
         Some(plan) => !deployments.has_definitions_of(pipeline, plan),

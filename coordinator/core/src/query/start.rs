@@ -109,7 +109,10 @@ impl State {
     /// None unless `run` builds a partition that has had a build before.
     fn run_of_previous_build(&self, run: &RunRow) -> Option<&RunId> {
         let context = &run.context.fields;
-        let partition = context.partition.as_ref().filter(|_| context.counts())?;
+        if !context.counts() {
+            return None;
+        }
+        let partition = context.partition.as_ref()?;
         let name = &context.deployment.as_ref()?.pipeline;
         let pipeline = self.deployments[&run.namespace].get(name)?;
         let row = pipeline.partitions.get(&partition.id())?;
