@@ -197,14 +197,49 @@ pub fn check_run_id(text: &str) -> Result<RunId, Error> {
     .with_help("use only letters, digits, `-`, `_` and `.`, as in nightly-2026-11-20"))
 }
 
+/// Computes the [`Digest`] of bytes that arrive in pieces.
+///
+/// It uses aws-lc, whose assembly is also fast on a CPU without SHA instructions.
+#[derive(Clone)]
+pub struct Sha256(aws_lc_rs::digest::Context);
+
+impl Sha256 {
+    pub fn new() -> Self {
+        Sha256(aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256))
+    }
+
+    pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.update(bytes.as_ref());
+    }
+
+    pub fn finish(self) -> Digest {
+        let mut digest = Digest::default();
+        digest.0.copy_from_slice(self.0.finish().as_ref());
+        digest
+    }
+}
+
+impl Default for Sha256 {
+    fn default() -> Self {
+        Sha256::new()
+    }
+}
+
+impl fmt::Debug for Sha256 {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Sha256").finish_non_exhaustive()
+    }
+}
+
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Self {
-        use sha2::Digest as _;
-        Digest(sha2::Sha256::digest(bytes).into())
+        let mut hasher = Sha256::new();
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     /// Parses the `Display` form.

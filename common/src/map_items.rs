@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
-use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::artifact::{PathPattern, PathPatternError};
 use crate::data::{self, DataRef, FileContent, TreeRef, display_path};
 use crate::error::Error;
 use crate::graph::{Dimension, DimensionValues, ItemSource, MapItems};
-use crate::ids::Digest;
+use crate::ids::{Digest, Sha256};
 use crate::limits::{MAP_BATCH_BYTES_MAX, MAP_ITEMS_BYTES_MAX, MATRIX_COMBINATIONS_MAX};
 use crate::value::Value;
 use crate::{json_list, large_value, python_objects};
@@ -116,7 +115,7 @@ impl ItemsRequest {
                 }
             }
         }
-        Digest(hash.finalize().into())
+        hash.finish()
     }
 
     /// The items as a JSON list.

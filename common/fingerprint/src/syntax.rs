@@ -6,10 +6,9 @@
 
 use std::hash::{Hash, Hasher};
 
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use ruff_python_ast::visitor::{Visitor, walk_expr};
 use ruff_python_ast::{Expr, Stmt};
-use sha2::{Digest as _, Sha256};
 
 use crate::SOURCE_BYTES_MAX;
 
@@ -92,12 +91,12 @@ pub fn digest(value: &impl Hash) -> Digest {
         }
 
         fn finish(&self) -> u64 {
-            let hash: [u8; 32] = self.0.clone().finalize().into();
+            let Digest(hash) = self.0.clone().finish();
             u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
         }
     }
 
     let mut sink = Sink(Sha256::new());
     value.hash(&mut sink);
-    Digest(sink.0.finalize().into())
+    sink.0.finish()
 }

@@ -6,7 +6,6 @@
 //! input.
 
 use prost::Message;
-use sha2::Digest as _;
 
 use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
@@ -15,7 +14,7 @@ use super::footprint_meter::Meter;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task};
 use crate::artifact;
-use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
+use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, Sha256, TaskNo, WaitNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
 
@@ -33,7 +32,7 @@ const UNRESOLVED: u32 = u32::MAX;
 #[derive(Debug, Default)]
 pub(super) struct StreamingDecoder {
     graph: Graph,
-    hasher: sha2::Sha256,
+    hasher: Sha256,
     /// The unread end of the last chunk: an incomplete value.
     pending: Vec<u8>,
     /// The number of the last field that was started; 0, which no field has, before the first.
@@ -92,7 +91,7 @@ impl StreamingDecoder {
         if self.last_field == 0 || !self.pending.is_empty() || self.section.is_some() {
             return Err(malformed("unexpected end of input"));
         }
-        Ok((self.graph, Digest(self.hasher.finalize().into())))
+        Ok((self.graph, self.hasher.finish()))
     }
 
     /// Reads as many complete values as there are and returns their length in bytes.

@@ -17,11 +17,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use eviction::CacheLimit;
 pub use eviction::PinnedBlobs;
 use rustix::fs::{AtFlags, CWD, linkat};
-use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
 use crate::blob_source::read_range;
@@ -371,7 +370,7 @@ impl BlobWriter<'_> {
             return Ok(());
         }
 
-        let actual = Digest(partial.hash.finalize().into());
+        let actual = partial.hash.finish();
         if actual != blob {
             let message = format!("blob {blob} does not match its hash");
             return Err(Error::new(Code::Damaged, message)
@@ -614,7 +613,7 @@ fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest>
     let mut bytes = vec![0; READ_BYTES];
     loop {
         match content.read(&mut bytes)? {
-            0 => return Ok(Digest(hash.finalize().into())),
+            0 => return Ok(hash.finish()),
             read => {
                 hash.update(&bytes[..read]);
                 copy.write_all(&bytes[..read])?;

@@ -12,13 +12,12 @@ use std::sync::Arc;
 use anstream::adapter::strip_str;
 use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, check_run_id};
+use dagmar_common::ids::{Digest, Sha256, check_run_id};
 use dagmar_common::record::compare::varying_outputs;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogStream};
 use dagmar_common::record::{AttemptRecord, NodeRecord, NodeStatus, RunRecord};
 use dagmar_storage::trace::KeyPart;
-use sha2::{Digest as _, Sha256};
 
 use crate::recorded_run::RecordedRun;
 use crate::steps::for_each_step;
@@ -359,7 +358,7 @@ impl Stream {
     }
 
     fn hash(&self) -> Digest {
-        Digest(self.hasher.clone().finalize().into())
+        self.hasher.clone().finish()
     }
 
     /// The line around an offset of `start`, with its number. None if the text has ended before.

@@ -56,7 +56,7 @@ const OWNERS: &[(&str, &str)] = &[
 ];
 
 /// The libraries that the sans-I/O cores may use.
-const PURE: &str = "bincode bytes crc32c protobuf raft serde serde_json sha2 slog thiserror";
+const PURE: &str = "aws-lc-rs bincode bytes crc32c protobuf raft serde serde_json slog thiserror";
 
 fn matches(patterns: &str, name: &str) -> bool {
     patterns

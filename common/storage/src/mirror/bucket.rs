@@ -12,14 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as Key;
 use object_store::{
     Attribute, Attributes, Error as StoreError, GetOptions, GetResult, MultipartUpload, ObjectMeta,
     ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion,
 };
-use sha2::{Digest as _, Sha256};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -212,7 +211,7 @@ impl MirrorBucket {
         while let Some(chunk) = chunks.try_next().await? {
             hash.update(&chunk);
         }
-        Ok(Digest(hash.finalize().into()))
+        Ok(hash.finish())
     }
 
     /// Writes an object if the bucket still has the `expected` version of it, or still has none.

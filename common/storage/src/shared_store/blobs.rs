@@ -10,12 +10,11 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use futures_util::TryStreamExt as _;
 use md5::Md5;
 use object_store::path::Path as Key;
 use object_store::{Error as StoreError, GetOptions, GetResult, PutOptions, PutResult};
-use sha2::{Digest as _, Sha256};
 
 use super::{MAX_CONCURRENCY, SharedStore};
 use crate::blob_store::{BlobStore, HELP_RESUBMIT, HELP_RETRY_STEP};
@@ -219,7 +218,7 @@ impl SharedStore {
         while let Some(piece) = pieces.try_next().await.map_err(read_error)? {
             hash.update(&piece);
         }
-        Ok(Some(Digest(hash.finalize().into())))
+        Ok(Some(hash.finish()))
     }
 
     pub(super) fn not_stored_intact(&self, blob: Digest) -> Error {

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bincode::{Decode, Encode};
-use dagmar_common::ids::Digest;
-use sha2::{Digest as _, Sha256};
+use dagmar_common::ids::{Digest, Sha256};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct StepKey {
@@ -66,7 +65,7 @@ impl StepKey {
                 hash.update(field);
             }
         }
-        Digest(hash.finalize().into())
+        hash.finish()
     }
 
     /// The parts that differ, or that only one key has. Salted parts are left out if the salts
@@ -150,13 +149,10 @@ impl fmt::Display for KeyPart {
 
 impl Salt {
     pub fn hash(&self, bytes: &[u8]) -> Digest {
-        Digest(
-            Sha256::new()
-                .chain_update(self.0)
-                .chain_update(bytes)
-                .finalize()
-                .into(),
-        )
+        let mut hasher = Sha256::new();
+        hasher.update(self.0);
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     /// Shows whether two traces have the same salt, without revealing it.

@@ -391,7 +391,7 @@ fn hash_range(mut hash: FileHash, file: &File, range: Range<u64>) -> io::Result<
     for offset in range.clone().step_by(buffer.len()) {
         let part = &mut buffer[..HASH_BUFFER_BYTES.min(range.end - offset) as usize];
         file.read_exact_at(part, offset)?;
-        sha2::Digest::update(&mut hash.0, part);
+        hash.0.update(part);
     }
     Ok(hash)
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 pub use bytes::Bytes;
 pub use chunk_list::{CHUNK_BYTES, CHUNKS_MAX, ChunkList, LIST_BYTES_MAX, WHOLE_BYTES_MAX};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 pub(crate) use download::verify_list;
 pub use download::{fetch, fetch_file, get_verified, read};
 use futures_util::StreamExt as _;
@@ -187,13 +187,13 @@ async fn hash_of(bytes: Bytes) -> Result<Digest, Error> {
 
 /// The hash of a whole file, whose pieces are added in order.
 #[derive(Default)]
-struct FileHash(sha2::Sha256);
+struct FileHash(Sha256);
 
 impl FileHash {
     async fn add(&mut self, piece: Bytes) -> Result<(), Error> {
         let mut hash = self.0.clone();
         let update = move || {
-            sha2::Digest::update(&mut hash, &piece);
+            hash.update(&piece);
             hash
         };
         self.0 = blocking(update).await?;
@@ -201,6 +201,6 @@ impl FileHash {
     }
 
     fn digest(&self) -> Digest {
-        Digest(sha2::Digest::finalize(self.0.clone()).into())
+        self.0.clone().finish()
     }
 }

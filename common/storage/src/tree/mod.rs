@@ -29,7 +29,7 @@ pub use content_stream::ContentStream;
 pub use contents::{ContentReader, StoredContents};
 use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use dagmar_common::limits::{
     TREE_ENTRIES_MAX, TREE_MEMORY_BYTES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX,
 };
@@ -39,7 +39,6 @@ pub(crate) use format::visit_node;
 pub use layers::{Layer, LayerContent, Overlay};
 pub use lister::{StoreLister, select_all};
 pub use overlay::{flatten, overlay, select};
-use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};
 use validation::Validator;
 pub use validation::stays_inside;
@@ -324,7 +323,7 @@ impl Tree {
                 EntryKind::EmptyDir => hash.update(b"\0d"),
             }
         }
-        Digest(hash.finalize().into())
+        hash.finish()
     }
 
     /// A hash that covers only the paths, and whether each is an empty directory.
@@ -334,7 +333,7 @@ impl Tree {
             hash.update(path.as_os_str().as_bytes());
             hash.update([0, u8::from(*kind == EntryKind::EmptyDir)]);
         }
-        Digest(hash.finalize().into())
+        hash.finish()
     }
 
     /// Stores the listing of a tree whose contents are stored already, or are in a bucket.

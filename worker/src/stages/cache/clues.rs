@@ -14,7 +14,7 @@ use dagmar_common::data::{self, FileContent};
 use dagmar_common::encoding;
 use dagmar_common::graph::FieldEffect;
 use dagmar_common::host_variables::is_kept_locally;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use dagmar_common::ignored_paths::{IgnoredPaths, database_of_journal};
 use dagmar_common::lease::{Outcome, OutputValue};
 use dagmar_common::output::OutputKind;
@@ -27,7 +27,6 @@ use dagmar_storage::trace::{
     Listing, ListingFilter, Observation, Trace, TracedPath, VaryingEntry,
 };
 use dagmar_tracer::{FileUpdate, IgnoreRules, SideFiles};
-use sha2::{Digest as _, Sha256};
 
 use super::contents::Installations;
 use super::data_amount;
@@ -341,7 +340,7 @@ impl Execution<'_> {
             });
             read.ok()?;
         }
-        Some(Digest(hasher.finalize().into()))
+        Some(hasher.finish())
     }
 
     fn changed_repositories(&self, last: &Trace) -> Vec<TracedPath> {

@@ -20,7 +20,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     FieldEffect, Function, ParameterKind, Task, TaskCommand, ValueConversion,
 };
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Sha256};
 use dagmar_common::large_value;
 use dagmar_common::lease::{OutputValue, StartTrial};
 use dagmar_common::output::OutputKind;
@@ -32,7 +32,6 @@ use dagmar_storage::{BlobSource, Selector};
 use dagmar_supervisor::sync::lock;
 use dagmar_tracer::Observed;
 use serde_json::{Value as Json, json};
-use sha2::{Digest as _, Sha256};
 
 use super::canonical;
 use super::latest::pipeline_of;
@@ -441,7 +440,8 @@ impl<'a> Trial<'a> {
                 if function.python_values.iter().any(|parameter| parameter == name)
         );
         let origin = if is_from_python { "python " } else { "" };
-        let mut hasher = Sha256::new_with_prefix(origin);
+        let mut hasher = Sha256::new();
+        hasher.update(origin);
         self.workspaces
             .prefetch(&large_value::references_in(value))?;
         let reader = self.workspaces.value_reader(self.start);
@@ -449,7 +449,7 @@ impl<'a> Trial<'a> {
             hasher.update(text);
             true
         })?;
-        let hash = Digest(hasher.finalize().into());
+        let hash = hasher.finish();
         lock(&self.step.values).insert(name.into(), (value.clone(), hash));
         Ok(hash)
     }

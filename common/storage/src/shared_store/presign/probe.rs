@@ -9,11 +9,10 @@ use bytes::Bytes;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use http::StatusCode;
-use md5::Md5;
+use md5::{Digest as _, Md5};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use sha2::Digest as _;
 
 use super::SignedRequest;
 use super::s3_upload::{
