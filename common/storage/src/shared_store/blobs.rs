@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Sha256};
 use futures_util::TryStreamExt as _;
-use md5::Md5;
+use md5::{Digest as _, Md5};
 use object_store::path::Path as Key;
 use object_store::{Error as StoreError, GetOptions, GetResult, PutOptions, PutResult};
 
