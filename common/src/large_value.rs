@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::error::{Code, Error};
 use crate::ids::Digest;
-use crate::limits::RESOLVED_BYTES_MAX;
+use crate::limits::{ENVIRONMENT_VALUE_BYTES_MAX, RESOLVED_BYTES_MAX, VALUES_BYTES_MAX};
 use crate::output::OutputKind;
 use crate::scope::Scope;
 use crate::value::Value;
@@ -25,6 +25,35 @@ pub fn reference(digest: Digest, bytes: usize) -> Value {
     Value::from_raw_json(format!(
         "{REFERENCE_PREFIX}{digest}\", \"bytes\": {bytes}}}"
     ))
+}
+
+/// Whether a value is too long for variables and placeholders, but not too long for the catalog.
+pub fn is_long(value: &Value) -> bool {
+    let bytes = value.raw_json().len();
+    bytes > ENVIRONMENT_VALUE_BYTES_MAX && bytes <= VALUES_BYTES_MAX
+}
+
+/// The blob to which a leader may copy a long value of its state, so that it can send workers a
+/// reference instead of the text. None if the value has to be sent as it is.
+pub fn copy_digest(value: &Value) -> Option<Digest> {
+    // References of all kinds start like this. Inside a stored text they would not be resolved, or
+    // would be compared by the location of their data instead of its content.
+    const ANY_REFERENCE: &str = "{\"dagmar_";
+
+    let text = value.raw_json();
+    if !is_long(value) || text.contains(ANY_REFERENCE) {
+        return None;
+    }
+    Some(Digest::of(text.as_bytes()))
+}
+
+/// A form for comparisons, which is the same for a value and for the reference to its copy. One
+/// attempt of a step may get the value, and the next one the reference; see [`copy_digest`].
+pub fn comparable(value: &Value) -> Value {
+    match copy_digest(value) {
+        Some(digest) => reference(digest, value.raw_json().len()),
+        None => value.clone(),
+    }
 }
 
 /// The digest if the whole value is a reference.

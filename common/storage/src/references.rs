@@ -78,6 +78,7 @@ pub struct References<'a> {
     followed_values: HashSet<Digest>,
     followed_traces: HashSet<Digest>,
     hash_only: Option<HashOnly>,
+    value_copies: Option<HashSet<Digest>>,
     follows_input_files: bool,
     /// The blobs whose references have yet to be followed.
     unread: Vec<(Digest, Referrer)>,
@@ -129,6 +130,7 @@ impl<'a> References<'a> {
             followed_values: HashSet::new(),
             followed_traces: HashSet::new(),
             hash_only: None,
+            value_copies: None,
             follows_input_files: true,
             unread: Vec::new(),
             defers_reads: false,
@@ -200,6 +202,16 @@ impl<'a> References<'a> {
             .unwrap_or_default()
     }
 
+    /// Starts to collect the blobs to which a leader may have copied long values for its workers.
+    /// They are never visited, because they need not exist.
+    pub fn collect_value_copies(&mut self) {
+        self.value_copies.get_or_insert_default();
+    }
+
+    pub fn take_value_copies(&mut self) -> HashSet<Digest> {
+        self.value_copies.take().unwrap_or_default()
+    }
+
     /// Visits the tree of a code snapshot.
     pub fn snapshot(&mut self, root: Digest) -> Result<(), Error> {
         self.add_listing(root);
@@ -242,6 +254,9 @@ impl<'a> References<'a> {
             return Ok(());
         }
 
+        if let Some(copies) = &mut self.value_copies {
+            copies.extend(large_value::copy_digest(value));
+        }
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),
             Some(Artifact::Tree(artifact)) => self.add_listing(artifact.tree.root),

@@ -14,6 +14,7 @@ use dagmar_common::data;
 use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
@@ -70,7 +71,9 @@ const STATUS_KEY: &str = "replay";
 pub fn fingerprint(key: &str, value: &Value) -> Digest {
     let identity = match Artifact::from_output(key, value) {
         Some(artifact) => artifact.hash().to_string(),
-        None => data::identity(value).raw_json().to_owned(),
+        None => data::identity(&large_value::comparable(value))
+            .raw_json()
+            .to_owned(),
     };
     Digest::of(format!("{key}\0{identity}").as_bytes())
 }

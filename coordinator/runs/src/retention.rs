@@ -187,21 +187,23 @@ impl RunFootprint {
         run_log: RunLog,
         backend: &(impl BlobSource + Retention),
     ) -> Result<(), Error> {
-        let mut hash_only = Vec::new();
+        let mut possible_blobs = Vec::new();
         self.add_blobs(backend, |references| {
             // Files that are recorded by hash have blobs only after an import. Do not look for them
             // in a shared store, where each would cost a request.
             if !backend.has_shared_store() {
                 references.collect_hash_only();
             }
+            references.collect_value_copies();
             references.defer_reads();
             let followed = blobs::follow_run(references, run_log);
             references.finish()?;
             followed?;
-            hash_only.extend(references.take_hash_only());
+            possible_blobs.extend(references.take_hash_only());
+            possible_blobs.extend(references.take_value_copies());
             Ok(())
         })?;
-        let existing = backend.blob_sizes(&hash_only)?;
+        let existing = backend.blob_sizes(&possible_blobs)?;
         self.blobs
             .extend(existing.into_iter().map(|(blob, _)| blob));
         Ok(())

@@ -9,6 +9,7 @@ mod deferred;
 mod garbage;
 mod pins;
 mod reading;
+mod value_copies;
 
 use std::io::Read as _;
 use std::path::Path;

@@ -18,14 +18,14 @@ use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::audit::AuditRecord;
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
-use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
+use dagmar_proto::convert::{from_worker, to_status, worker_id};
 use dagmar_proto::v1;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
+use super::lease_responses::{FindBlobs, Responder, ValueCopies};
 use crate::allowance::Allowance;
 use crate::allowance::budget::Reservation;
 use crate::audit::Outbox;
@@ -54,7 +54,9 @@ enum IncomingEvent {
 pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
     let (sender, incoming) = mpsc::channel(INCOMING_MAX);
     let next_stream = AtomicU64::new(FIRST_REMOTE_STREAM);
+    let copies = ValueCopies::default();
     let streams = WorkerStreams {
+        copies: copies.clone(),
         incoming,
         outgoing: HashMap::new(),
         closed: Vec::new(),
@@ -64,6 +66,7 @@ pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
         Arc::new(LeaseGrpc {
             incoming: sender,
             next_stream,
+            copies,
             handle,
         }),
     )
@@ -75,6 +78,7 @@ pub struct WorkerStreams {
     outgoing: HashMap<StreamNo, Outgoing>,
     /// Streams that were closed because a send failed. The next `exchange` reports them.
     closed: Vec<StreamNo>,
+    copies: ValueCopies,
 }
 
 impl WorkerTransport for WorkerStreams {
@@ -106,6 +110,7 @@ impl WorkerTransport for WorkerStreams {
         while self.incoming.try_recv().is_ok() {}
         self.outgoing.clear();
         self.closed.clear();
+        self.copies.forget_all();
     }
 
     fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()> {
@@ -148,6 +153,7 @@ impl WorkerTransport for WorkerStreams {
 pub struct LeaseGrpc {
     incoming: mpsc::Sender<IncomingEvent>,
     next_stream: AtomicU64,
+    copies: ValueCopies,
     handle: DriverHandle,
 }
 
@@ -163,6 +169,7 @@ impl LeaseGrpc {
         requests: Streaming<v1::LeaseRequest>,
         audit: Outbox,
         record: AuditRecord,
+        find_blobs: FindBlobs,
     ) -> LeaseResponses {
         let stream = StreamNo(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, messages) = mpsc::channel(OUTGOING_MAX);
@@ -183,7 +190,8 @@ impl LeaseGrpc {
                     .await;
             });
         }
-        responses(messages, refusal)
+        let responder = Responder::new(messages, self.copies.clone(), find_blobs);
+        responses(responder, refusal)
     }
 
     /// Reads until the worker closes the stream.
@@ -220,9 +228,10 @@ impl LeaseGrpc {
 
     /// The id under which this cluster's state knows the worker; `None` once the driver has ended.
     async fn scoped_worker_id(&self, worker: WorkerId) -> Option<WorkerId> {
-        let driver = self.handle.clone();
-        let read = move || driver.read(move |state| state.scoped_worker_id(worker));
-        tokio::task::spawn_blocking(read).await.ok()?.ok()
+        let read = self
+            .handle
+            .read_async(move |state| state.scoped_worker_id(worker));
+        read.await.ok()
     }
 
     /// False once the driver has ended.
@@ -237,15 +246,14 @@ impl LeaseGrpc {
 /// The refusal is taken only if it is already queued. Waiting for it could deadlock: its sender
 /// lives until the worker closes its side, and the worker waits for this stream to end.
 fn responses(
-    messages: mpsc::Receiver<Sequenced<ToWorker>>,
+    responder: Responder,
     mut refusal: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
 ) -> LeaseResponses {
-    let mut starts = StartEncoder::default();
-    let respond = move |message| Ok(lease_response(message, &mut starts));
     let queued_refusal = std::iter::from_fn(move || refusal.try_recv().ok());
     Box::pin(
-        ReceiverStream::new(messages)
-            .map(respond)
+        responder
+            .into_stream()
+            .map(Ok)
             .chain(tokio_stream::iter(queued_refusal)),
     )
 }
@@ -357,7 +365,8 @@ mod tests {
     async fn a_stream_ends_on_leader_change_even_if_the_worker_keeps_sending() {
         let (driver, messages) = mpsc::channel(1);
         let (refusal_sender, refusal) = mpsc::channel(1);
-        let mut stream = responses(messages, refusal);
+        let responder = Responder::new(messages, ValueCopies::default(), Arc::new(|_| None));
+        let mut stream = responses(responder, refusal);
         drop(driver);
         let ended = std::future::poll_fn(|context| {
             std::task::Poll::Ready(stream.as_mut().poll_next(context).is_ready())
@@ -370,7 +379,8 @@ mod tests {
     async fn a_refused_worker_gets_the_reason_last() {
         let (driver, messages) = mpsc::channel(1);
         let (refusal_sender, refusal) = mpsc::channel(1);
-        let mut stream = responses(messages, refusal);
+        let responder = Responder::new(messages, ValueCopies::default(), Arc::new(|_| None));
+        let mut stream = responses(responder, refusal);
         refusal_sender
             .send(Err(Status::permission_denied("no")))
             .await

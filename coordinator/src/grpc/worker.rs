@@ -6,23 +6,28 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use dagmar_client::connection::RECONNECT_DELAY_HEADER;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
+use dagmar_common::time::Span;
 use dagmar_proto::convert::{digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{blocking, malformed_status};
+use super::lease_responses::FindBlobs;
 use super::leases::{LeaseGrpc, LeaseResponses};
 use super::memory::allowance_of;
+use super::reconnect_delays::ReconnectDelays;
 use crate::audit::Outbox;
 use crate::audit::calls::record_of;
 use crate::auth::caller::Caller;
+use crate::namespaces::NamespaceRegistry;
 use crate::worker_logs::WorkerLogs;
 
 const LEASE: &str = "/dagmar.v1.WorkerService/Lease";
@@ -33,6 +38,8 @@ pub struct WorkerGrpc {
     leases: Arc<LeaseGrpc>,
     logs: Arc<WorkerLogs>,
     audit: Outbox,
+    reconnect_delays: ReconnectDelays,
+    find_blobs: FindBlobs,
 }
 
 impl WorkerGrpc {
@@ -40,11 +47,14 @@ impl WorkerGrpc {
         leases: Arc<LeaseGrpc>,
         logs: Arc<WorkerLogs>,
         audit: Outbox,
+        namespaces: Arc<NamespaceRegistry>,
     ) -> WorkerServiceServer<WorkerGrpc> {
         WorkerServiceServer::new(WorkerGrpc {
             leases,
             logs,
             audit,
+            reconnect_delays: ReconnectDelays::default(),
+            find_blobs: Arc::new(move |name| Some(namespaces.find(name)?.blobs.clone())),
         })
     }
 }
@@ -69,8 +79,19 @@ impl WorkerService for WorkerGrpc {
             request.into_inner(),
             self.audit.clone(),
             audit_record,
+            self.find_blobs.clone(),
         );
-        Ok(Response::new(responses.await))
+
+        let delay = self.reconnect_delays.assign();
+        let delay_millis = delay.as_millis();
+        let responses: LeaseResponses = Box::pin(responses.await.map(move |response| {
+            // The stream owns the delay, so that no other worker gets it while the stream is open.
+            let _owned = &delay;
+            response
+        }));
+        let mut response = Response::new(responses);
+        response.metadata_mut().insert(RECONNECT_DELAY_HEADER, delay_millis.into());
+        Ok(response)
     }
 
     async fn store_logs(
@@ -98,10 +119,12 @@ impl WorkerService for WorkerGrpc {
         let v1::GetNextRemovalRequest {
             worker_id,
             after_sequence,
+            data_age_micros,
         } = request.into_inner();
         let worker = authorized_worker_id(&caller, &worker_id)?;
         let next = blocking(&self.logs, move |logs| {
-            logs.next_removal(worker, after_sequence)
+            let skipped = data_age_micros.and_then(|age| logs.last_removal_before(Span(age)));
+logs.next_removal(worker, after_sequence.max(skipped.unwrap_or(0)))
         })
         .await?;
         let removal = match next {
@@ -150,6 +173,8 @@ async fn receive_logs(
     };
     let worker = authorized_worker_id(caller, &first.worker_id)?;
     let mut tombstone_changes = logs.tombstones.subscribe();
+    // Declared first, so that it is dropped after the connection has ended.
+    let _fault_guard = logs.fault_guard(worker);
     let connection = logs.tail.connect(worker.short());
     let answer = |mut request: v1::StoreLogsRequest| {
         if let Some(reason) = request.host_error.take() {

@@ -126,7 +126,8 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
 }
 
 /// Encodes a message to a worker. A stream must use one `encoder` for all its messages, because it
-/// remembers which tasks and scopes the worker has already received.
+/// remembers which tasks and scopes the worker has already received. For a large `Start` this is
+/// only the first response: the rest must follow while [`StartEncoder::has_more`].
 pub fn lease_response(
     message: Sequenced<ToWorker>,
     encoder: &mut StartEncoder,
@@ -147,7 +148,10 @@ pub fn lease_response(
             })
         }
         ToWorker::HeartbeatAck { number } => Message::HeartbeatAck(number),
-        ToWorker::Start(trials) => Message::Start(encoder.encode(&trials)),
+        ToWorker::Start(trials) => {
+            encoder.begin(trials);
+            Message::Start(encoder.next_message())
+        }
         ToWorker::Recorded(fences) => Message::Recorded(fences_to_wire(&fences)),
         ToWorker::Rejected(fences) => Message::Rejected(fences_to_wire(&fences)),
         ToWorker::Cancel(fences) => Message::Cancel(fences_to_wire(&fences)),
@@ -164,11 +168,11 @@ pub fn lease_response(
 }
 
 /// Decodes a [`lease_response`]. All messages of a stream must pass through one `decoder`, in
-/// order.
+/// order. Returns None for a response that the next one continues.
 pub fn to_worker(
     response: v1::LeaseResponse,
     decoder: &mut StartDecoder,
-) -> Result<Sequenced<ToWorker>, MalformedMessage> {
+) -> Result<Option<Sequenced<ToWorker>>, MalformedMessage> {
     use v1::lease_response::Message;
     let message = match required(response.message, "lease response")? {
         Message::HelloResponse(hello_response) => {
@@ -182,7 +186,10 @@ pub fn to_worker(
             })
         }
         Message::HeartbeatAck(number) => ToWorker::HeartbeatAck { number },
-        Message::Start(trials) => ToWorker::Start(decoder.decode(trials)?),
+        Message::Start(trials) => match decoder.decode(trials)? {
+            Some(trials) => ToWorker::Start(trials),
+            None => return Ok(None),
+        },
         Message::Recorded(fences) => ToWorker::Recorded(fences_from_wire(fences)),
         Message::Rejected(fences) => ToWorker::Rejected(fences_from_wire(fences)),
         Message::Cancel(fences) => ToWorker::Cancel(fences_from_wire(fences)),
@@ -192,10 +199,10 @@ pub fn to_worker(
         Message::Release(function) => ToWorker::Release(resident_from_wire(function)),
     };
 
-    Ok(Sequenced {
+    Ok(Some(Sequenced {
         sequence: response.sequence,
         message,
-    })
+    }))
 }
 
 pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {

@@ -3,6 +3,8 @@
 pub mod evictions;
 pub mod gpus;
 pub mod health;
+mod listing;
+pub mod long_values;
 pub mod lost_after;
 pub mod placement;
 pub mod restarts;

@@ -18,6 +18,7 @@ use std::{io, thread};
 use dagmar_common::code_identity;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
 use dagmar_storage::markers::MarkerDir;
@@ -367,6 +368,7 @@ fn hash_inputs(start: &StartTrial) -> Digest {
 
     let mut text = format!("{:?}\n{environment:?}\n", start.task.function);
     for (name, value) in start.scope.flatten() {
+        let value = large_value::comparable(&value);
         text += &format!("{name}={}\n", value.raw_json());
     }
     for artifact in start.scope.artifacts() {

@@ -1,0 +1,208 @@
+//! The worker's end of a stream: rebuilds trials from their entries and from earlier definitions.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use dagmar_common::graph::{ParameterKinds, Task, decode_kinds, decode_task};
+use dagmar_common::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
+use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::scope::{Rank, Scope, ValueView};
+use dagmar_common::time::WallTime;
+use prost::Message;
+
+use super::NAME_SEPARATOR;
+use crate::convert::MalformedMessage;
+use crate::convert::scalars::{digest, output_key, required};
+use crate::convert::worker::parse_canonical_json;
+use crate::v1;
+use crate::v1::start_entry::Entry;
+
+/// A stream may define this many slots of each kind.
+const SLOTS_MAX: usize = 1_024;
+
+/// What one stream has defined, by slot, and what has arrived of an unfinished batch.
+#[derive(Default)]
+pub struct StartDecoder {
+    tasks: Vec<(Arc<Task>, Arc<ParameterKinds>)>,
+    scopes: Vec<Arc<Scope>>,
+    /// The parts of the next task or value.
+    parts: Vec<u8>,
+    /// The values of the next scope or trial.
+    values: ValueView,
+    batch: Vec<StartTrial>,
+}
+
+impl StartDecoder {
+    /// Decodes a batch that was stored in a file.
+    pub fn decode_bytes(&mut self, bytes: &[u8]) -> Result<Vec<StartTrial>, MalformedMessage> {
+        let message =
+            v1::StartTrials::decode(bytes).map_err(|_| MalformedMessage("start message"))?;
+        required(self.decode(message)?, "end of the start message")
+    }
+
+    /// Returns None until the last message of a batch has arrived.
+    pub fn decode(
+        &mut self,
+        message: v1::StartTrials,
+    ) -> Result<Option<Vec<StartTrial>>, MalformedMessage> {
+        for entry in message.entries {
+            match required(entry.entry, "start entry")? {
+                Entry::Part(part) => self.parts.extend(part),
+                Entry::Value(ranked) => {
+                    self.add_value(required(ranked.value, "value")?, ranked.rank)?;
+                }
+                Entry::Task(definition) => self.define_task(definition)?,
+                Entry::Scope(definition) => {
+                    let scope = self.decode_scope(required(definition.scope, "scope")?)?;
+                    define_slot(&mut self.scopes, definition.slot, Arc::new(scope))?;
+                }
+                Entry::Trial(trial) => {
+                    let start = self.decode_trial(trial)?;
+                    self.batch.push(start);
+                }
+            }
+        }
+        if message.has_more {
+            return Ok(None);
+        }
+        Ok(Some(take(&mut self.batch)))
+    }
+
+    fn define_task(&mut self, mut definition: v1::TaskDefinition) -> Result<(), MalformedMessage> {
+        // The fields of a long definition have arrived before it, in parts.
+        definition
+            .merge(take(&mut self.parts).as_slice())
+            .map_err(|_| MalformedMessage("task definition"))?;
+        let task = decode_task(&definition.task).map_err(|_| MalformedMessage("task"))?;
+        let kinds = decode_kinds(&definition.declared_types)
+            .map_err(|_| MalformedMessage("declared types"))?;
+        define_slot(
+            &mut self.tasks,
+            definition.slot,
+            (Arc::new(task), Arc::new(kinds)),
+        )
+    }
+
+    fn add_value(&mut self, mut value: v1::NamedValue, rank: Rank) -> Result<(), MalformedMessage> {
+        if !self.parts.is_empty() {
+            value.json =
+                String::from_utf8(take(&mut self.parts)).map_err(|_| MalformedMessage("json"))?;
+        }
+        let key = output_key(value.kind, &value.name)?;
+        self.values = self
+            .values
+            .with(&key, rank, parse_canonical_json(&value.json)?);
+        Ok(())
+    }
+
+    fn decode_trial(&mut self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
+        let (task, kinds) = self
+            .tasks
+            .get(trial.task as usize)
+            .ok_or(MalformedMessage("task slot"))?
+            .clone();
+        if trial.items.len() != trial.lists.len() {
+            return Err(MalformedMessage("map names"));
+        }
+
+        let names = trial.lists.into_iter().zip(trial.items);
+        let maps = names.map(|(lists, items)| MapNames {
+            lists: split_names(&lists),
+            items: split_names(&items),
+        });
+        Ok(StartTrial {
+            fence: Fence(trial.fence),
+            name: TrialName {
+                run: RunNo(trial.run_number),
+                namespace: Namespace::from_field(&trial.namespace)
+                    .map_err(|_| MalformedMessage("namespace"))?,
+                run_id: RunId::new(&trial.run_id),
+                origin: WallTime(trial.origin_micros),
+                tag: trial.tag.into(),
+                scheduled_time: trial.scheduled_micros.map(WallTime),
+                tracker_variables: trial.tracker_variables.into_iter().collect(),
+                path: trial.path.into(),
+                node: NodeNo(trial.node),
+                attempt: trial.attempt,
+                indices: trial.indices.into(),
+                maps: maps.collect(),
+                granted: LogIndex(trial.grant_index),
+            },
+            task,
+            scope: self.decode_scope(required(trial.scope, "scope")?)?,
+            kinds,
+            code_snapshot: optional_digest(&trial.code_snapshot)?,
+            // The default avoids an allocation for each trial.
+            project: if trial.project.is_empty() {
+                Arc::default()
+            } else {
+                trial.project.into()
+            },
+            in_place_snapshot: optional_digest(&trial.in_place_snapshot)?,
+            surroundings: Default::default(),
+            has_namespaces: trial.has_namespaces,
+            may_have_checkpoint: trial.may_have_checkpoint,
+            shared_gpu: trial.shared_gpu,
+            outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
+            build_inputs: optional_digest(&trial.build_inputs)?,
+            reuse: match v1::Reuse::try_from(trial.reuse) {
+                Ok(v1::Reuse::Unspecified) => Reuse::Cache,
+                Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
+                // For an unknown mode, running the step is safer than reusing a result.
+                Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
+            },
+            preceding_steps: trial.preceding_steps.map(|preceding| {
+                let state = preceding.state.into();
+                let failures = preceding.failures_json.into();
+                Arc::new(PrecedingResults { state, failures })
+            }),
+        })
+    }
+
+    fn decode_scope(&mut self, message: v1::Scope) -> Result<Scope, MalformedMessage> {
+        let base = match message.base {
+            Some(slot) => Some(
+                self.scopes
+                    .get(slot as usize)
+                    .ok_or(MalformedMessage("scope slot"))?
+                    .clone(),
+            ),
+            None => None,
+        };
+
+        if message.ranks.len() != message.values.len() {
+            return Err(MalformedMessage("ranks"));
+        }
+        for (value, rank) in message.values.into_iter().zip(message.ranks) {
+            self.add_value(value, rank)?;
+        }
+        let overlay = take(&mut self.values);
+        Ok(Scope { overlay, base })
+    }
+}
+
+fn split_names(names: &str) -> Vec<Arc<str>> {
+    names
+        .split_terminator(NAME_SEPARATOR)
+        .map(Arc::from)
+        .collect()
+}
+
+fn optional_digest(bytes: &[u8]) -> Result<Option<Digest>, MalformedMessage> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(digest(bytes)?))
+}
+
+/// Defines the next free slot, or redefines an existing one.
+fn define_slot<T>(slots: &mut Vec<T>, slot: u32, value: T) -> Result<(), MalformedMessage> {
+    let slot = slot as usize;
+    if slot == slots.len() && slot < SLOTS_MAX {
+        slots.push(value);
+    } else {
+        *slots.get_mut(slot).ok_or(MalformedMessage("slot"))? = value;
+    }
+    Ok(())
+}
