@@ -221,6 +221,11 @@ impl BlobStore {
         Ok(file)
     }
 
+    /// Whether this process has written or hashed a blob, and its file has not changed since.
+    pub(crate) fn is_known_intact(&self, blob: Digest) -> bool {
+        fs::metadata(self.path(blob)).is_ok_and(|metadata| self.is_verified(blob, &metadata))
+    }
+
     fn verified(&self) -> MutexGuard<'_, HashMap<Digest, Stamp>> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }

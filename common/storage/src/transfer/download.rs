@@ -1,5 +1,6 @@
-//! Downloads: each ordinary blob is checked against its own hash, and a large file also against the
-//! hash of the whole, because its list of chunks may be forged.
+//! Downloads: everything is checked against its hash. For a large file, that is the hash of the
+//! whole, because its list of chunks may be forged. So the chunks that go to a file need no check of
+//! their own, unless the whole turns out to be wrong.
 //!
 //! An *ordinary* blob is stored as one object: a small file, or one chunk of a large file. A
 //! *piece* is what one request fetches of a large file: a chunk, or a byte range if the file has no
@@ -234,13 +235,14 @@ impl LargeFile {
         let mut wrong_hashes = BTreeSet::new();
         for _ in 0..ATTEMPTS_MAX {
             let (on_written, written) = mpsc::unbounded_channel();
-            let writing = self.write_pieces(from, &file, path, on_written);
+            let is_repair = !wrong_hashes.is_empty();
+            let writing = self.write_pieces(from, &file, path, is_repair, on_written);
             let ((), hash) = try_join(writing, self.hash_pieces(&file, path, written)).await?;
             if hash == self.blob {
                 return Ok(());
             }
             // Each chunk has matched its own hash, so another attempt would end the same way.
-            if self.list.is_some() {
+            if is_repair && self.list.is_some() {
                 return Err(self.mismatch());
             }
             wrong_hashes.insert(hash);
@@ -248,18 +250,28 @@ impl LargeFile {
         Err(give_up(from, self.blob, &wrong_hashes).await)
     }
 
-    /// Writes the pieces in the order of their arrival, and reports the index of each.
+    /// Writes the pieces in the order of their arrival, and reports the index of each. A repair
+    /// verifies each chunk, and keeps those that are intact in the file.
     async fn write_pieces(
         &self,
         from: &impl BlobTransport,
         file: &Arc<File>,
         path: &Path,
+        is_repair: bool,
         on_written: mpsc::UnboundedSender<usize>,
     ) -> Result<(), Error> {
         let indexes = Vec::from_iter(0..chunk_count(self.size));
         let write = |index| async move {
             let _request = REQUESTS.acquire().await;
-            let bytes = match self.piece(from, index).await {
+            if is_repair && self.has_intact_chunk(file, index).await? {
+                return Ok(Piece::Written(index));
+            }
+            let piece = if is_repair {
+                self.piece(from, index).await
+            } else {
+                self.unverified_piece(from, index).await
+            };
+            let bytes = match piece {
                 Ok(bytes) => bytes,
                 Err(error) if error.code == Code::Damaged => return Ok(Piece::Corrupt(error)),
                 Err(error) => return Err(error),
@@ -332,6 +344,32 @@ impl LargeFile {
             Ok(piece.map(|piece| (piece, reader)))
         })
         .boxed()
+    }
+
+    async fn has_intact_chunk(&self, file: &Arc<File>, index: usize) -> Result<bool, Error> {
+        let Some(list) = &self.list else {
+            return Ok(false);
+        };
+        let file = file.clone();
+        let range = list.range_of(index);
+        let hashed = blocking(move || hash_range(FileHash::default(), &file, range)).await?;
+        Ok(hashed.is_ok_and(|hash| hash.digest() == list.chunks()[index]))
+    }
+
+    /// Like [`Self::piece`], but does not hash a chunk that arrives at once and has the right size.
+    async fn unverified_piece(
+        &self,
+        from: &impl BlobTransport,
+        index: usize,
+    ) -> Result<Bytes, Error> {
+        let range = chunk_range(self.size, index);
+        if let Some(list) = &self.list
+            && let Ok(Stored::Whole(bytes)) = from.get(list.chunks()[index]).await
+            && bytes.len() as u64 == range.end - range.start
+        {
+            return Ok(bytes);
+        }
+        self.piece(from, index).await
     }
 
     async fn piece(&self, from: &impl BlobTransport, index: usize) -> Result<Bytes, Error> {

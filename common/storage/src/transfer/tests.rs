@@ -20,6 +20,11 @@ struct Route {
     questions: AtomicU64,
     /// Uploads fail once this many bytes have been sent.
     outage_from: AtomicU64,
+    downloads: AtomicU64,
+    /// The download with this number is damaged on its way.
+    damaged_download: Option<u64>,
+    /// This file is overwritten after its chunks have been hashed.
+    overwritten: Option<PathBuf>,
 }
 
 impl Route {
@@ -31,6 +36,9 @@ impl Route {
             sent_bytes: 0.into(),
             questions: 0.into(),
             outage_from: u64::MAX.into(),
+            downloads: 0.into(),
+            damaged_download: None,
+            overwritten: None,
         }
     }
 
@@ -69,7 +77,10 @@ impl BlobTransport for Route {
     }
 
     async fn absent(&self, blobs: &[SizedBlob]) -> Result<Vec<Digest>, Error> {
-        self.questions.fetch_add(1, Relaxed);
+        let is_about_chunks = self.questions.fetch_add(1, Relaxed) > 0;
+        if is_about_chunks && let Some(path) = &self.overwritten {
+            fs::write(path, chunks(b"xxx")).unwrap();
+        }
         self.store.absent(blobs).await
     }
 
@@ -86,6 +97,9 @@ impl BlobTransport for Route {
     }
 
     async fn get(&self, blob: Digest) -> Result<Stored, Error> {
+        if self.damaged_download == Some(self.downloads.fetch_add(1, Relaxed)) {
+            return Ok(Stored::Whole(chunks(b"x").into()));
+        }
         self.store.get(blob).await
     }
 
@@ -280,4 +294,27 @@ async fn with_a_remembered_list_only_missing_chunks_are_read() {
     assert_eq!(upload(b"axc").await.unwrap_err().code, Code::BadProject);
     upload(b"xbx").await.unwrap();
     assert_eq!(route.fetch(blob).await, Ok(()));
+}
+
+#[tokio::test]
+async fn only_the_chunk_that_was_damaged_on_its_way_is_downloaded_again() {
+    let mut route = Route::new();
+    let blob = route.upload(&chunks(b"abc")).await.unwrap();
+    route.damaged_download = Some(2);
+    assert_eq!(route.fetch(blob).await, Ok(()));
+    // These are the list, the three chunks, and the repair.
+    assert_eq!(route.downloads.load(Relaxed), 5);
+}
+
+#[tokio::test]
+async fn a_verified_blob_that_changes_during_its_upload_is_not_sent() {
+    let mut route = Route::new();
+    let content = chunks(b"abc");
+    let name = Digest::of(&content).to_string();
+    route.overwritten = Some(route.dir.path().join("local").join(name));
+    assert_eq!(
+        route.upload(&content).await.unwrap_err().code,
+        Code::Damaged
+    );
+    assert_eq!(route.sent_bytes.load(Relaxed), 0);
 }

@@ -1,7 +1,8 @@
 //! Uploads: only what the store lacks is sent, and a large file's list follows its chunks.
 //!
 //! Bytes are read just before they are sent, and checked against their hash. So a waiting upload
-//! holds no memory, and a file that changes cannot be stored under a wrong name.
+//! holds no memory, and a file that changes cannot be stored under a wrong name. A blob of a
+//! local store is not hashed for this check if the store knows that its file has not changed.
 //!
 //! To *pin* a blob is to protect it from garbage collection. Blobs are pinned before the store is
 //! asked for them, so that one that is skipped as present cannot be deleted in the meantime.
@@ -120,7 +121,13 @@ async fn send_local(
     sized: SizedBlob,
 ) -> Result<(), Error> {
     let path = from.path(sized.blob);
-    let sent = send(to, &Source::LocalBlob(&path), sized, &ChunkListMemo::NONE).await;
+    let source = Source::LocalBlob {
+        path: &path,
+        store: from,
+        blob: sized.blob,
+        was_intact: from.is_known_intact(sized.blob),
+    };
+    let sent = send(to, &source, sized, &ChunkListMemo::NONE).await;
     if matches!(&sent, Err(error) if error.code == Code::Damaged) {
         // Reading removes a corrupt local blob, so that it can be stored again.
         from.read(sized.blob)?;
@@ -144,9 +151,12 @@ async fn send(
         return retry(|| to.put_list(&list)).await;
     }
 
-    let list = send_chunks(to, source, size).await?;
-    if list.file() != blob {
-        return Err(source.mismatch(blob));
+    let must_hash_file = !source.is_known_intact();
+    let mut list = send_chunks(to, source, sized, must_hash_file).await?;
+    if !must_hash_file && !source.is_known_intact() {
+        // The file was touched during the upload, so the chunks may belong to other content.
+        let must_hash_file = true;
+        list = send_chunks(to, source, sized, must_hash_file).await?;
     }
     memo.save(&list);
     retry(|| to.put_list(&list)).await
@@ -177,8 +187,10 @@ type ChunkOffsets = BTreeMap<SizedBlob, u64>;
 async fn send_chunks(
     to: &impl BlobTransport,
     source: &Source<'_>,
-    size: u64,
+    sized: SizedBlob,
+    must_hash_file: bool,
 ) -> Result<ChunkList, Error> {
+    let SizedBlob { blob, size } = sized;
     if chunk_count(size) > CHUNKS_MAX {
         let message = format!("a file of {size} bytes is larger than the limit of 4 TiB");
         return Err(Error::new(Code::BadProject, message).with_help("split the file"));
@@ -186,7 +198,7 @@ async fn send_chunks(
     let mut chunker = Chunker {
         source,
         size,
-        hash: FileHash::default(),
+        hash: must_hash_file.then(FileHash::default),
         chunks: Vec::new(),
     };
     let mut batch = chunker.next_batch().await?;
@@ -194,7 +206,10 @@ async fn send_chunks(
         let (next, ()) = try_join(chunker.next_batch(), send_batch(to, source, &batch)).await?;
         batch = next;
     }
-    ChunkList::new(chunker.hash.digest(), size, chunker.chunks)
+    if chunker.hash.is_some_and(|hash| hash.digest() != blob) {
+        return Err(source.mismatch(blob));
+    }
+    ChunkList::new(blob, size, chunker.chunks)
 }
 
 async fn send_batch(
@@ -234,7 +249,7 @@ async fn send_ordinary(
             to.health().set_failing(false);
         }
         let bytes = source.read(offset..offset + sized.size).await?;
-        if hash_of(bytes.clone()).await? != sized.blob {
+        if !source.is_known_intact() && hash_of(bytes.clone()).await? != sized.blob {
             return Err(source.mismatch(sized.blob));
         }
 
@@ -255,7 +270,8 @@ async fn send_ordinary(
 struct Chunker<'a> {
     source: &'a Source<'a>,
     size: u64,
-    hash: FileHash,
+    /// None if the hash of the whole file needs no check.
+    hash: Option<FileHash>,
     chunks: Vec<Digest>,
 }
 
@@ -268,7 +284,10 @@ impl Chunker<'_> {
             let range = chunk_range(self.size, index);
             let bytes = self.source.read(range.clone()).await?;
             let size = bytes.len() as u64;
-            let (blob, ()) = try_join(hash_of(bytes.clone()), self.hash.add(bytes)).await?;
+            let blob = match &mut self.hash {
+                Some(whole) => try_join(hash_of(bytes.clone()), whole.add(bytes)).await?.0,
+                None => hash_of(bytes).await?,
+            };
             self.chunks.push(blob);
             batch.insert(SizedBlob { blob, size }, range.start);
         }
@@ -281,17 +300,36 @@ enum Source<'a> {
     /// A user's file, with its path for messages.
     Open(Arc<File>, &'a Path),
     /// It is opened for each read, so that waiting uploads hold no file descriptors.
-    LocalBlob(&'a Path),
+    LocalBlob {
+        path: &'a Path,
+        store: &'a BlobStore,
+        blob: Digest,
+        /// Whether the store knew the file to be intact when the upload began.
+        was_intact: bool,
+    },
 }
 
 impl Source<'_> {
+    /// Whether all bytes that were read so far are known to be right without hashing them.
+    fn is_known_intact(&self) -> bool {
+        match self {
+            Source::LocalBlob {
+                store,
+                blob,
+                was_intact,
+                ..
+            } => *was_intact && store.is_known_intact(*blob),
+            Source::Memory(_) | Source::Open(..) => false,
+        }
+    }
+
     async fn read(&self, range: Range<u64>) -> Result<Bytes, Error> {
         let (file, path) = match self {
             Source::Memory(bytes) => {
                 return Ok(bytes.slice(range.start as usize..range.end as usize));
             }
             Source::Open(file, path) => (Ok(file.clone()), path),
-            Source::LocalBlob(path) => (File::open(path).map(Arc::new), path),
+            Source::LocalBlob { path, .. } => (File::open(path).map(Arc::new), path),
         };
         match blocking(move || read_range(&*file?, range)).await? {
             Ok(bytes) => Ok(bytes.into()),
@@ -306,7 +344,7 @@ impl Source<'_> {
     fn mismatch(&self, blob: Digest) -> Error {
         match self {
             Source::Open(_, path) => changed_while_stored(path),
-            Source::Memory(_) | Source::LocalBlob(_) => Error::new(
+            Source::Memory(_) | Source::LocalBlob { .. } => Error::new(
                 Code::Damaged,
                 format!("blob {blob} does not match its hash"),
             ),

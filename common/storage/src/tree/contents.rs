@@ -2,7 +2,7 @@
 //!
 //! A large file is a blob of its own. A small one is a byte range in a *pack*, a blob of
 //! concatenated files. The store verifies only whole blobs, so a packed file is checked against its
-//! hash here.
+//! hash here, unless this process has packed it itself.
 //!
 //! A pack can be missing although its files are available. When a run is exported and needs only
 //! part of a pack, those files are extracted into blobs of their own, but their `FileLocation`
@@ -22,7 +22,7 @@ use dagmar_common::data::{FileContent, FileLocation};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 
-use super::{ContentStream, PACKED_FILE_BYTES_MAX, format, invalid};
+use super::{ContentStream, PACKED_FILE_BYTES_MAX, format, invalid, own_packs};
 use crate::{BlobSource, BlobStore};
 
 const OPEN_PACKS_MAX: usize = 32;
@@ -158,8 +158,9 @@ fn read_from_pack(
     let FileContent { hash, size, .. } = *content;
     // The limit keeps a forged size from causing a huge allocation.
     let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
+    let has_hash = |bytes: &[u8]| own_packs::contain(content) || Digest::of(bytes) == hash;
     match pack_file.read_exact_at(&mut bytes, offset.into()) {
-        Ok(()) if bytes.len() as u64 == size && Digest::of(&bytes) == hash => Ok(bytes),
+        Ok(()) if bytes.len() as u64 == size && has_hash(&bytes) => Ok(bytes),
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(read_error(pack)(error)),
         // The pack ends too early, or the bytes there have another size or hash.
         _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),

@@ -13,6 +13,7 @@ mod format;
 mod layers;
 mod lister;
 mod overlay;
+mod own_packs;
 #[cfg(test)]
 mod tests;
 mod unpack;

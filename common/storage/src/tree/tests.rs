@@ -519,3 +519,25 @@ fn a_combined_listing_over_the_limit_is_not_mistaken_for_an_invalid_one() {
     let error = Tree::collect(&crate::NoBlobs, || Ok(Some(entry.clone()))).unwrap_err();
     assert_eq!(error.code, Code::Usage, "{error}");
 }
+
+#[test]
+fn own_packs_hide_neither_an_edit_nor_a_forged_listing_nor_corruption() {
+    let fixture = Fixture::new();
+    fixture.write("data/a", "first");
+    fixture.write("data/b", "other");
+    let tree = fixture.put("data", None).tree;
+    let (_, content) = tree.files().next().unwrap();
+    let read = |content| ContentReader::new(&fixture.store).read(content);
+
+    fixture.write("data/a", "wrong");
+    let unpacker = Unpacker::new(&fixture.store, Existing::ReplaceFiles);
+    unpacker.unpack(&tree, &fixture.path("data")).unwrap();
+    assert_eq!(fs::read(fixture.path("data/a")).unwrap(), b"first");
+
+    let mut forged = content.clone();
+    forged.hash = Digest::of(b"other");
+    assert!(read(&forged).is_err());
+
+    fs::write(fixture.store.path(content.blob().unwrap()), "wrongother").unwrap();
+    assert!(read(content).is_err());
+}

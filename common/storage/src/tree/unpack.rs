@@ -15,7 +15,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 
 use super::contents::HASH_ONLY;
-use super::{ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, stays_inside};
+use super::{
+    ContentReader, Entry, EntryKind, Tree, escapes_directory, invalid, own_packs, stays_inside,
+};
 use crate::disk_space::Footprint;
 use crate::files::{AtomicFile, Durability};
 use crate::{BlobSource, Download, hash, regular_file};
@@ -261,7 +263,7 @@ impl Job<'_> {
             // conflict, because some file systems do not store it.
             let is_mode_acceptable = self.options.existing == Existing::Keep
                 || is_executable(&found) == content.is_executable;
-            if is_mode_acceptable && has_content(location, &found, content) {
+            if is_mode_acceptable && self.is_unchanged(location, &found, content) {
                 return Ok(());
             }
             self.check_may_replace(path, location, Obstacle::for_file(&found))?;
@@ -271,6 +273,26 @@ impl Job<'_> {
             return Ok(());
         }
         self.write_atomically(location, content)
+    }
+
+    /// Whether the file that was `found` at `location` already has this content.
+    fn is_unchanged(
+        &mut self,
+        location: &Path,
+        found: &fs::Metadata,
+        content: &FileContent,
+    ) -> bool {
+        // Reading a file that this process has packed needs no hash, and comparing is much faster
+        // than hashing.
+        if found.is_file()
+            && own_packs::contain(content)
+            && let Ok(expected) = self.reader.read(content)
+        {
+            return regular_file::open(location)
+                .and_then(|file| regular_file::read(file, content.size))
+                .is_ok_and(|bytes| bytes == expected);
+        }
+        has_content(location, found, content)
     }
 
     /// Writes a file in a directory that nobody else uses, replacing whatever is there.

@@ -16,6 +16,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::TREE_ENTRIES_MAX;
 
+use super::own_packs::{self, PackedFile};
 use super::{Entry, EntryKind, Tree, too_large};
 
 /// Larger files are blobs of their own, which can be linked and mapped.
@@ -93,6 +94,7 @@ pub struct TreeWriter<'a> {
     /// The index in `packs` of each earlier pack.
     earlier_packs: HashMap<Digest, u32>,
     open_pack: Vec<u8>,
+    files_in_open_pack: Vec<PackedFile>,
     /// Large files that were not read, because their hashes were known.
     unread_large_files: HashSet<Digest>,
     reuses_only_whole_packs: bool,
@@ -120,6 +122,7 @@ impl<'a> TreeWriter<'a> {
             packs: Vec::new(),
             earlier_packs: HashMap::new(),
             open_pack: Vec::new(),
+            files_in_open_pack: Vec::new(),
             unread_large_files: HashSet::new(),
             reuses_only_whole_packs: false,
         }
@@ -253,13 +256,11 @@ impl<'a> TreeWriter<'a> {
         if size == 0 || self.slots.contains_key(&hash) {
             self.open_pack.truncate(start);
         } else {
-            self.slots.insert(
-                hash,
-                Slot {
-                    pack: self.packs.len() as u32,
-                    offset: start as u32,
-                },
-            );
+            let pack = self.packs.len() as u32;
+            let offset = start as u32;
+            self.slots.insert(hash, Slot { pack, offset });
+            self.files_in_open_pack
+                .push(PackedFile { offset, size, hash });
             if self
                 .pack_size
                 .ends_after(self.open_pack.len() as u64, hash, size)
@@ -283,6 +284,7 @@ impl<'a> TreeWriter<'a> {
             pack: Arc::new(pack),
             is_earlier: false,
         });
+        own_packs::remember(pack.blob, std::mem::take(&mut self.files_in_open_pack));
         self.sink.put_bytes(pack.blob, bytes)
     }
 

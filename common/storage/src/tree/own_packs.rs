@@ -1,0 +1,61 @@
+//! Remembers where this process has put files in *packs*, the blobs of concatenated small files.
+//!
+//! A listing may be forged, so a reader normally hashes each file that it takes from a pack. That is
+//! not needed if this process has built the pack, and the listing agrees with what it put there. A
+//! pack is named by its hash and is verified when it is opened, so this knowledge never gets stale,
+//! and holds for every store.
+
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use dagmar_common::data::{FileContent, FileLocation};
+use dagmar_common::ids::Digest;
+
+/// At this many files, which take about 5 MB, all are forgotten.
+const FILES_MAX: usize = 100_000;
+
+static OWN_PACKS: LazyLock<Mutex<OwnPacks>> = LazyLock::new(Mutex::default);
+
+#[derive(Default)]
+struct OwnPacks {
+    by_hash: HashMap<Digest, Box<[PackedFile]>>,
+    files: usize,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PackedFile {
+    pub offset: u32,
+    pub size: u64,
+    pub hash: Digest,
+}
+
+fn own_packs() -> MutexGuard<'static, OwnPacks> {
+    OWN_PACKS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// `files` are in the order of their offsets, and were hashed from the same bytes as the pack.
+pub(super) fn remember(pack: Digest, mut files: Vec<PackedFile>) {
+    files.truncate(FILES_MAX);
+    let mut packs = own_packs();
+    if packs.files + files.len() > FILES_MAX {
+        *packs = OwnPacks::default();
+    }
+    packs.files += files.len();
+    packs.by_hash.insert(pack, files.into());
+}
+
+/// Whether this process has put exactly this content at its location.
+pub(super) fn contain(content: &FileContent) -> bool {
+    let FileLocation::Packed { pack, offset } = &content.location else {
+        return false;
+    };
+    let claimed = PackedFile {
+        offset: *offset,
+        size: content.size,
+        hash: content.hash,
+    };
+    own_packs()
+        .by_hash
+        .get(&pack.blob)
+        .is_some_and(|files| files.binary_search(&claimed).is_ok())
+}
