@@ -485,6 +485,11 @@ fn try_remove_dir(dir: &Path) {
 }
 
 fn remove_dir(dir: &Path) -> Result<(), Error> {
+    // After a map, these can have a directory for each item.
+    for name in ["inputs", "scratch"] {
+        dagmar_worker::remove_dir::remove_many(dir, name);
+    }
+
     // Steps may have left directories that are read-only.
     match dagmar_worker::remove_dir::remove_all(dir) {
         // Another process may have removed it first.

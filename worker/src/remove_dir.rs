@@ -3,10 +3,11 @@
 //! `fs::remove_dir_all` needs a stack frame and a file descriptor for each level, so a step could
 //! abort the worker with a stack overflow, again after each restart.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
+use std::thread;
 
 use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
 use rustix::io::Errno;
@@ -17,6 +18,48 @@ use crate::run_as::open_directory;
 /// Deeper directories are moved to the top, and removed from there. Each level takes two
 /// descriptors, on each thread that removes something.
 const RECURSION_DEPTH_MAX: usize = 8;
+
+/// [`remove_many`] starts a thread for this many entries, up to [`THREADS_MAX`].
+const ENTRIES_PER_THREAD: usize = 8;
+const THREADS_MAX: usize = 16;
+/// It keeps at most this many names in memory.
+const LISTED_ENTRIES_MAX: usize = 50_000;
+
+/// Speeds up a following [`remove_all`] if the directory `name` in `parent` has many entries.
+///
+/// Some file systems wait for the disk whenever a directory is removed, so this removes the entries
+/// on several threads. It may leave some, and reports no errors. Links are not followed.
+pub fn remove_many(parent: &Path, name: &str) {
+    let opened =
+        open_directory(CWD, parent).and_then(|parent| open_directory(parent.as_fd(), name));
+    let Ok(directory) = opened else {
+        return;
+    };
+    let directory = directory.as_fd();
+    let Ok(entries) = Dir::read_from(directory) else {
+        return;
+    };
+    let names: Vec<CString> = entries
+        .map_while(Result::ok)
+        .filter(|entry| ![c".", c".."].contains(&entry.file_name()))
+        .map(|entry| entry.file_name().to_owned())
+        .take(LISTED_ENTRIES_MAX)
+        .collect();
+    if names.len() <= ENTRIES_PER_THREAD {
+        return;
+    }
+
+    let share = names.len().div_ceil(THREADS_MAX).max(ENTRIES_PER_THREAD);
+    thread::scope(|scope| {
+        for names in names.chunks(share) {
+            let _ = thread::Builder::new().spawn_scoped(scope, move || {
+                for name in names {
+                    let _ = remove_all_at(directory, name.as_c_str());
+                }
+            });
+        }
+    });
+}
 
 /// Removes a file, or a directory with its content. Links are not followed.
 pub fn remove_all(path: &Path) -> io::Result<()> {

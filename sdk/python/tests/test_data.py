@@ -51,7 +51,8 @@ def test_request_is_repeated_if_the_worker_ends_or_is_busy(
                     with open("object", "rb") as attached:
                         fds = [attached.fileno()] if message is object_reply else []
                         socket.send_fds(connection, [len(text).to_bytes(4, "big") + text], fds)
-                    connection.recv(1)
+                    if fds:
+                        connection.recv(1)
 
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("socket")

@@ -1,8 +1,8 @@
 //! The socket on which running steps ask for data in their scope.
 //!
 //! A connection carries one request: a line of JSON with the attempt's token. Each reply is a frame
-//! of [`step_socket`], possibly with an open file attached, and the client acknowledges it with one
-//! byte. The last reply has `end`, `error` or `busy`. Open files reach steps that cannot see the
+//! of [`step_socket`], possibly with an open file attached. The client acknowledges each file with
+//! one byte. The last reply has `end`, `error` or `busy`. Open files reach steps that cannot see the
 //! store: those of another user, and those in containers.
 
 use std::fs::{self, File, Permissions};
@@ -25,7 +25,7 @@ use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
 use dagmar_storage::{BlobSource, regular_file};
 use dagmar_supervisor::sync::lock;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -164,7 +164,11 @@ fn admit(
     let stream = stream.try_clone().or(Err(Refusal::Busy))?;
     let work = move || {
         // If a connection ends early, its client makes another.
-        let _ = serve(&workspaces, attempt, subject, &stream);
+        if serve(&workspaces, attempt, subject, &stream).is_ok() {
+            // Unread replies take memory in the kernel, so the request counts until its client
+            // hangs up or sends something.
+            let _ = (&stream).read_exact(&mut [0]);
+        }
         drop(slot);
     };
 
@@ -375,7 +379,6 @@ impl Session<'_> {
     }
 }
 
-/// Sends a reply and waits for its acknowledgement, since the number of files in flight is limited.
 fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Result<()> {
     let frame = step_socket::frame(message)?;
     let attached = Vec::from_iter(file.map(File::as_fd));
@@ -392,7 +395,14 @@ fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Re
         SendFlags::NOSIGNAL,
     )?;
     stream.write_all(&frame[sent..])?;
-    stream.read_exact(&mut [0])
+    if file.is_some() {
+        // Wait for the acknowledgement, since the number of files in flight is limited.
+        stream.read_exact(&mut [0])?;
+    } else {
+        // The SDK of 0.1.0 acknowledges every reply, and would block if nobody read those bytes.
+        let _ = rustix::net::recv(stream, &mut [0_u8; 512], RecvFlags::DONTWAIT);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -240,7 +240,8 @@ def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
             file = os.fdopen(int.from_bytes(descriptor, sys.byteorder), "rb")
         length = int.from_bytes(_read(connection, _LENGTH_BYTES, start), "big")
         text = _read(connection, length, b"")
-        _send(connection, b"\0")
+        if file is not None:
+            _send(connection, b"\0")
     except OSError as error:
         if file is not None:
             file.close()
