@@ -4,6 +4,7 @@
 //! the log, and becomes a voter once it has caught up. So `add` changes nothing: it waits for that
 //! promotion, or explains how to start the coordinator.
 
+mod load_test;
 mod maintenance;
 
 use std::fs::OpenOptions;
@@ -17,6 +18,7 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::Coordinator;
+use load_test::LoadTestArguments;
 use maintenance::MaintenanceArguments;
 use serde_json::{Value as Json, json};
 
@@ -75,6 +77,8 @@ pub enum ClusterAction {
     },
     /// Stop accepting runs, and wait for the open ones to end
     Maintenance(MaintenanceArguments),
+    /// Measure a scratch cluster with simulated workers, runs and users
+    LoadTest(Box<LoadTestArguments>),
     /// Show who changed what, and who was refused
     Audit(AuditArguments),
     /// Back up all live runs to a file for `coordinator restore`
@@ -91,7 +95,7 @@ pub fn execute(
     token_file: Option<&Path>,
     action: &ClusterAction,
 ) -> CommandResult {
-    let (_, client) = connect_or_local(on, token_file)?;
+    let (addresses, client) = connect_or_local(on, token_file)?;
     // A single coordinator without replication lists no members, not even itself.
     let members = client.members()?;
 
@@ -110,6 +114,9 @@ pub fn execute(
         }
         ClusterAction::Maintenance(arguments) => {
             return maintenance::execute(session, &client, arguments);
+        }
+        ClusterAction::LoadTest(arguments) => {
+            return load_test::execute(session, addresses, &client, arguments);
         }
         ClusterAction::Audit(arguments) => return audit::execute(session, &client, arguments),
         ClusterAction::Backup { file } => {

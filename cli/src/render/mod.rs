@@ -8,6 +8,7 @@ pub mod cache_report;
 pub mod cached_command;
 pub mod catalog;
 pub mod coordinators;
+pub mod load_report;
 pub mod deliveries;
 pub mod diff;
 pub mod environment;

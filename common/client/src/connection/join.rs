@@ -54,6 +54,11 @@ impl JoinToken {
         Digest::of(self.text.as_bytes())
     }
 
+    /// The hash of the cluster's CA.
+    pub fn authority_hash(&self) -> &str {
+        &self.authority_hash
+    }
+
     /// The role that the token claims to grant.
     pub fn role(&self) -> Option<Role> {
         Role::parse(self.text.split('.').nth(ROLE_INDEX)?)
