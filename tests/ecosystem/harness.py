@@ -186,6 +186,8 @@ class Engine:
 def _until_forked(step: dict[str, Any]) -> dict[str, Any]:
     """A loop that ends once functions with the settings of `step` are forked. The first is not."""
     check = step | {"command": "fork_server.is_forked", "returns": ["forked"]}
+    # A resident process that is not a fork would serve every iteration.
+    check.pop("reuse", None)
     return {
         "type": "loop",
         "max_iterations": 1000,

@@ -58,5 +58,5 @@ ALL_MODES = [
     Mode("warm_function", is_forked=True, warm=["idna"]),
     Mode("traced_resident", is_traced=True, is_resident=True),
     Mode("cluster_traced", is_traced=True, is_on_cluster=True),
-    Mode("cluster_resident", is_resident=True, is_on_cluster=True),
+    Mode("cluster_resident", is_forked=True, is_resident=True, is_on_cluster=True),
 ]

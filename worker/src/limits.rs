@@ -61,6 +61,8 @@ pub const OUTPUTS_MAX: usize = 100_000;
 pub const UNPUBLISHED_BYTES_MAX: usize = 128 << 20;
 /// Steps that a tenant remembers not to fork. Beyond this, those of the oldest run are forgotten.
 pub const COLD_STEPS_MAX: usize = 4_096;
+/// The compiled Python modules that a tenant keeps in memory. Beyond this, it starts afresh.
+pub const KEPT_BYTECODE_BYTES_MAX: usize = 32 << 20;
 
 /// The list of the files in a checkpoint directory, during a save: about 200,000 files.
 pub const CHECKPOINT_LISTING_BYTES_MAX: usize = 64 << 20;

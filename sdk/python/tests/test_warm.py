@@ -192,6 +192,34 @@ def test_forks_have_their_own_random_numbers_and_variables(project: Project) -> 
     )
 
 
+def test_resident_processes_of_a_cluster_are_forks_that_serve_one_run(
+    project: Project, cluster: str
+) -> None:
+    exits = project.root.parent
+    step = call("residents.describe", reuse=True, warm=["decimal"])
+    steps = {"first": step, "second": {**step, "needs": ["first"]}}
+    pipeline = warm_pipeline(steps, parameters={"exits": str(exits)})
+
+    def draw(run_id: str) -> Any:
+        project.run(pipeline, "--on", cluster, run_id=run_id)
+        facts = json.loads(project.dagmar("logs", f"{run_id}/second", "--on", cluster).stdout)
+        assert (facts["is_forked"], facts["was_preloaded"], facts["calls"]) == (True, False, 2)
+        wait_until("the exit handler has run", (exits / str(facts["pid"])).exists)
+        wait_until("the helper is killed", lambda: not os.path.exists(f"/proc/{facts['helper']}"))
+        return facts["draw"]
+
+    assert draw("a") != draw("b")
+
+
+def test_each_run_starts_python_with_its_own_sitecustomize(project: Project, cluster: str) -> None:
+    project.write("probe.py", "import sitecustomize\ndef f(): print(sitecustomize.RUN)")
+    steps = {"s": call("probe.f", needs=[], env={"PYTHONPATH": "src"})}
+    for run_id in "abcd":
+        project.write("src/sitecustomize.py", f"RUN = {run_id!r}")
+        project.run(json.dumps({"steps": steps}), "--on", cluster, run_id=run_id)
+        assert project.dagmar("logs", f"{run_id}/s", "--on", cluster).stdout == f"{run_id}\n"
+
+
 def start_waiting(project: Project, steps: dict[str, Any]) -> tuple[subprocess.Popen[str], int]:
     """Starts a run, and returns it with the PID of the server once the step `wait` is running."""
     wait = call("steps.wait", returns=["has_server"])

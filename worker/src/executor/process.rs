@@ -589,7 +589,7 @@ impl TrialRunner {
         environment: &mut TrialEnvironment,
         spawns: &mut RequestBatch,
     ) -> Option<StepKey> {
-        if self.terminal.is_some() || self.is_adopted || reservation.process_set.is_some() {
+        if self.terminal.is_some() || self.is_adopted {
             return None;
         }
         // The tracer would miss what a warm interpreter has imported.
@@ -597,7 +597,13 @@ impl TrialRunner {
             return None;
         }
 
+        let is_resident = reservation.process_set.is_some();
+        if is_resident && !self.may_fork_resident(trials, plan.start.fence) {
+            return None;
+        }
+
         let context = ForkContext {
+            is_resident,
             python: &self.python,
             environment: plan.line.virtual_env.as_ref(),
             project: plan.project,
@@ -866,7 +872,11 @@ fn may_store_files(start: &StartTrial, workspace: Option<&Workspace>) -> bool {
     let task = &start.task;
     // The directory of a resident process is neither searched nor removed after a trial.
     let has_own_workspace = workspace.is_some_and(|workspace| workspace.process_set().is_none());
-    !task.catalog.put.is_empty() || task.is_traced() || has_own_workspace || returns_data(task)
+    !task.catalog.put.is_empty()
+        || task.is_traced()
+        || has_own_workspace
+        || workspace.is_some_and(Workspace::keeps_bytecode)
+        || returns_data(task)
 }
 
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {

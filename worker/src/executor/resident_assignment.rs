@@ -46,6 +46,8 @@ struct GroupKey {
 struct AssignedSet {
     group: GroupKey,
     id: u64,
+    /// Whether the set was created for this trial.
+    is_new: bool,
 }
 
 /// A trial that can be prepared, and the files of its set.
@@ -120,7 +122,7 @@ impl Residents {
 
     /// Frees the set of a trial that has left this worker, and returns the trial that is next.
     pub fn end(&mut self, fence: Fence, stages: &Stages) -> Option<Assignment> {
-        let AssignedSet { group: key, id } = self.assigned.remove(&fence)?;
+        let AssignedSet { group: key, id, .. } = self.assigned.remove(&fence)?;
         let sets = &mut self.groups.get_mut(&key)?.sets;
         let index = sets.iter().position(|set| set.files.process_set == id)?;
         sets[index].trials -= 1;
@@ -147,6 +149,10 @@ impl Residents {
 
     pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
         self.assigned.get(&fence).map(|set| set.id)
+    }
+
+    pub fn is_first_of_set(&self, fence: Fence) -> bool {
+        self.assigned.get(&fence).is_some_and(|set| set.is_new)
     }
 
     /// Releases the sets of a function once they have no trial. Returns the sets that are busy, but
@@ -258,7 +264,9 @@ impl Residents {
             .iter()
             .enumerate()
             .filter(|(_, set)| is_shared || set.trials == 0);
-        let index = match free.max_by_key(|(_, set)| set.last_used) {
+        let latest = free.max_by_key(|(_, set)| set.last_used);
+        let is_new = latest.is_none();
+        let index = match latest {
             Some((index, _)) => index,
             None if group.sets.len() < group.sets_max => {
                 // Random, because the supervisor may still have sets of an earlier daemon.
@@ -284,6 +292,7 @@ impl Residents {
             AssignedSet {
                 group: key,
                 id: set.files.process_set,
+                is_new,
             },
         );
         Some(Assignment {

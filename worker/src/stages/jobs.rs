@@ -182,6 +182,7 @@ fn provide_inputs(
     workspaces.prepare_inputs(start)?;
     workspaces.restore_checkpoint(start)?;
     if let Some(workspace) = workspace {
+        workspaces.provide_bytecode(start, workspace);
         workspaces.move_to_resident(start, workspace)?;
     }
     Ok(())
@@ -230,6 +231,7 @@ fn publish(
     drop(lock);
     let is_reusable = process_succeeded && runs_directly(&ended.task);
     if let Some(workspace) = &mut ended.workspace {
+        workspaces.keep_bytecode(workspace, process_succeeded);
         workspace.is_reusable &= is_reusable;
     }
     JobResult::Published(outcome, ended)

@@ -4,6 +4,7 @@
 //! serving its other trials.
 
 mod attempts;
+mod bytecode;
 mod cache;
 mod catalog_get;
 mod catalog_put;
@@ -38,6 +39,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 pub use attempts::{Attempt, Attempts};
+use bytecode::BytecodeKey;
 pub use cache::{CacheForecaster, CachePrediction, ExecutorLink};
 pub use catalog_get::select_artifacts;
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -121,6 +123,8 @@ pub struct Workspace {
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
     python: Box<ResolvedEnvironment>,
+    /// Set if the modules that the trial compiles are kept for later ones.
+    bytecode: Option<BytecodeKey>,
     /// No process of the trial is left, so the copy can serve another one.
     pub(crate) is_reusable: bool,
     run: Option<RunId>,
@@ -186,6 +190,7 @@ impl Stages {
             return None;
         }
         let prepared = PreparedWorkspace {
+            bytecode: None,
             path,
             copy: None,
             python: Box::new(Ok(None)),
@@ -193,17 +198,14 @@ impl Stages {
         Some(self.workspace(prepared, run))
     }
 
-    fn workspace(
-        &self,
-        PreparedWorkspace { path, copy, python }: PreparedWorkspace,
-        run: Option<RunId>,
-    ) -> Workspace {
+    fn workspace(&self, prepared: PreparedWorkspace, run: Option<RunId>) -> Workspace {
         let jobs = self.jobs.clone();
         Workspace {
-            path,
+            path: prepared.path,
             resident: None,
-            copy,
-            python,
+            copy: prepared.copy,
+            python: prepared.python,
+            bytecode: prepared.bytecode,
             is_reusable: false,
             run,
             jobs,
@@ -607,6 +609,11 @@ impl Workspace {
             .as_ref()
             .and_then(|files| files.directory.as_deref())
             .unwrap_or(&self.path)
+    }
+
+    /// Whether the publishing stage has to collect the modules that the trial compiles.
+    pub fn keeps_bytecode(&self) -> bool {
+        self.bytecode.is_some()
     }
 
     /// The set of the resident process whose directory this is.

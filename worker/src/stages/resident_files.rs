@@ -151,6 +151,7 @@ impl Stages {
         let prepared = PreparedWorkspace {
             path: PathBuf::new(),
             copy: None,
+            bytecode: None,
             python: python.into(),
         };
         let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
@@ -168,6 +169,7 @@ impl Stages {
         let prepared = PreparedWorkspace {
             path,
             copy: None,
+            bytecode: None,
             python,
         };
         let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));

@@ -32,6 +32,7 @@ use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
+use super::bytecode::{BytecodeKey, KeptBytecode};
 use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::Checkpoints;
@@ -75,6 +76,7 @@ pub struct PreparedWorkspace {
     pub path: PathBuf,
     pub copy: Option<Box<ProjectCopy>>,
     pub python: Box<ResolvedEnvironment>,
+    pub bytecode: Option<BytecodeKey>,
 }
 
 /// The places outside of its working directory from which an ended trial may store files.
@@ -147,6 +149,7 @@ pub struct Workspaces {
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) spare_copies: SpareCopies,
+    pub(super) bytecode: KeptBytecode,
     pub(super) store_waits: StoreWaits,
     /// Set when the workspaces are left to the next daemon.
     is_detached: AtomicBool,
@@ -184,6 +187,7 @@ impl Workspaces {
             fetching_threads: Slots::default(),
             environment: OnceLock::new(),
             spare_copies: SpareCopies::new(),
+            bytecode: KeptBytecode::default(),
             store_waits: StoreWaits::default(),
             is_detached: AtomicBool::new(false),
         }
@@ -321,7 +325,12 @@ impl Workspaces {
             .fill_workspace(start, &path)
             .inspect_err(|_| self.remove(&path))?;
         let python = Box::new(self.virtual_environment(&start.task, &path));
-        Ok(Some(PreparedWorkspace { path, copy, python }))
+        Ok(Some(PreparedWorkspace {
+            path,
+            copy,
+            python,
+            bytecode: None,
+        }))
     }
 
     /// Creates a workspace with the project and the artifacts of a trial, and fetches its secrets.
@@ -609,8 +618,9 @@ impl Workspaces {
     /// Removes blobs and the files unpacked from them. Returns whether all blobs are gone: unless
     /// the worker is idle, recently used ones stay.
     pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
-        // Spare copies and shared inputs may hold the content of these blobs.
+        // Bytecode, spare copies and shared inputs may hold the content of these blobs.
         lock(&self.projects).clear();
+        self.bytecode.clear();
         self.clear_spare_copies();
         self.inputs.evict(u64::MAX);
         let store = self.store()?;

@@ -235,6 +235,10 @@ impl Environments {
         }
     }
 
+    pub fn is_on_cluster(&self) -> bool {
+        self.is_on_cluster
+    }
+
     pub fn with_pass_env(self, pass_env: PassEnvRules) -> Self {
         Environments { pass_env, ..self }
     }

@@ -23,8 +23,8 @@ use super::python::PythonSdk;
 use super::thread_counts;
 use super::variables::TIME_IMPORTS;
 use crate::limits::COLD_STEPS_MAX;
-use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
+use crate::{run_as, untrusted_files};
 
 /// The index of the item that times its imports. A smaller map would gain nothing from `warm`, and
 /// the first items also pay for reading the packages from disk.
@@ -34,6 +34,14 @@ const TIMED_ITEM: &str = "3";
 const VERSION_FILES: [&str; 3] = [".python-version", ".tool-versions", "mise.toml"];
 /// A larger one of these files is ignored.
 const VERSION_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The modules and packages that Python imports from `PYTHONPATH` while it starts.
+const STARTUP_MODULES: [&str; 4] = [
+    "sitecustomize.py",
+    "sitecustomize",
+    "usercustomize.py",
+    "usercustomize",
+];
 
 /// Steps that are not forked any more, since a fork of theirs was killed or timed out.
 #[derive(Default)]
@@ -49,6 +57,8 @@ pub struct ForkContext<'a> {
     pub project: &'a Path,
     /// Whether `project` is a directory for this trial alone.
     pub is_copy: bool,
+    /// Whether the fork becomes a resident process, which also serves later trials of its run.
+    pub is_resident: bool,
     pub home_variables: &'a [(String, Vec<u8>)],
     /// What `pass_env` changes.
     pub passed: &'a Variables,
@@ -73,6 +83,34 @@ impl ForkContext<'_> {
         Some(interpreter)
     }
 
+    /// A resident process imports everything itself, so that it shares no module with other runs.
+    fn preloaded_modules<'f>(&self, function: &'f PythonFunction) -> &'f [String] {
+        if self.is_resident {
+            &[]
+        } else {
+            &function.warm_modules
+        }
+    }
+
+    /// Whether Python imports a module from the copy of the project while it starts. A server would
+    /// have the version of whichever run has started it.
+    fn has_own_startup_module(&self, task: &Task) -> bool {
+        if !self.is_copy {
+            return false;
+        }
+        let Some(search_path) = task.environment.variable(PYTHON_PATH) else {
+            return false;
+        };
+        let directory = task_directory(task, self.project);
+        let has_module = |entry: PathBuf| {
+            let entry = directory.join(entry);
+            STARTUP_MODULES.iter().any(|name| entry.join(name).exists())
+        };
+        let mut own_entries =
+            std::env::split_paths(search_path).filter(|entry| entry.is_relative());
+        run_as::impersonate(|| own_entries.any(has_module))
+    }
+
     fn server_argv(
         &self,
         function: &PythonFunction,
@@ -87,7 +125,7 @@ impl ForkContext<'_> {
         argv.push(self.shared_project());
         let directory_key = self.directory_key(function, task, interpreter);
         argv.push(directory_key.to_string().as_bytes());
-        for module in &function.warm_modules {
+        for module in self.preloaded_modules(function) {
             argv.push(module.as_bytes());
         }
         argv
@@ -106,7 +144,7 @@ impl ForkContext<'_> {
     fn directory_key(&self, function: &PythonFunction, task: &Task, interpreter: &Path) -> Digest {
         let mut key = Vec::new();
         // A package may read the working directory while it is imported.
-        if !function.warm_modules.is_empty()
+        if !self.preloaded_modules(function).is_empty()
             && let Some(directory) = &task.environment.working_dir
         {
             key.extend(directory.as_bytes());
@@ -145,13 +183,16 @@ impl ColdSteps {
         if function.cold_start || self.0.contains(&step) || !may_fork(start) {
             return None;
         }
+        if context.has_own_startup_module(task) {
+            return None;
+        }
         let interpreter = context.shared_interpreter(function, task)?;
 
         let mut changes = environment_changes(context.python, task);
         copy_thread_counts(additions, &mut changes);
 
         let argv = context.server_argv(function, task, &interpreter);
-        if is_timed_item(&start.name.path) {
+        if !context.is_resident && is_timed_item(&start.name.path) {
             additions.set(TIME_IMPORTS, function.warm_modules.join(" ").as_bytes());
         }
 

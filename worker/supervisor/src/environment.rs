@@ -35,19 +35,20 @@ impl Environment {
     pub fn with_changes(&self, changes: PackedView<'_>) -> Environment {
         let mut by_name = BTreeMap::new();
         for change in changes.iter() {
-            by_name.insert(name_of(change.to_bytes()), change.to_bytes());
+            by_name.insert(name_of(change.to_bytes()), change);
         }
 
-        let mut entries = PackedStrings::new();
+        let bytes_max = self.entries().bytes().len() + changes.bytes().len();
+        let mut entries = PackedStrings::with_capacity(bytes_max);
         for entry in self.entries().iter() {
             if !by_name.contains_key(name_of(entry.to_bytes())) {
-                entries.push(entry.to_bytes());
+                entries.push_c_str(entry);
             }
         }
         for (name, change) in by_name {
-            let is_removal = change == name;
+            let is_removal = change.to_bytes() == name;
             if !is_removal {
-                entries.push(change);
+                entries.push_c_str(change);
             }
         }
         Environment(entries)

@@ -374,12 +374,13 @@ impl ForkServer {
     ) -> Result<(Pid, OwnedFd), Errno> {
         let (channel, child_end) = socket_pair()?;
         set_timeouts(&channel)?;
-        let [_stdin, stdout, stderr, lock @ ..] = files else {
+        // A further file is a lock, or the socket of a resident process.
+        let [_stdin, stdout, stderr, further @ ..] = files else {
             return Err(Errno::INVAL);
         };
 
         let mut passed = vec![*stdout, *stderr, child_end.as_fd()];
-        passed.extend(lock);
+        passed.extend(further);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
         let mut rights = SendAncillaryBuffer::new(&mut space);
         rights.push(SendAncillaryMessage::ScmRights(&passed));
@@ -414,7 +415,7 @@ impl ForkServer {
         }
 
         strings.extend_from_slice(job.argv.view().bytes());
-        let environment = job.full_environment();
+        let environment = job.process_environment();
         let entries = environment.entries().iter();
         for entry in entries.filter(|entry| !self.variables.contains(*entry)) {
             strings.extend_from_slice(entry.to_bytes_with_nul());

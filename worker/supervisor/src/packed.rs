@@ -30,6 +30,15 @@ impl PackedStrings {
         true
     }
 
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        PackedStrings(Vec::with_capacity(bytes))
+    }
+
+    /// Adds a string without searching it for a NUL.
+    pub(crate) fn push_c_str(&mut self, text: &CStr) {
+        self.0.extend_from_slice(text.to_bytes_with_nul());
+    }
+
     pub fn view(&self) -> PackedView<'_> {
         PackedView(&self.0)
     }

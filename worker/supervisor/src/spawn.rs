@@ -63,6 +63,15 @@ impl Job {
     pub fn full_environment(&self) -> Environment {
         self.environment.with_changes(self.additions.view())
     }
+
+    /// The variables of a new process for this job.
+    pub fn process_environment(&self) -> Environment {
+        let environment = self.full_environment();
+        match self.resident {
+            Some(resident) => resident.marked(&environment),
+            None => environment,
+        }
+    }
 }
 
 /// The guard to start for a task, with the values by which it recognises the task's processes.
@@ -301,10 +310,7 @@ impl SpawnContext {
         let Some(argv0) = job.argv.view().iter().next() else {
             return Err(libc::ENOENT);
         };
-        let mut environment = job.full_environment();
-        if let Some(resident) = job.resident {
-            environment = resident.marked(&environment);
-        }
+        let environment = job.process_environment();
         let program = find_executable(argv0, environment.path(), directory)?;
         let cgroup_entry = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use dagmar_storage::regular_file;
 
+use crate::project_files::source_of_bytecode;
+
 /// `files` are relative to `root`, and sorted.
 pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
     let directories: BTreeSet<&Path> = files
@@ -23,7 +25,11 @@ pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
             continue;
         };
         for bytecode in entries.flatten().map(|entry| entry.path()) {
-            let Some(source) = source_path(directory, &bytecode) else {
+            let Some(source) = bytecode
+                .strip_prefix(root)
+                .ok()
+                .and_then(source_of_bytecode)
+            else {
                 continue;
             };
             if let Ok(index) = files.binary_search_by(|(path, _)| path.cmp(&source))
@@ -35,13 +41,6 @@ pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
             }
         }
     }
-}
-
-/// Maps `DIRECTORY/__pycache__/train.cpython-312.pyc` to `DIRECTORY/train.py`.
-fn source_path(directory: &Path, bytecode: &Path) -> Option<PathBuf> {
-    let name = bytecode.file_name()?.to_str()?;
-    let (module, _tag) = name.strip_suffix(".pyc")?.split_once('.')?;
-    Some(directory.join(format!("{module}.py")))
 }
 
 /// Whether Python trusts the bytecode, although the source was written after it.

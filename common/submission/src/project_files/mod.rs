@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::is_ignored_dir;
+use dagmar_storage::trace::BYTECODE_DIR;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 pub use self::secrets_and_data::Exclusions;
@@ -28,7 +29,7 @@ use crate::in_place_snapshot::SnapshotLimits;
 const GIT_DIR: &str = ".git";
 const IGNORE_FILE: &str = ".gitignore";
 /// Never recorded, even if git tracks them.
-const GENERATED_NAMES: [&str; 2] = ["node_modules", "__pycache__"];
+const GENERATED_NAMES: [&str; 2] = ["node_modules", BYTECODE_DIR];
 const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
 /// A directory with one of these is a virtual environment or a cache.
 const GENERATED_MARKERS: [&str; 3] = [VIRTUAL_ENVIRONMENT_MARKER, "conda-meta", "CACHEDIR.TAG"];
@@ -93,8 +94,36 @@ impl ProjectFiles {
         found
             .files
             .dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
+        found.remove_bytecode();
         found
     }
+
+    /// Drops the compiled form of each listed module. Python would replace it in every copy of the
+    /// project, where the source has another mtime, and a modified copy cannot be reused.
+    fn remove_bytecode(&mut self) {
+        let is_listed = |source: PathBuf| {
+            self.files
+                .binary_search_by(|(path, _)| path.cmp(&source))
+                .is_ok()
+        };
+        let mut compiled = BTreeSet::new();
+        for (path, _) in &self.files {
+            if source_of_bytecode(path).is_some_and(is_listed) {
+                compiled.insert(path.clone());
+            }
+        }
+        self.files.retain(|(path, _)| !compiled.contains(path));
+    }
+}
+
+/// Maps `DIRECTORY/__pycache__/train.cpython-312.pyc` to `DIRECTORY/train.py`.
+pub(crate) fn source_of_bytecode(path: &Path) -> Option<PathBuf> {
+    let name = path.file_name()?.to_str()?;
+    let (module, _tag) = name.strip_suffix(".pyc")?.split_once('.')?;
+    let directory = path
+        .parent()
+        .filter(|parent| parent.ends_with(BYTECODE_DIR))?;
+    Some(directory.with_file_name(format!("{module}.py")))
 }
 
 struct Lister<'a> {

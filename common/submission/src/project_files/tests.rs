@@ -94,6 +94,19 @@ fn outside_git_no_rule_uploads_hidden_files_or_credentials() {
 }
 
 #[test]
+fn bytecode_is_uploaded_only_without_its_source() {
+    let all = "__pycache__/a.x.pyc __pycache__/b.x.pyc a.py a.x.pyc c/__pycache__/d.x.pyc c/d.py";
+    let fixture = Fixture::with(all);
+    for tracked in ["", all] {
+        fixture.init("", tracked);
+        assert_eq!(
+            fixture.uploaded(),
+            "__pycache__/b.x.pyc a.py a.x.pyc c/d.py"
+        );
+    }
+}
+
+#[test]
 fn generated_directories_are_uploaded_but_not_recorded() {
     let fixture = Fixture::with("a.js node_modules/m.js env/pyvenv.cfg");
     let all = "a.js env/pyvenv.cfg node_modules/m.js";

@@ -34,8 +34,8 @@ def main() -> None:
     os.close(_SOCKET)
     arguments = ENVIRONMENT.get(_ARGUMENTS)
     parameters.unset_variable(_ARGUMENTS)
-    # The project may have a module of this name.
-    del sys.modules["resource"]
+    # The project may have a module of this name. A fork server has unlisted it already.
+    sys.modules.pop("resource", None)
     runner.set_up_process(target, aliases)
     process = _Process(mode, target, socket)
     event_loop.begin_sharing()

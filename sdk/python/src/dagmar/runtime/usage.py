@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import resource
-import sys
+import struct
 
 
 def encode(*usages: resource.struct_rusage) -> bytes:
     """The total CPU time in microseconds and the highest peak in bytes, as two native integers."""
-    cpu_seconds = sum(usage.ru_utime + usage.ru_stime for usage in usages)
-    peak_kib = max(usage.ru_maxrss for usage in usages)
-    numbers = int(cpu_seconds * 1e6), peak_kib << 10
-    return b"".join(number.to_bytes(8, sys.byteorder) for number in numbers)
+    cpu_seconds = 0.0
+    peak_kib = 0
+    for usage in usages:
+        cpu_seconds += usage.ru_utime + usage.ru_stime
+        peak_kib = max(peak_kib, usage.ru_maxrss)
+    return struct.pack("=QQ", int(cpu_seconds * 1e6), peak_kib << 10)
 
 
 def so_far() -> bytes:

@@ -17,7 +17,7 @@ from os import _exit
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dagmar.runtime import libraries, parameters, runner
+from dagmar.runtime import libraries, parameters, resident, runner
 from dagmar.runtime.forkserver import start_directory
 
 if TYPE_CHECKING:
@@ -40,8 +40,16 @@ _INHERITED_FDS = [0, 1, 2]
 #: Set in the flags of every class that is written in Python.
 _TPFLAGS_HEAPTYPE = 1 << 9
 
-#: The `_native_code_size` of this child before its step.
+#: The `_native_code_size` of the server, and whether the server has a foreign module.
 _inherited_code_size = b""
+_inherits_foreign_code = False
+
+
+def note_inherited_code() -> None:
+    """Called in the server. A child would copy a page for each module that it looks at."""
+    global _inherited_code_size, _inherits_foreign_code
+    _inherited_code_size = _native_code_size()
+    _inherits_foreign_code = any(map(_is_foreign_module, list(sys.modules)))
 
 
 def receive(fd: int) -> list[bytes]:
@@ -156,7 +164,8 @@ def main(
 def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
     """Runs a step and returns its exit code, or the negated number of the signal that ended it.
 
-    `fds` are its stdout and stderr, the socket for its request, and optionally a lock to hold.
+    `fds` are its stdout and stderr, the socket for its request, and optionally the file that
+    becomes its descriptor 3: a lock to hold, or the socket of a resident process.
     """
     try:
         directory, argv = _set_up(fds, state)
@@ -169,7 +178,12 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         start_directory.update()
     _, *sys.argv = b"\0".join(argv).decode(*parameters.FS_CODEC).split("\0")
     try:
-        runner.main()
+        if b"DAGMAR_RESIDENT" in parameters.ENVIRONMENT:
+            # It moves its socket to another descriptor, so that 3 can become a file of the step.
+            _INHERITED_FDS.remove(3)
+            resident.main()
+        else:
+            runner.main()
     except SystemExit as exit_:
         if exit_.code is None or isinstance(exit_.code, int):
             return (exit_.code or 0) & 0xFF
@@ -183,15 +197,13 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
 
 def _set_up(fds: list[int], state: ProcessState) -> tuple[bytes, list[bytes]]:
     """Receives the request and applies it. Returns the working directory and the command line."""
-    global _inherited_code_size
-    _inherited_code_size = _native_code_size()
     set_oom_score(state.oom_score)
     os.setpgid(0, 0)
-    stdout, stderr, socket, *lock = fds
+    stdout, stderr, socket, *further = fds
     os.dup2(stdout, 1)
     os.dup2(stderr, 2)
-    if lock:
-        _INHERITED_FDS.append(os.dup2(lock[0], 3))
+    if further:
+        _INHERITED_FDS.append(os.dup2(further[0], 3))
     argc, directory, *strings = receive(socket)
     argv = strings[: int(argc)]
     state.apply(strings[len(argv) :], directory)
@@ -223,9 +235,10 @@ def clean_up(last_module: str) -> bool:
     """
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), _IOBase)]
     _flush(files)
-    uses_foreign_code = _uses_foreign_code()
+    own_modules = _modules_after(last_module)
+    uses_foreign_code = _inherits_foreign_code or any(map(_is_foreign_module, own_modules))
     # This destroys the user's objects, whose finalizers may still write.
-    for name in _modules_after(last_module):
+    for name in own_modules:
         del sys.modules[name]
     gc.collect()
     # Files are released only now, so that none is closed before another one that writes to it.
@@ -234,15 +247,10 @@ def clean_up(last_module: str) -> bool:
     return not _needs_full_shutdown(uses_foreign_code)
 
 
-def _uses_foreign_code() -> bool:
-    """Whether the step can reach native code other than that of the standard library."""
-    if "_ctypes" in sys.modules:
-        return True
-    for module in list(sys.modules.values()):
-        path = libraries.module_file(module)
-        if path and path.endswith(".so") and "/lib-dynload/" not in path:
-            return True
-    return False
+def _is_foreign_module(name: str) -> bool:
+    """Whether a module gives access to native code other than that of the standard library."""
+    path = libraries.module_file(sys.modules.get(name))
+    return name == "_ctypes" or (path.endswith(".so") and "/lib-dynload/" not in path)
 
 
 def _needs_full_shutdown(uses_foreign_code: bool) -> bool:

@@ -176,6 +176,7 @@ def _serve(
     mtimes: list[int | None] | None = _mtimes(watched)
     reseeders = reseed.reseeders()
     warmup.prepare(state)
+    child.note_inherited_code()
     children = 0
     last_module = next(reversed(sys.modules))
     # Children do not need the server, so it should be killed first when memory runs out.

@@ -35,8 +35,13 @@ def prepare(state: child.ProcessState) -> None:
 def _reset_finders() -> None:
     """Makes children rescan the project. Finders for packages detect changes themselves."""
     library_dirs = tuple(libraries.library_dirs())
-    for path in [path for path in sys.path_importer_cache if not path.startswith(library_dirs)]:
-        del sys.path_importer_cache[path]
+    # The standard library can be an archive such as `python312.zip`. It is usually missing, which
+    # takes each child long to find out.
+    archive = f"python{sys.version_info.major}{sys.version_info.minor}.zip"
+    archive = os.path.join(os.path.dirname(os.path.dirname(os.__file__)), archive)
+    for path in list(sys.path_importer_cache):
+        if path != archive and not path.startswith(library_dirs):
+            del sys.path_importer_cache[path]
     # Leaves a finder with an empty cache, ready for the first import of each child.
     PathFinder.find_spec("", [os.getcwd()])
     sys.path_importer_cache[os.getcwd()].invalidate_caches()  # type: ignore[union-attr]
