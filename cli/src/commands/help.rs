@@ -71,24 +71,27 @@ pub struct HelpArguments {
 }
 
 /// The layout of `dagmar --help`. clap cannot group subcommands by itself.
-pub fn template() -> String {
-    let commands = Command::augment_subcommands(clap::Command::new("dagmar"));
+pub fn with_groups(dagmar: clap::Command) -> clap::Command {
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (group, names) in GROUPS {
         template += &format!("\n{group}:\n");
         for name in *names {
-            let about = commands
+            let about = dagmar
                 .find_subcommand(name)
                 .and_then(clap::Command::get_about);
             template += &format!("  {name:<13}{}\n", about.cloned().unwrap_or_default());
         }
     }
-    template + "\nOptions:\n{options}\n\nStart with `dagmar init`. Guides: `dagmar help guides`.\n"
+    template +=
+        "\nOptions:\n{options}\n\nStart with `dagmar init`. Guides: `dagmar help guides`.\n";
+    dagmar.help_template(template)
 }
 
 pub fn execute(session: &BaseSession, arguments: &HelpArguments) -> CommandResult {
     let text = match &*arguments.topic.join(" ") {
-        "" => Arguments::command().render_long_help().to_string(),
+        "" => with_groups(Arguments::command())
+            .render_long_help()
+            .to_string(),
         "exit-codes" => exit::help(),
         "guides" => {
             session.hint("Read one with `dagmar help NAME`.");

@@ -73,7 +73,7 @@ use crate::session::{BaseSession, connect_or_local};
 /// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
 #[derive(Clone, Debug, Parser)]
 #[command(name = "dagmar", version, max_term_width = 100)]
-#[command(disable_help_subcommand = true, help_template = help::template())]
+#[command(disable_help_subcommand = true)]
 pub struct Arguments {
     /// When to use colours. `auto` uses them on a terminal, unless NO_COLOR is set
     #[arg(long, global = true, value_name = "WHEN")]
@@ -232,7 +232,7 @@ impl Parser for CommandLine {}
 
 impl CommandFactory for CommandLine {
     fn command() -> clap::Command {
-        Arguments::command()
+        help::with_groups(Arguments::command())
     }
 
     fn command_for_update() -> clap::Command {
@@ -545,7 +545,7 @@ mod tests {
 
     #[test]
     fn internal_commands_are_hidden() {
-        let help = Arguments::command().render_long_help().to_string();
+        let help = CommandLine::command().render_long_help().to_string();
         assert!(!help.contains("__"), "{help}");
         assert!(matches!(
             parse("__supervisor").unwrap().command,

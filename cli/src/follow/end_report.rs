@@ -5,7 +5,7 @@ use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_runs::cache_advice::{self, TracedSteps};
-use dagmar_runs::python_mismatch;
+use dagmar_runs::python_mismatch::{self, PythonComparison};
 
 use super::{FollowOptions, Verbosity};
 use crate::exit::Exit;
@@ -42,7 +42,9 @@ pub(super) fn report_end(
 
     // A write error is handled last, so that a closed stdout cannot hide that the run has failed.
     let printed = print_result(session, summary, options);
-    if options.verbosity != Verbosity::Quiet {
+    if options.verbosity == Verbosity::Quiet {
+        warn_about_python(session, run);
+    } else {
         print_advice(session, &completion, has_listed_failures)?;
     }
 
@@ -55,7 +57,6 @@ pub(super) fn report_end(
     for warning in &completion.warnings {
         session.notices().warn(warning);
     }
-    warn_about_python(session, run);
     warn_if_stale(session, run);
 
     if options.format == OutputFormat::Json {
@@ -74,6 +75,10 @@ pub fn warn_about_python(session: &Session, run: &RunId) {
         return;
     }
     let lines = python_mismatch::warning(&*session.service, run).unwrap_or_default();
+    warn_with(session, &lines);
+}
+
+fn warn_with(session: &Session, lines: &[String]) {
     if !lines.is_empty() {
         session.notices().warn(lines.join("\n"));
     }
@@ -128,8 +133,13 @@ fn print_advice(
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
     let mut traced = TracedSteps::default();
+    let mut python = None;
     if may_have_notable_steps(completion) {
-        for entry in session.service.run_log(run)?.entries {
+        let run_log = session.service.run_log(run)?;
+        if !session.service.shares_working_tree() {
+            python = PythonComparison::of(&run_log);
+        }
+        for entry in run_log.entries {
             let entry = entry?;
             failures.push(&entry);
             unstored.push(&entry);
@@ -137,6 +147,9 @@ fn print_advice(
             traced.push(&entry);
             imports.push(&entry);
             restored.push(&entry);
+            if let Some(python) = &mut python {
+                python.push(entry);
+            }
         }
     }
 
@@ -163,6 +176,12 @@ fn print_advice(
     lines.extend(retry);
     for line in lines {
         session.hint(&line);
+    }
+    if let Some(python) = python {
+        warn_with(
+            session,
+            &python.warning(&*session.service).unwrap_or_default(),
+        );
     }
     Ok(())
 }

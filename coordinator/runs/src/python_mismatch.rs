@@ -5,19 +5,18 @@
 //! pipeline was written with pandas 2.2 and ran with 1.5.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fs::File;
 
-use dagmar_api::RunService;
+use dagmar_api::{RunLog, RunService};
 use dagmar_common::context::ClientPython;
-use dagmar_common::error::{Error, sanitize};
-use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
 use dagmar_common::host_environment::{HostEnvironment, PythonInstallation};
-use dagmar_common::ids::RunId;
-use dagmar_common::record::RunStatus;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunStatus, unfold};
 use dagmar_common::step_path::format_step_path;
-use dagmar_storage::{BlobSource, BlobStore, files};
-
-use crate::blobs::ServiceBlobs;
-use crate::steps::for_each_step;
+use dagmar_storage::BlobSource;
 
 /// How many distinct environments of a run are compared.
 const ENVIRONMENTS_MAX: usize = 16;
@@ -28,50 +27,96 @@ const DIFFERENCES_MAX: usize = 20;
 /// imported; empty if there are none.
 pub fn warning(service: &dyn RunService, run: &RunId) -> Result<Vec<String>, Error> {
     let run_log = service.run_log(run)?;
-    let Some(client) = &run_log.record.context.client_python else {
+    let Some(mut comparison) = PythonComparison::of(&run_log) else {
         return Ok(Vec::new());
     };
-    // If the pipeline was submitted from Jupyter or pytest, the list includes their imports, which
-    // no worker needs. Missing packages are then worth a warning only if the run failed.
-    let lists_missing = !client.includes_tools || run_log.record.status == RunStatus::Failed;
+    for entry in run_log.entries {
+        comparison.push(entry?);
+    }
+    comparison.warning(service)
+}
 
-    let graph = run_log.decode_graph()?;
-    // The warning names each distinct environment after the first step that ran in it.
-    let mut first_steps = BTreeMap::new();
-    for_each_step(run_log.entries, |step| {
-        if first_steps.len() < ENVIRONMENTS_MAX
+/// Collects the environments of a run, for a caller that reads its run log anyway.
+pub struct PythonComparison {
+    client: ClientPython,
+    graph: Graph,
+    has_failed: bool,
+    /// The warning names each distinct environment after the first step that ran in it.
+    first_steps: BTreeMap<Digest, String>,
+}
+
+impl PythonComparison {
+    /// None if no Python program has submitted the run, or if its graph is unreadable.
+    pub fn of(run_log: &RunLog) -> Option<PythonComparison> {
+        Some(PythonComparison {
+            client: run_log.record.context.client_python.clone()?,
+            graph: run_log.decode_graph().ok()?,
+            has_failed: run_log.record.status == RunStatus::Failed,
+            first_steps: BTreeMap::new(),
+        })
+    }
+
+    pub fn push(&mut self, entry: RunLogEntry) {
+        let Ok(()) = unfold::<Infallible>(entry, &mut |entry| {
+            if let RunLogEntry::Node(step) = entry {
+                self.push_step(&step);
+            }
+            Ok(())
+        });
+    }
+
+    fn push_step(&mut self, step: &NodeRecord) {
+        if self.first_steps.len() < ENVIRONMENTS_MAX
             && let Some(blob) = HostEnvironment::named_in(&step.outputs)
-            && !first_steps.contains_key(&blob)
-            && graph.task_at(&step.path).is_some_and(uses_default_python)
+            && !self.first_steps.contains_key(&blob)
+            && self
+                .graph
+                .task_at(&step.path)
+                .is_some_and(uses_default_python)
         {
-            first_steps.insert(blob, sanitize(&format_step_path(&step.path)));
-        }
-        Ok(())
-    })?;
-
-    let temp = files::private_temp_dir()?;
-    let blobs = ServiceBlobs {
-        service,
-        cache: &BlobStore::open(temp.path())?,
-    };
-    let mut lines = Vec::new();
-    for (blob, step) in first_steps {
-        let Some(worker) = blobs.read_environment(blob)?.and_then(|host| host.python) else {
-            continue;
-        };
-        let found = differences(client, &worker, lists_missing);
-        if !found.is_empty() {
-            lines.push(format!(
-                "the Python environment of {step} differs from the submitter's"
-            ));
-            lines.extend(found);
+            self.first_steps
+                .insert(blob, sanitize(&format_step_path(&step.path)));
         }
     }
 
-    if !lines.is_empty() {
-        lines.push("  fix    add a uv.lock or a PEP 723 header, or set `python`".to_owned());
+    /// The lines that [`warning`] describes.
+    pub fn warning(self, service: &dyn RunService) -> Result<Vec<String>, Error> {
+        // If the pipeline was submitted from Jupyter or pytest, the list includes their imports,
+        // which no worker needs. Missing packages are then worth a warning only if the run failed.
+        let lists_missing = !self.client.includes_tools || self.has_failed;
+
+        let blobs = UncachedBlobs(service);
+        let mut lines = Vec::new();
+        for (blob, step) in self.first_steps {
+            let Some(worker) = blobs.read_environment(blob)?.and_then(|host| host.python) else {
+                continue;
+            };
+            let found = differences(&self.client, &worker, lists_missing);
+            if !found.is_empty() {
+                lines.push(format!(
+                    "the Python environment of {step} differs from the submitter's"
+                ));
+                lines.extend(found);
+            }
+        }
+
+        if !lines.is_empty() {
+            lines.push("  fix    add a uv.lock or a PEP 723 header, or set `python`".to_owned());
+        }
+        Ok(lines)
     }
-    Ok(lines)
+}
+
+/// Blobs that are read once. A local store for them would sync the disk at the end of every run.
+struct UncachedBlobs<'a>(&'a dyn RunService);
+
+impl BlobSource for UncachedBlobs<'_> {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        let mut files = self.0.open_blobs(&[blob], &std::env::temp_dir())?;
+        files
+            .pop()
+            .ok_or_else(|| Error::new(Code::NotFound, format!("the blob {blob} is missing")))
+    }
 }
 
 fn uses_default_python(task: &Task) -> bool {
