@@ -1,6 +1,6 @@
-//! Benchmarks of a local cluster, over the network: small steps, large graphs, idle workers.
+//! Benchmarks of a local cluster, over the network: small steps and large graphs.
 //!
-//! `cluster FILE noop|chain|true|graph|idle COUNT`, with the `cluster.json` of `dagmar dev`.
+//! `cluster FILE noop|chain|true|graph COUNT`, with the `cluster.json` of `dagmar dev`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,22 +12,12 @@ use dagmar_common::graph::{
     EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task, TaskCommand as Line,
     encode,
 };
-use dagmar_common::ids::{Incarnation, NodeNo, StreamNo, TaskNo, WorkerId};
-use dagmar_common::lease::PROTOCOL_VERSION;
-use dagmar_common::time::{BootTime, Now, WallTime};
-use dagmar_proto::convert::{StartDecoder, lease_request, to_worker, worker_id_bytes};
+use dagmar_common::ids::{NodeNo, TaskNo};
 use dagmar_proto::v1;
-use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
-use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use dagmar_supervisor::clock;
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
 use serde_json::Value as Json;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// How long idle workers are measured.
-const IDLE_WINDOW: Duration = Duration::from_secs(30);
 /// Steps in each layer of a large graph.
 const LAYER_WIDTH: u32 = 1_000;
 /// The unit of CPU times in `/proc`, on every Linux that we know.
@@ -47,7 +37,7 @@ type BoxError = Box<dyn std::error::Error>;
 async fn main() -> Result<(), BoxError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [file, benchmark, count] = &arguments[..] else {
-        return Err("usage: cluster FILE noop|chain|true|graph|idle COUNT".into());
+        return Err("usage: cluster FILE noop|chain|true|graph COUNT".into());
     };
     let cluster = Cluster::read(Path::new(file))?;
     let count = count.parse()?;
@@ -56,7 +46,6 @@ async fn main() -> Result<(), BoxError> {
         "chain" => chain(&cluster, count).await,
         "true" => processes(&cluster, count).await,
         "graph" => graph(&cluster, count).await,
-        "idle" => idle(&cluster, count).await,
         other => Err(format!("unknown benchmark {other}").into()),
     }
 }
@@ -295,115 +284,6 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     };
     service.cancel_run(request).await?;
     Ok(())
-}
-
-/// Workers that have nothing to do, each with a connection of its own.
-async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
-    let status = async || -> Result<v1::GetStatusResponse, BoxError> {
-        let mut service = ClusterServiceClient::new(cluster.connect().await?);
-        Ok(service
-            .get_status(v1::GetStatusRequest {})
-            .await?
-            .into_inner())
-    };
-
-    let coordinator = cluster.coordinators[0];
-    let before = resident_kb(coordinator);
-    let expected = status().await?.ready_worker_count + count;
-    for number in 0..count {
-        let connection = cluster.connect().await?;
-        tokio::spawn(async move {
-            if let Err(error) = run_worker(connection, number).await {
-                eprintln!("worker {number} has ended: {error}");
-            }
-        });
-    }
-
-    while status().await?.ready_worker_count < expected {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    let kb_per_worker = resident_kb(coordinator).saturating_sub(before) / u64::from(count);
-    let first = status().await?.log_index;
-    let used = cpu_time(coordinator);
-    tokio::time::sleep(IDLE_WINDOW).await;
-    let share = (cpu_time(coordinator) - used).as_secs_f64() / IDLE_WINDOW.as_secs_f64();
-    let entries = status().await?.log_index - first;
-    println!(
-        "{:.1} % of one cpu, {kb_per_worker} KB a worker, {entries} log entries",
-        share * 100.0
-    );
-    Ok(())
-}
-
-/// One worker without a host: its agent answers the coordinator.
-async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
-    let identity = WorkerIdentity {
-        worker: WorkerId(u128::from(number) + 1),
-        incarnation: Incarnation {
-            number: clock::boot_us(),
-            nonce: 1,
-        },
-        name: format!("idle-{number}"),
-        cpu_millis: 1_000,
-        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-        protocol_version: PROTOCOL_VERSION,
-        ..WorkerIdentity::default()
-    };
-    let (messages, requests) = tokio::sync::mpsc::unbounded_channel();
-    let mut service = WorkerServiceClient::new(connection);
-    tokio::spawn(hold_log_stream(service.clone(), identity.worker));
-    let opened = service.lease(UnboundedReceiverStream::new(requests)).await;
-    let mut responses = opened.map_err(|status| status.to_string())?.into_inner();
-    let mut agent = Agent::new(identity);
-    let stream = StreamNo(1);
-    let mut inputs = vec![AgentInput::Connected {
-        stream,
-        local_session: None,
-    }];
-    let mut outputs = Vec::new();
-    let mut starts = StartDecoder::default();
-    loop {
-        let now = Now {
-            boot: BootTime(clock::boot_us()),
-            wall: WallTime(clock::wall_us()),
-        };
-        agent.turn(now, &mut inputs, &mut outputs);
-        for output in outputs.drain(..) {
-            if let AgentOutput::Send { message, .. } = output {
-                messages
-                    .send(lease_request(message))
-                    .map_err(|error| error.to_string())?;
-            }
-        }
-
-        let sleep_micros = agent
-            .next_wakeup()
-            .unwrap_or(BootTime(u64::MAX))
-            .0
-            .saturating_sub(now.boot.0);
-        tokio::select! {
-            response = responses.message() => {
-                let response = response.map_err(|status| status.to_string())?;
-                let response = response.ok_or("the coordinator closed the stream")?;
-                let message = to_worker(response, &mut starts).map_err(|error| error.to_string())?;
-                inputs.push(AgentInput::Received { stream, message });
-            }
-            () = tokio::time::sleep(Duration::from_micros(sleep_micros)) => {}
-        }
-    }
-}
-
-/// Keeps the stream for output open, as a worker daemon does.
-async fn hold_log_stream(mut service: WorkerServiceClient<Connection>, worker: WorkerId) {
-    let hello = v1::StoreLogsRequest {
-        worker_id: worker_id_bytes(worker),
-        ..<_>::default()
-    };
-    let requests = tokio_stream::iter([hello]).chain(tokio_stream::pending());
-    if let Ok(responses) = service.store_logs(requests).await {
-        let mut responses = responses.into_inner();
-        while let Ok(Some(_)) = responses.message().await {}
-    }
 }
 
 /// CPU time of a process and of its children that have ended.

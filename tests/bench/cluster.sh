@@ -18,7 +18,7 @@ pid=$(python3 -c 'import json, sys; print(json.load(sys.stdin)["coordinators"][0
   <"$workdir/dev/cluster.json")
 grep VmRSS "/proc/$pid/status"
 
-for benchmark in 'noop 200000' 'true 10000' 'idle 1000'; do
+for benchmark in 'noop 200000' 'true 10000'; do
   echo "== $benchmark"
   # Splits into two arguments.
   # shellcheck disable=SC2086
