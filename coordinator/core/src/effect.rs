@@ -22,6 +22,8 @@ pub struct ApplyOutput {
     pub replies: Vec<Reply>,
     /// Effects in the order in which the leader performs them; followers drop them.
     pub effects: Vec<Effect>,
+    /// The leases that were added, written or removed, possibly with repetitions.
+    pub(crate) changed_leases: Vec<Fence>,
     /// Children whose steps have ended. They are cancelled before the entry ends.
     pub(crate) orphans: Vec<RunNo>,
     /// The slots of runs that have grown beyond the state limit. They are stopped before the next
@@ -33,6 +35,7 @@ impl ApplyOutput {
     pub fn clear(&mut self) {
         self.replies.clear();
         self.effects.clear();
+        self.changed_leases.clear();
     }
 
     /// Mixes the decisions of this entry into a hash. Replicas of different versions compare such

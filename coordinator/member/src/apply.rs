@@ -124,7 +124,7 @@ impl<T, L> Member<T, L> {
         self.answer_waiters(is_batch);
 
         if let Some(leadership) = &mut self.leadership {
-            leadership.on_applied(self.last_applied.index, &self.applied.effects, &self.state);
+            leadership.on_applied(self.last_applied.index, &self.applied, &self.state);
         }
         self.route_session_outputs();
         // The effects of an earlier leader's entry can be skipped: this leader's `LeaderUp` command

@@ -9,9 +9,9 @@ use dagmar_common::lease::{FromWorker, Sequenced};
 use dagmar_common::time::{BootTime, LogTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
-use dagmar_coordinator_core::effect::Effect;
+use dagmar_coordinator_core::effect::ApplyOutput;
 use dagmar_coordinator_core::leader::{Leader, LeaderInput, LeaderOutput, LeaderTime};
-use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::query::LeaderView;
 use dagmar_coordinator_core::ruleset::Ruleset;
 
 use crate::clock::LogClock;
@@ -203,6 +203,7 @@ impl Leadership {
         let now = self.now(boot);
         self.leader
             .turn(now, &mut self.inputs, state, &mut self.outputs);
+        self.leader.update_running(state);
     }
 
     /// Forms the next entry, if there is anything to propose.
@@ -254,16 +255,15 @@ impl Leadership {
     }
 
     /// Turns effects into messages; called after the entry is applied.
-    pub fn on_applied(&mut self, index: LogIndex, effects: &[Effect], state: &State) {
+    pub fn on_applied(&mut self, index: LogIndex, applied: &ApplyOutput, state: &State) {
         self.leader
-            .on_applied(index, effects, state, &mut self.outputs);
+            .on_applied(index, &applied.effects, state, &mut self.outputs);
+        self.leader.update_running_after(applied, state);
     }
 
-    pub fn running_trials(&self, boot: BootTime, state: &State) -> RunningTrials {
+    pub fn view(&self, boot: BootTime) -> LeaderView<'_> {
         let now = self.clock.map_or(LogTime(0), |mut clock| clock.now(boot));
-        let mut running = self.leader.running_trials(state);
-        running.now = now;
-        running
+        self.leader.view(now)
     }
 
     /// Panics if an invariant that must hold between two turns is broken.

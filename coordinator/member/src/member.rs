@@ -14,7 +14,7 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
 use dagmar_coordinator_core::leader::Leader;
-use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::query::LeaderView;
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_replica::disk_watchdog::DiskWatchdog;
 use dagmar_replica::durable::InconsistentLog;
@@ -374,14 +374,13 @@ impl<T, L> Member<T, L> {
         &self.state
     }
 
-    /// The leased attempts that have started; only a leader knows them.
-    pub fn running_trials(&self) -> RunningTrials {
-        let Some(leadership) = &self.leadership else {
-            return RunningTrials::default();
-        };
-        let mut running = leadership.running_trials(self.now.boot, &self.state);
-        running.assume_running(&self.state);
-        running
+    /// What only a leader knows, such as the attempts that have started. It agrees with the state
+    /// whenever `next_output` has returned None.
+    pub fn leader_view(&self) -> LeaderView<'_> {
+        match &self.leadership {
+            Some(leadership) => leadership.view(self.now.boot),
+            None => LeaderView::default(),
+        }
     }
 
     /// The replies of the entry that was just [applied](MemberOutput::Applied), by command.
@@ -413,6 +412,7 @@ impl<T, L> Member<T, L> {
     pub fn check(&self) {
         if let Some(leadership) = &self.leadership {
             leadership.check();
+            leadership.leader().check_running(&self.state);
         }
     }
 

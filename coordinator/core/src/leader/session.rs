@@ -10,7 +10,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartTrial, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
-use super::{LeaderOutput, StateView};
+use super::LeaderOutput;
 use crate::query;
 
 #[derive(Debug)]
@@ -25,15 +25,22 @@ pub(crate) struct WorkerSession {
     /// Trials whose end is reported and not in the log yet: still shown as running.
     unacknowledged: query::RunningTrials,
     started_checksum: u64,
-    pub pending_heartbeats: Vec<PendingHeartbeat>,
     outbox: Vec<ToWorker>,
 }
 
 /// A heartbeat that is acknowledged once its quorum round is settled.
 #[derive(Debug)]
 pub(crate) struct PendingHeartbeat {
+    pub stream: StreamNo,
     pub number: u64,
     pub round: u64,
+}
+
+/// A stream whose hello is looked at once this quorum round is settled. It sorts by the round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueuedHello {
+    pub round: u64,
+    pub stream: StreamNo,
 }
 
 /// The phases of a stream: `Open → HelloReceived → Established`, never back.
@@ -71,6 +78,13 @@ pub(crate) struct Established {
     pub is_ready_proposed: bool,
 }
 
+impl Established {
+    /// Whether `WorkerReady` has yet to be proposed for this session.
+    pub fn awaits_readiness(&self) -> bool {
+        !self.is_stale && !self.is_ready_proposed
+    }
+}
+
 impl WorkerSession {
     pub fn open(now: BootTime) -> Self {
         WorkerSession {
@@ -81,7 +95,6 @@ impl WorkerSession {
             running: query::RunningTrials::default(),
             unacknowledged: query::RunningTrials::default(),
             started_checksum: 0,
-            pending_heartbeats: Vec::new(),
             outbox: Vec::new(),
         }
     }
@@ -112,6 +125,15 @@ impl WorkerSession {
         }
     }
 
+    /// The hello of this session as the leader queues it; None unless it waits for its answer.
+    pub fn queued_hello(&self, stream: StreamNo) -> Option<QueuedHello> {
+        let SessionPhase::HelloReceived(pending) = &self.phase else {
+            return None;
+        };
+        let round = pending.round;
+        Some(QueuedHello { round, stream })
+    }
+
     /// Whether work may be sent over this stream.
     pub fn is_current(&self) -> bool {
         self.established()
@@ -134,15 +156,10 @@ impl WorkerSession {
         }
     }
 
-    /// Adds the trials to show as running. Reported ones are included until their end is in the
+    /// The trials to show as running. Reported ones are included until their end is in the
     /// log; otherwise the step would briefly appear to be waiting.
-    pub fn add_running(&self, running: &mut query::RunningTrials, state: &impl StateView) {
-        let Some(established) = self.established() else {
-            return;
-        };
-        let is_own = |fence| state.is_own_lease(established.worker, fence);
-        running.extend_own(&self.running, is_own);
-        running.extend_own(&self.unacknowledged, is_own);
+    pub fn reported_starts(&self) -> [&query::RunningTrials; 2] {
+        [&self.running, &self.unacknowledged]
     }
 
     /// The number of trials that the worker has reported as started, and whose end is not recorded.

@@ -50,13 +50,6 @@ impl<'a> NamespaceView<'a> {
             .filter(|run| run.namespace() == self.namespace)
     }
 
-    /// The runs in the state, oldest first.
-    pub fn runs(self) -> impl DoubleEndedIterator<Item = RunView<'a>> {
-        self.state
-            .runs()
-            .filter(move |run| run.namespace() == self.namespace)
-    }
-
     /// Finds a run in the state by its id.
     pub fn find_run(self, run: &RunId) -> Option<RunView<'a>> {
         let NamespaceView { state, namespace } = self;
@@ -108,12 +101,16 @@ impl<'a> NamespaceView<'a> {
     /// Some run with a lease that was granted before this entry of the log. Expired leases count,
     /// because their workers may still report an outcome.
     pub fn run_leased_before(self, index: LogIndex) -> Option<&'a RunId> {
-        let leases = self.state.leases.iter();
-        leases
-            .filter(|(_, lease)| lease.granted_at < index.0)
-            .map(|(_, lease)| self.state.runs.get(lease.slot))
-            .find(|run| run.namespace == *self.namespace)
-            .map(|run| &run.id)
+        // Leases are ordered by fence, which is also the order in which they were granted.
+        let leases = &self.state.leases;
+        let (_, oldest) = leases.iter().next()?;
+        if oldest.granted_at >= index.0 {
+            return None;
+        }
+        self.runs().find_map(|run| {
+            let (_, oldest) = leases.of_run(self.state.runs.slot(run.number())?).next()?;
+            (oldest.granted_at < index.0).then(|| run.run_id())
+        })
     }
 
     pub fn results(self) -> &'a Arc<ResultRegistry> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{Partition, RunContext, RunDeployment};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
@@ -12,7 +12,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
     AttemptStatus, NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunState, RunStatus,
-    display,
+    RunSummary, display,
 };
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
@@ -70,7 +70,8 @@ impl State {
 }
 
 impl<'a> RunView<'a> {
-    /// The same view, in which only trials that have started are shown as running.
+    /// The same view, in which only trials that have started are shown as running. `running` must
+    /// have only trials with a live lease of this run.
     #[must_use]
     pub fn with_running(self, running: &'a RunningTrials) -> Self {
         RunView {
@@ -114,8 +115,11 @@ impl<'a> RunView<'a> {
     }
 
     pub fn run_state(&self) -> RunState {
-        let (hold, _) = self.hold_and_reason();
-        RunState::of(self.run.status, hold)
+        RunState::of(self.run.status, self.run.hold())
+    }
+
+    pub fn initial_scope(&self) -> &'a Arc<Scope> {
+        &self.run.initial_scope
     }
 
     pub fn graph(&self) -> &'a Arc<Graph> {
@@ -124,7 +128,7 @@ impl<'a> RunView<'a> {
 
     pub fn counts(&self) -> NodeCounts {
         match self.running {
-            Some(running) => running.counts(self.state, self.run),
+            Some(running) => running.counts(self.run),
             None => self.run.counts,
         }
     }
@@ -172,7 +176,7 @@ impl<'a> RunView<'a> {
 
     /// The number of top-level steps.
     pub fn root_len(&self) -> u64 {
-        self.run.root_len()
+        self.run.graph.step_counts[0]
     }
 
     /// One step, in the frame that `indices` name; None if that frame does not exist, or not yet.
@@ -198,31 +202,54 @@ impl<'a> RunView<'a> {
         self.run.enclosing_item(section, indices)
     }
 
-    /// What holds the run back, if anything, and the text that explains its status to users.
-    fn hold_and_reason(&self) -> (Option<RunHold>, String) {
+    /// The text that explains the status of the run to users.
+    fn reason(&self) -> String {
         let run = self.run;
         if let Some(stop) = &run.stop {
-            (None, stop.to_string())
+            stop.to_string()
         } else if let Some(by) = &run.paused_by {
-            let hold = run.is_live().then_some(RunHold::Paused);
-            (hold, display::paused(by))
+            display::paused(by)
         } else if run.quota_status == RunQuotaStatus::Queued {
-            let reason = format!("waiting for the run quota of namespace {}", run.namespace);
-            (Some(RunHold::Queued), reason)
+            format!("waiting for the run quota of namespace {}", run.namespace)
         } else if run.awaits_admission {
-            let pipeline = run.context.fields.pipeline();
-            let reason = format!("waiting for other runs of {pipeline}");
-            (Some(RunHold::Queued), reason)
-        } else if let Some(reason) = run.awaited_approvals() {
-            (Some(RunHold::AwaitingApproval), reason)
+            format!("waiting for other runs of {}", self.context().pipeline())
         } else {
-            (None, String::new())
+            run.awaited_approvals().unwrap_or_default()
+        }
+    }
+
+    /// Equals the summary of [`record`](Self::record), but does not copy the context and the
+    /// parameters, which can be large.
+    pub fn summary(&self) -> RunSummary {
+        let run = self.run;
+        let context = self.context();
+        let deployment = context.deployment.as_ref();
+        let partition = context.partition.as_ref();
+        RunSummary {
+            run_id: run.id.clone(),
+            tag: run.tag.to_string(),
+            pipeline: run.pipeline().to_owned(),
+            generation: run.generation,
+            graph: run.graph.digest,
+            status: run.status,
+            hold: run.hold(),
+            reason: self.reason(),
+            submitted_at: run.submitted,
+            first_submitted_at: match run.generation {
+                // The run was not retried, so a time in its context comes from another run.
+                0 => None,
+                _ => context.first_submit_time,
+            },
+            ended_at: run.ended,
+            counts: self.counts(),
+            partition: partition.map(Partition::name).unwrap_or_default(),
+            version: deployment.map_or(0, |deployment| deployment.version),
+            trigger: deployment.map(RunDeployment::trigger).unwrap_or_default(),
         }
     }
 
     pub fn record(&self) -> RunRecord {
         let run = self.run;
-        let (hold, reason) = self.hold_and_reason();
         let initial_parameters = flatten_parameters(&run.initial_scope);
         RunRecord {
             run_id: run.id.clone(),
@@ -230,8 +257,8 @@ impl<'a> RunView<'a> {
             generation: run.generation,
             graph: run.graph.digest,
             status: run.status,
-            hold,
-            reason,
+            hold: run.hold(),
+            reason: self.reason(),
             submitted_at: run.submitted,
             ended_at: run.ended,
             final_parameters: if run.is_live() {
@@ -262,6 +289,30 @@ fn flatten_parameters(scope: &Scope) -> Vec<(Arc<str>, Value)> {
 }
 
 impl RunRow {
+    /// The name under which the run is listed. It falls back to the graph's name as the archive
+    /// does, so that archiving does not rename a run.
+    pub(crate) fn pipeline(&self) -> &str {
+        match self.context.fields.pipeline() {
+            "" => &self.graph.graph.name,
+            name => name,
+        }
+    }
+
+    /// What holds the run back, if anything.
+    pub(crate) fn hold(&self) -> Option<RunHold> {
+        if self.stop.is_some() {
+            None
+        } else if self.paused_by.is_some() {
+            self.is_live().then_some(RunHold::Paused)
+        } else if self.quota_status == RunQuotaStatus::Queued || self.awaits_admission {
+            Some(RunHold::Queued)
+        } else if self.awaiting_approval.is_empty() {
+            None
+        } else {
+            Some(RunHold::AwaitingApproval)
+        }
+    }
+
     /// The root's steps in order of declaration.
     pub(super) fn root_steps<'a>(
         &'a self,
@@ -272,14 +323,6 @@ impl RunRow {
             .nodes()
             .filter(|no| !section.kind(*no).is_terminal());
         steps.map(move |no| self.step_progress(no, running))
-    }
-
-    pub(super) fn root_len(&self) -> u64 {
-        let section = self.graph.graph.root();
-        section
-            .nodes()
-            .filter(|no| !section.kind(*no).is_terminal())
-            .count() as u64
     }
 
     fn step_progress(&self, no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {

@@ -2,40 +2,78 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::record::{AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
+use super::RunView;
 use crate::state::State;
 use crate::state::run::RunRow;
 
-/// The running trials, as reported to the leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RunningTrials {
-    /// Trials that have started and have no outcome yet, with their start time if it is known.
-    trials: BTreeMap<Fence, Option<WallTime>>,
+/// What the leader knows besides the state. A follower has the default, in which nothing is running.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LeaderView<'a> {
+    pub(crate) running: Option<&'a RunningIndex>,
     /// The leader's clock. The state's time advances only with log entries.
     pub now: LogTime,
 }
 
-impl RunningTrials {
-    /// Assumes that trials with CPUs on a disconnected worker are running: a new leader has not
-    /// been notified of their starts, and a running step must not look idle.
-    pub fn assume_running(&mut self, state: &State) {
-        let numbered = (0..).map(WorkerNo).zip(&state.workers.rows);
-        let suspended = numbered
-            .filter(|(_, row)| row.leases > 0 && row.suspended_since(state.leader_epoch).is_some());
-        for fence in suspended.flat_map(|(worker, _)| state.leases_of(worker)) {
-            if state
-                .leases
-                .live(fence)
-                .is_some_and(|lease| lease.is_charged)
-            {
-                self.insert(fence, None);
+impl<'a> LeaderView<'a> {
+    pub fn running_trials(self, run: RunNo) -> &'a RunningTrials {
+        static NONE: RunningTrials = RunningTrials {
+            trials: BTreeMap::new(),
+        };
+        let trials = self.running.and_then(|index| index.by_run.get(&run));
+        trials.unwrap_or(&NONE)
+    }
+
+    /// Completes the view of a run with its running trials.
+    pub fn complete(self, run: RunView<'a>) -> RunView<'a> {
+        run.with_running(self.running_trials(run.number()))
+    }
+}
+
+/// The running trials of each run. `leader/running.rs` keeps them up to date.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct RunningIndex {
+    by_run: BTreeMap<RunNo, RunningTrials>,
+    /// Once a lease has ended, the state no longer tells to which run it belonged.
+    run_of: BTreeMap<Fence, RunNo>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct RunningTrial {
+    pub run: RunNo,
+    pub started_at: Option<WallTime>,
+}
+
+impl RunningIndex {
+    pub fn insert(&mut self, fence: Fence, trial: RunningTrial) {
+        self.run_of.insert(fence, trial.run);
+        let running = self.by_run.entry(trial.run).or_default();
+        running.trials.insert(fence, trial.started_at);
+    }
+
+    pub fn remove(&mut self, fence: Fence) {
+        if let Some(run) = self.run_of.remove(&fence)
+            && let Some(running) = self.by_run.get_mut(&run)
+        {
+            running.remove(fence);
+            if running.is_empty() {
+                self.by_run.remove(&run);
             }
         }
     }
+}
 
+/// The running trials of one run, or those that one worker has reported.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunningTrials {
+    /// Trials that have started and have no outcome yet, with their start time if it is known.
+    trials: BTreeMap<Fence, Option<WallTime>>,
+}
+
+impl RunningTrials {
     /// Returns false if the trial was already there.
     pub fn insert(&mut self, fence: Fence, started_at: Option<WallTime>) -> bool {
         let is_new = !self.contains(fence);
@@ -53,10 +91,10 @@ impl RunningTrials {
         self.trials.clear();
     }
 
-    /// Adds those of a worker's reported starts for which `is_own` holds.
-    pub(crate) fn extend_own(&mut self, reported: &RunningTrials, is_own: impl Fn(Fence) -> bool) {
+    /// Drops the trials that have no live lease.
+    pub fn retain_leased(&mut self, state: &State) {
         self.trials
-            .extend(reported.trials.iter().filter(|(fence, _)| is_own(**fence)));
+            .retain(|fence, _| state.leases.live(*fence).is_some());
     }
 
     pub fn len(&self) -> usize {
@@ -101,11 +139,9 @@ impl RunningTrials {
 
     /// The counts of a run as users see them. The state counts every ready or leased task as
     /// active; here, those that have not started count as waiting.
-    pub(super) fn counts(&self, state: &State, run: &RunRow) -> NodeCounts {
-        let leases = self.fences().filter_map(|fence| state.leases.live(fence));
-        let running = leases.filter(|lease| state.runs.get(lease.slot).number == run.number);
+    pub(super) fn counts(&self, run: &RunRow) -> NodeCounts {
         let queued: u64 = run.queues.iter().map(|queue| u64::from(queue.len)).sum();
-        let leased_unstarted = u64::from(run.leases).saturating_sub(running.count() as u64);
+        let leased_unstarted = u64::from(run.leases).saturating_sub(self.len() as u64);
         let counts = run.counts;
         let idle = (queued + leased_unstarted).min(counts.active);
         NodeCounts {
@@ -119,9 +155,6 @@ impl RunningTrials {
 impl FromIterator<Fence> for RunningTrials {
     fn from_iter<I: IntoIterator<Item = Fence>>(fences: I) -> Self {
         let trials = fences.into_iter().map(|fence| (fence, None)).collect();
-        RunningTrials {
-            trials,
-            now: LogTime(0),
-        }
+        RunningTrials { trials }
     }
 }

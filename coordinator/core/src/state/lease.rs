@@ -3,11 +3,12 @@
 //! A lease lets one worker run one trial. Its *fence* is a fencing token that increases with each
 //! grant, so live fences are mostly consecutive and serve as indexes into a sparse, paged array.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Fence, WorkerNo};
 
 use super::cow_table::{Column, Freeze, Page};
+use crate::cow_map::CowMap;
 use crate::placement::ClassNo;
 
 /// The low 48 bits of a fence count grants. The bits above them are its *epoch*, which is raised
@@ -50,9 +51,16 @@ pub(crate) struct LeaseRow {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases {
     pages: BTreeMap<u64, LeasePage>,
+    /// Derived from the rows: the expired leases of each worker. Its row lists the live ones.
+    expired: CowMap<(WorkerNo, Fence), ()>,
     pub last_fence: u64,
     /// The latest recorded outcomes; a fence has row `fence % RECORDED_OUTCOMES_MAX`.
     pub recorded: Column<RecordedOutcome, 512>,
+    /// Each lease with the slot of its run. Derived from the rows.
+    by_run: BTreeSet<(u32, Fence)>,
+    /// The leases that the current entry has added, written or removed. The leader updates its
+    /// running trials from them.
+    pub changed: Vec<Fence>,
 }
 
 /// The part of a recorded outcome needed to detect a duplicate.
@@ -101,6 +109,7 @@ impl Leases {
     }
 
     pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
+        self.changed.push(fence);
         let (page, block, row) = address_of(fence);
         self.pages
             .get_mut(&page)?
@@ -111,8 +120,47 @@ impl Leases {
             .as_mut()
     }
 
+    /// Lets a lease expire, or makes an expired one live again.
+    pub fn set_live(&mut self, fence: Fence, is_live: bool) {
+        let Some(lease) = self.get_mut(fence) else {
+            return;
+        };
+        lease.is_live = is_live;
+        let key = (lease.worker, fence);
+        if is_live {
+            self.expired.remove(&key);
+        } else {
+            self.expired.insert(key, ());
+        }
+    }
+
+    /// The leases that the worker has lost, and whose trials have not been granted again.
+    pub fn expired_of(&self, worker: WorkerNo) -> impl Iterator<Item = Fence> {
+        self.expired
+            .iter_from(&(worker, Fence(NO_FENCE)))
+            .take_while(move |((owner, _), ())| *owner == worker)
+            .map(|((_, fence), ())| *fence)
+    }
+
+    #[cfg(any(test, debug_assertions))]
+    pub fn is_expired_index_consistent(&self) -> bool {
+        let expired = self.iter().filter(|(_, lease)| !lease.is_live);
+        let keys = expired.map(|(fence, lease)| ((lease.worker, fence), ()));
+        self.expired == keys.collect()
+    }
+
     /// Adds a lease whose fence is not in the table.
     pub fn insert(&mut self, fence: Fence, lease: LeaseRow) {
+        self.changed.push(fence);
+        self.load(fence, lease);
+    }
+
+    /// Like [`insert`](Self::insert), for a lease from a snapshot or from another table.
+    pub fn load(&mut self, fence: Fence, lease: LeaseRow) {
+        self.by_run.insert((lease.slot, fence));
+        if !lease.is_live {
+            self.expired.insert((lease.worker, fence), ());
+        }
         let (page, block, row) = address_of(fence);
         let page = self.pages.entry(page).or_insert_with(LeasePage::new);
         let block = &mut page.blocks.make_mut(PAGE_BLOCKS as usize)[block];
@@ -135,7 +183,25 @@ impl Leases {
         if page.used_blocks == 0 {
             self.pages.remove(&page_number);
         }
+        if !lease.is_live {
+            self.expired.remove(&(lease.worker, fence));
+        }
+        self.by_run.remove(&(lease.slot, fence));
+        self.changed.push(fence);
         Some(lease)
+    }
+
+    /// The live and the expired leases of the run in this slot, in the order of their fences.
+    pub fn of_run(&self, slot: u32) -> impl Iterator<Item = (Fence, &LeaseRow)> {
+        self.by_run
+            .range((slot, Fence(u64::MIN))..=(slot, Fence(u64::MAX)))
+            .filter_map(|(_, fence)| Some((*fence, self.get(*fence)?)))
+    }
+
+    #[cfg(any(test, debug_assertions))]
+    pub fn is_index_consistent(&self) -> bool {
+        let expected = self.iter().map(|(fence, lease)| (lease.slot, fence));
+        self.by_run == expected.collect()
     }
 
     /// Remembers the digest of the outcome recorded under this fence.
@@ -192,7 +258,13 @@ impl Leases {
             page.blocks.share();
         }
         self.recorded.share_if_long();
-        self.clone()
+        // The index is left out, because a snapshot does not store it.
+        Leases {
+            pages: self.pages.clone(),
+            last_fence: self.last_fence,
+            recorded: self.recorded.clone(),
+            ..Leases::default()
+        }
     }
 }
 

@@ -505,7 +505,8 @@ fn the_run_with_fewest_leases_comes_first() {
         [WaitReason::Unschedulable {
             cpu_millis: 1_000,
             placement,
-            workers
+            workers,
+            omitted: 0
         }]
     );
 
@@ -655,6 +656,7 @@ fn wait_reasons_name_dependencies_and_requirements() {
         cpu_millis: 9_000,
         placement: Default::default(),
         workers,
+        omitted: 0,
     };
     assert_eq!(
         harness.wait_reasons(run, Some("big")),
@@ -773,4 +775,20 @@ fn repeated_hellos_do_not_reset_the_absence_of_a_worker() {
         unsent: vec![],
     };
     assert_eq!(harness.apply(vec![lost]), [Reply::Done]);
+}
+
+#[test]
+fn only_the_first_upstream_steps_are_named_as_reasons() {
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+    let mut steps = Vec::from(names.map(task));
+    steps.push(task("last").needs(&names));
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph(&steps), &[]);
+
+    let running = RunningTrials::default();
+    let reasons = crate::query::wait_reasons(&harness.state, &running, run, Some("last"));
+    assert!(matches!(
+        reasons[10..],
+        [WaitReason::MoreUpstream { count: 2 }]
+    ));
 }

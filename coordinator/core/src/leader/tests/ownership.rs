@@ -48,11 +48,11 @@ fn outcomes_for_leases_of_another_worker_are_refused() {
 fn a_worker_cannot_report_the_start_of_a_foreign_lease() {
     let mut harness = with_second_worker();
     harness.send_message(2, started(1..3));
-    assert!(harness.leader.running_trials(&harness.state).is_empty());
+    assert!(harness.running_trials().is_empty());
     harness.turn(vec![LeaderInput::StreamClosed {
         stream: StreamNo(2),
     }]);
-    assert!(harness.leader.running_trials(&harness.state).is_empty());
+    assert!(harness.running_trials().is_empty());
 }
 
 #[test]
