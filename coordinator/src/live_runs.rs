@@ -9,10 +9,12 @@
 pub(crate) mod change_streams;
 pub(crate) mod commands;
 pub(crate) mod interrupted;
+mod lists;
 pub(crate) mod log_streams;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod wait_messages;
+pub(crate) mod worker_list;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -40,7 +42,7 @@ use crate::raft::handle::{
     WatchFilter,
 };
 use crate::refusals::{check_reply, leader_changed_error, no_such_run, refusal_error};
-use crate::run_records::{record_and_graph, summary};
+use crate::run_records::record_and_graph;
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
@@ -120,8 +122,8 @@ impl LiveRuns {
     }
 
     pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
-        self.scoped()
-            .copy_of_runs(vec![run.clone()])
+        self.handle
+            .copy_of_run(&self.namespace, run)
             .map_err(|stopped| self.stopped_error(stopped))
     }
 
@@ -138,14 +140,12 @@ impl LiveRuns {
     ) -> Result<T, Error> {
         let namespace = self.namespace.clone();
         let id = run.clone();
-        let result = self
-            .handle
-            .read_with_running_trials(move |state, running_trials| {
-                state
-                    .within(&namespace)
-                    .find_run(&id)
-                    .map(|view| read(&view.with_running(running_trials)))
-            });
+        let result = self.handle.read_with_leader(move |state, leader| {
+            state
+                .within(&namespace)
+                .find_run(&id)
+                .map(|view| read(&leader.complete(view)))
+        });
         result
             .map_err(|stopped| self.stopped_error(stopped))?
             .ok_or_else(|| no_such_run(run))
@@ -156,11 +156,8 @@ impl LiveRuns {
         &self,
         read: impl FnOnce(&State, LogTime) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let read = |state: &State, running_trials: &RunningTrials| {
-            read(state, state.log_time().max(running_trials.now))
-        };
         self.handle
-            .read_with_running_trials(read)
+            .read_with_leader(|state, leader| read(state, state.log_time().max(leader.now)))
             .map_err(|stopped| self.stopped_error(stopped))
     }
 
@@ -343,7 +340,7 @@ pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
         limit => view.nested_maps().take(limit).collect(),
     };
     RunProgress {
-        summary: summary(view),
+        summary: view.summary(),
         steps,
         omitted_step_count,
         nested_maps,

@@ -17,7 +17,7 @@ use super::*;
 use crate::auth::authority::CertificateAuthority;
 use crate::auth::members::new_token;
 use crate::auth::signed_url::ArtifactGrant;
-use crate::grpc::connection_limits::ConnectionLimiter;
+use crate::connection_limits::ConnectionLimiter;
 use crate::grpc::forward::describe_origin;
 use crate::raft::handle::{DriverHandle, DriverInput};
 
@@ -39,6 +39,7 @@ fn ml() -> Namespace {
 fn view_of(table: &Mutex<MemberTable>) -> AccessView {
     let members = Arc::new(table.lock().unwrap().clone());
     AccessView {
+        name_changes: 0,
         members,
         namespaces: [Namespace::DEFAULT, ml()].into(),
     }
@@ -54,7 +55,7 @@ impl Follower {
             std::thread::spawn(move || {
                 while let Ok(DriverInput::Read(read, _)) = inputs.recv() {
                     access.set(view_of(&table));
-                    read(&Default::default(), &Default::default);
+                    read(&Default::default(), Default::default());
                 }
             });
         }
@@ -154,7 +155,12 @@ fn request(path: &str, from: &str, certificate: Option<CertificateClaims>) -> Bu
         local_address: "127.0.0.1:7420".parse().unwrap(),
         is_local: address.ip().is_loopback(),
         certificate: certificate.map(Arc::new),
-        slot: Arc::new(ConnectionLimiter::default().acquire(address.ip(), socket.into())),
+        slot: Arc::new(
+            ConnectionLimiter::for_this_process()
+                .acquire(address.ip(), socket.into())
+                .unwrap(),
+        ),
+        permit: <_>::default(),
         calls: <_>::default(),
     })
 }

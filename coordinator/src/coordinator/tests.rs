@@ -32,6 +32,7 @@ use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::testing::{stubs, submission};
 use crate::raft::backup::{load_file, write_backup};
 use crate::raft::backup_files::BackupFiles;
+use crate::raft::handle::{Consistency, DriverInput, StateRead};
 use crate::restore;
 use crate::worker_logs::WorkerLogs;
 use crate::worker_logs::tail::OutputChunk;
@@ -689,4 +690,23 @@ fn output_without_a_run_is_forgotten() {
     history.forget_orphaned_output(clock::wall()).unwrap();
     let blocks = runs.map(|run| history.index().output_of(&RunId::new(run)).unwrap().len());
     assert_eq!(blocks, [1, 1, 0]);
+}
+
+/// Queues a read that queues itself again whenever it runs, until the driver stops.
+fn read_forever(driver: &DriverHandle) {
+    let next = driver.clone();
+    let read: StateRead = Box::new(move |_, _| read_forever(&next));
+    let _ = driver.send(DriverInput::Read(read, Consistency::Monotonic));
+}
+
+#[test]
+fn an_endless_flood_of_reads_does_not_stop_commits() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let cluster = TestCoordinator::open(data_dir.path());
+    for _ in 0..100 {
+        read_forever(&cluster.live.handle);
+    }
+    cluster.submit("one").unwrap();
+    cluster.wait_until_archived();
+    assert_eq!(cluster.listed(), ["one"]);
 }

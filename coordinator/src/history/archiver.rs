@@ -16,14 +16,14 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{HistoryPosition, RunId, RunNo};
 use dagmar_common::record::RunRecord;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::query::{NamespaceView, RunView, RunningTrials};
+use dagmar_coordinator_core::query::{NamespaceView, RunView};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive;
 use dagmar_runs::history::segment::HistorySegmentWriter;
 
 use super::backlog::{Batch, Progress};
 use super::{ClusterHistory, SEGMENT_BYTES, output};
-use crate::run_records::{record_and_graph, summary};
+use crate::run_records::record_and_graph;
 
 /// Several, so that neither a huge run nor a slow upload holds up the other runs.
 const THREADS: usize = 4;
@@ -139,10 +139,9 @@ fn write_batch(
     let (ids, position) = read_ids_and_position(history, unwritten.clone())?;
     // We work on a copy, so that encoding large runs does not block the driver. The read above has
     // just caught up with the cluster, so this one can skip that round trip (`monotonic`).
-    let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
+    let state = history.driver().monotonic().copy_of_runs(ids)?;
     let source = BatchSource {
         state,
-        running_trials,
         output_deadline: Instant::now() + output::ARRIVAL_WAIT,
     };
 
@@ -180,7 +179,6 @@ fn read_ids_and_position(
 struct BatchSource {
     /// A copy of the state with the runs of the batch.
     state: State,
-    running_trials: RunningTrials,
     /// The last lines that a step printed can arrive after its outcome. We wait for them until this
     /// time, which the whole batch shares so that the waits do not add up.
     output_deadline: Instant,
@@ -204,7 +202,6 @@ fn fill_segment(
             batch.insert(run, Progress::Done);
             continue;
         };
-        let view = view.with_running(&source.running_trials);
         match isolated(|| add_run(history, writer, &view, source.output_deadline)) {
             Ok(record) => added.push((run, record)),
             Err(error) => {
@@ -232,7 +229,7 @@ fn add_run(
     let has_all_output =
         output::add_to_archive(history, writer, &owner, locations, output_deadline)?;
     let lacks_output = !has_all_output;
-    let pipeline = summary(view).pipeline;
+    let pipeline = view.summary().pipeline;
     let manifest = writer.add_archive(lacks_output, |put| {
         archive::encode(record, &graph, view.node_records().map(Ok), &pipeline, put)
     })?;

@@ -11,7 +11,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::record::watch::{RunChange, StepChange, WatchDetail};
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
+use dagmar_common::record::{NodeStatus, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_coordinator_core::query::RunView;
@@ -20,14 +20,12 @@ use dagmar_daemon::spawn_thread;
 use dagmar_runs::watch_replay::{attempt_end, missed_changes};
 
 use crate::allowance;
-use crate::live_runs::{LiveRuns, run_log_of};
-use crate::raft::handle::{HoldGuard, WatchFilter, WatchItem};
+use crate::live_runs::{LiveRuns, copied_run, run_log_of};
+use crate::raft::handle::{HoldGuard, ROWS_PER_READ, WatchFilter, WatchItem};
 
 /// Changes that wait for a slow reader; beyond that this thread blocks, and the driver drops and
 /// counts events.
 const CHANGES_MAX: usize = 256;
-/// Events that share one read of the state.
-const EVENTS_PER_READ: usize = 256;
 
 pub fn watch(
     live: &LiveRuns,
@@ -41,7 +39,7 @@ pub fn watch(
     let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     // Read the end before responding: a run that ended before the watcher took its hold may leave
     // the state at any moment.
-    let end = live.read_run(run, |view| end_of(&view.record()))?;
+    let end = live.read_run(run, |view| end_of(&view.summary()))?;
     spawn_watch(move || watcher.run_unless_ended(end, &events))?;
     Ok(receiver)
 }
@@ -61,8 +59,8 @@ pub fn watch_after(
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     let (state, running_trials) = live.copy_of_run(run)?;
     watcher.replayed_until = state.last_applied();
+    let end = end_of(&copied_run(&state, run)?.summary());
     let run_log = run_log_of(state, running_trials, run, None)?;
-    let end = end_of(&run_log.record);
     let replayed = missed_changes(
         run_log.entries,
         detail,
@@ -101,7 +99,7 @@ pub fn follow(live: &LiveRuns, detail: WatchDetail) -> Result<Receiver<RunChange
         let Some((run, number)) = first_run(&live, &events) else {
             return;
         };
-        let Ok(at) = live.read_run(&run, |view| view.record().submitted_at) else {
+        let Ok(at) = live.read_run(&run, |view| view.summary().submitted_at) else {
             return;
         };
         let watcher = Watcher::new(live, run, number, detail, changes);
@@ -213,7 +211,7 @@ impl Watcher {
                 recv(self.live.closed) -> _ => None,
             };
             let Some(first) = first else { return };
-            let rest = events.try_iter().take(EVENTS_PER_READ);
+            let rest = events.try_iter().take(ROWS_PER_READ);
             let Some(may_have_ended) = self.process_events(std::iter::once(first).chain(rest))
             else {
                 return;
@@ -225,9 +223,12 @@ impl Watcher {
 
         // The state can show the end while earlier events are still queued. Send those first.
         let remaining = events.try_iter().take(events.len()).collect::<Vec<_>>();
-        if self.process_events(remaining).is_some()
-            && let Some(end) = end
-        {
+        for part in remaining.chunks(ROWS_PER_READ) {
+            if self.process_events(part.iter().cloned()).is_none() {
+                return;
+            }
+        }
+        if let Some(end) = end {
             self.send(end);
         }
     }
@@ -368,7 +369,7 @@ impl Watcher {
     /// The end of the run, once it has ended.
     fn read_end(&self) -> Option<RunChange> {
         self.live
-            .read_run(&self.run, |view| end_of(&view.record()))
+            .read_run(&self.run, |view| end_of(&view.summary()))
             .ok()?
     }
 
@@ -378,14 +379,14 @@ impl Watcher {
     }
 }
 
-fn end_of(record: &RunRecord) -> Option<RunChange> {
-    if record.status == RunStatus::Running {
+fn end_of(run: &RunSummary) -> Option<RunChange> {
+    if run.status == RunStatus::Running {
         return None;
     }
-    let status = record.status;
-    let reason = record.reason.as_str().into();
+    let status = run.status;
+    let reason = run.reason.as_str().into();
     Some(RunChange::Ended {
-        at: record.ended_at?,
+        at: run.ended_at?,
         status,
         reason,
     })

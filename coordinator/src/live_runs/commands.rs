@@ -3,7 +3,6 @@
 //! This implements [`RunAccess`] for live runs. Each change becomes a command in the Raft log. Most
 //! carry a request id, by which the state recognizes a repetition after a change of leader.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -15,12 +14,12 @@ use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
 use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
-use dagmar_common::record::{self, RunSummary, Submission};
+use dagmar_common::record::{self, Submission};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::command::{Command, ImportRun, RetryStep, StagedPart, SubmitRun};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::query::{self, RunningTrials};
+use dagmar_coordinator_core::query::{self, LeaderView};
 use dagmar_coordinator_core::{State, stored};
 use dagmar_daemon::{clock, user};
 use dagmar_proto::v1;
@@ -33,9 +32,8 @@ use crate::live_runs::{
     LiveRuns, change_streams, copied_run, log_streams, progress_of, run_log_of,
 };
 use crate::quarantine;
-use crate::raft::handle::PROPOSAL_ATTEMPTS_MAX;
+use crate::raft::handle::{PROPOSAL_ATTEMPTS_MAX, ROWS_PER_READ};
 use crate::refusals::{check_reply, leader_changed_error, no_such_run, refusal_error};
-use crate::run_records::summary;
 
 /// How many pending approvals an error message lists.
 const LISTED_APPROVALS_MAX: usize = 5;
@@ -54,16 +52,9 @@ impl LiveRuns {
         run: &RunId,
         request: &ApprovalRequest,
     ) -> Result<query::PendingApproval, Error> {
-        let namespace = self.namespace.clone();
-        let id = run.clone();
-        let read = move |state: &State| {
-            Some(query::pending_approvals(
-                state,
-                state.within(&namespace).find_run(&id)?.number(),
-            ))
-        };
-
-        let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
+        // A map can have too many approvals to list them on the driver's thread.
+        let (state, _) = self.copy_of_run(run)?;
+        let pending = query::pending_approvals(&state, copied_run(&state, run)?.number());
         let mut matching = pending.iter().filter(|approval| {
             request
                 .path
@@ -86,6 +77,9 @@ impl LiveRuns {
 
     /// Reasons for workers that are connected but currently unable to work.
     fn host_faults(&self) -> Result<Vec<Explanation>, Error> {
+        /// One cause can affect thousands of workers at once.
+        const LISTED_FAULTS_MAX: usize = 20;
+
         let faults = self.logs.host_faults();
         if faults.is_empty() {
             return Ok(Vec::new());
@@ -113,6 +107,7 @@ impl LiveRuns {
                     )),
                     Some(id) => describe(id, &reason),
                 })
+                .take(LISTED_FAULTS_MAX)
                 .collect()
         })
     }
@@ -254,33 +249,20 @@ impl LiveRuns {
         self.propose_batch(&[discard, pause])
     }
 
-    /// The runs with a ready step that no worker could take, each with what that step needs.
-    pub fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
-        let namespace = self.namespace.clone();
-        let runs = self.read(move |state: &State| state.runs_without_worker(&namespace))?;
-
-        let mut messages = HashMap::new();
-        for found in runs {
-            let message = wait_messages::missing_worker_message(&found);
-            messages.insert(found.run, message);
-        }
-        Ok(messages)
-    }
-
     /// Names the steps of a run that no current worker can run, and its undefined pools.
     pub fn unschedulable_steps(&self, run: &RunId) -> Result<Vec<String>, Error> {
         let namespace = self.namespace.clone();
         let id = run.clone();
         let read = move |state: &State| {
-            let members = || {
-                state
-                    .workers()
-                    .filter(|worker| !worker.is_removed && worker.namespaces.contains(&namespace))
-            };
+            let counts = state.worker_counts(|served| served.contains(&namespace));
+            let connected = counts.of(&[
+                query::WorkerCondition::Connected,
+                query::WorkerCondition::Unhealthy,
+            ]);
 
             let run = state.within(&namespace).find_run(&id);
-            let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
-                let has_any_joined = members().next().is_some();
+            let mut lines = if connected.workers == 0 {
+                let has_any_joined = counts.all().workers > 0;
                 vec![wait_messages::no_workers_message(has_any_joined)]
             } else {
                 wait_messages::unschedulable_messages(run.map_or_else(Vec::new, |run| {
@@ -295,20 +277,6 @@ impl LiveRuns {
             lines
         };
         self.read(read)
-    }
-
-    pub fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        let namespace = self.namespace.clone();
-        let list = move |state: &State, running_trials: &RunningTrials| {
-            state
-                .within(&namespace)
-                .runs()
-                .map(|view| summary(&view.with_running(running_trials)))
-                .collect()
-        };
-        self.handle
-            .read_with_running_trials(list)
-            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     /// Reads the state without building a run log, because the web UI polls even large runs.
@@ -336,7 +304,8 @@ impl RunAccess for LiveRuns {
     }
 
     fn initial_parameters(&self, run: &RunId) -> Result<Vec<(Arc<str>, Value)>, Error> {
-        self.read_run(run, |view| view.record().initial_parameters)
+        let scope = self.read_run(run, |view| view.initial_scope().clone())?;
+        Ok(scope.flatten().into_iter().collect())
     }
 
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
@@ -346,7 +315,18 @@ impl RunAccess for LiveRuns {
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
-        self.read_run(run, move |view| progress_of(view, max_steps))
+        let progress = self.read_run(run, move |view| {
+            let is_short = max_steps == 0 || view.root_len() <= ROWS_PER_READ as u64;
+            is_short.then(|| progress_of(view, max_steps))
+        })?;
+        if let Some(progress) = progress {
+            return Ok(progress);
+        }
+
+        // Selecting the steps visits all of them, which would take too long on the driver's thread.
+        let (state, running_trials) = self.monotonic().copy_of_run(run)?;
+        let view = copied_run(&state, run)?.with_running(&running_trials);
+        Ok(progress_of(&view, max_steps))
     }
 
     fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
@@ -520,15 +500,16 @@ impl RunAccess for LiveRuns {
         let namespace = self.namespace.clone();
         let id = run.clone();
         let path = path.map(str::to_owned);
-        let read = move |state: &State, running_trials: &RunningTrials| {
+        let read = move |state: &State, leader: LeaderView<'_>| {
             let number = state.within(&namespace).find_run(&id)?.number();
+            let running_trials = leader.running_trials(number);
             let reasons = query::wait_reasons(state, running_trials, number, path.as_deref());
-            Some((path, reasons, state.log_time().max(running_trials.now)))
+            Some((path, reasons, state.log_time().max(leader.now)))
         };
 
         let reasons = self
             .handle
-            .read_with_running_trials(read)
+            .read_with_leader(read)
             .map_err(|stopped| self.stopped_error(stopped))?;
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
         let with_quarantine = |mut reasons: Vec<Explanation>| {

@@ -70,6 +70,8 @@ impl InterruptedRuns {
                 running_trials.insert(fence, None);
             }
         }
+        // The worker's records may still list an attempt whose outcome is in the log.
+        running_trials.retain_leased(&state);
 
         Ok(InterruptedRuns {
             state: Mutex::new(state),

@@ -25,7 +25,7 @@ use dagmar_runs::logs::{self, FRAGMENTS_MAX};
 use merge::LogMerger;
 
 use crate::live_runs::LiveRuns;
-use crate::raft::handle::{HoldGuard, WatchItem};
+use crate::raft::handle::{HoldGuard, ROWS_PER_READ, WatchItem};
 use crate::refusals::no_such_run;
 
 /// The poll interval for the output of running attempts. Polling reads the worker's segments, never
@@ -253,7 +253,8 @@ impl LogFollower {
         if has_missed {
             return Ok(self.reload()?);
         }
-        if !nodes.is_empty() {
+        for part in Vec::from_iter(nodes).chunks(ROWS_PER_READ) {
+            let nodes = part.to_vec();
             let number = self.number;
             let changed = self.live.read(move |state| {
                 let view = state.run(number)?;

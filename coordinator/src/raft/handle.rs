@@ -4,12 +4,16 @@
 //! a command that is sent to that thread, and a read is a closure that runs on it. Most methods
 //! block until the answer arrives.
 //!
+//! The driver runs reads only when Raft has nothing to do, but it cannot interrupt one. So a closure
+//! must be short, whatever the size of the cluster. Read a long list in parts, and a whole run from
+//! a copy.
+//!
 //! Results come back over channels. We ignore a failure to send one, because it only means that the
 //! caller has stopped waiting.
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::ops::Deref;
+use std::ops::{ControlFlow, Deref};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -20,7 +24,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Reply, RunEvent};
-use dagmar_coordinator_core::query::{NamespaceView, QueueClock, RunningTrials};
+use dagmar_coordinator_core::query::{LeaderView, NamespaceView, QueueClock, RunningTrials};
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_member::Tenure;
@@ -39,6 +43,9 @@ pub(crate) const PROPOSAL_ATTEMPTS_MAX: u32 = 10;
 
 /// How long a call waits for a leader. An election takes one or two seconds.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many runs, workers or steps one read may visit. See [`DriverHandle::read_in_parts`].
+pub(crate) const ROWS_PER_READ: usize = 256;
 
 /// The poll interval for a submission whose graph is still being verified.
 const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -59,8 +66,7 @@ pub enum DriverInput {
     Tenure(Box<dyn FnOnce(Option<Tenure>) + Send>),
     /// Asks for an immutable copy of the whole state.
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
-    /// Asks for a copy of the state with only these runs.
-    CopyRuns(Namespace, Vec<RunId>, Box<dyn FnOnce(State) + Send>),
+    CopyRuns(CopyRequest, Consistency),
     /// Adds a watcher. The `Weak` tells the driver whether its [`Subscription`] still exists.
     Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
     /// The write with this token is durable.
@@ -87,9 +93,17 @@ pub struct Proposal {
 /// The channel for a reply; None if no client waits.
 pub type ReplySender = Option<Sender<Reply>>;
 
-/// A read of the state, run on the driver's thread. The second argument lists the running trials;
-/// it is a function so that only the reads that need the list pay for it.
-pub type StateRead = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
+/// A read of the state, run on the driver's thread.
+pub type StateRead = Box<dyn FnOnce(&State, LeaderView<'_>) + Send>;
+
+/// Asks for a copy of the state with only some runs.
+pub struct CopyRequest {
+    pub namespace: Namespace,
+    pub runs: Vec<RunId>,
+    pub on_copied: OnCopied,
+}
+
+type OnCopied = Box<dyn FnOnce(State, LeaderView<'_>) + Send>;
 
 /// Which changes a read sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,12 +114,12 @@ pub enum Consistency {
     Monotonic,
 }
 
-/// A closure that collects metrics from this coordinator's state. It runs at once, without
-/// consulting the leader.
+/// A closure that collects metrics from this coordinator's state. It runs without consulting the
+/// leader.
 pub type Inspection = Box<dyn FnOnce(&State, &QueueClock) + Send>;
 
 /// The events that a watcher subscribes to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchFilter {
     /// All events of one run; the stream ends with the run.
     Run(RunNo),
@@ -321,7 +335,7 @@ impl DriverHandle {
         T: Send + 'static,
         F: FnOnce(&State) -> T + Send + 'static,
     {
-        self.run_read(move |state, _| read(state))
+        self.read_with_leader(move |state, _| read(state))
     }
 
     /// Like [`read`](Self::read), without blocking a thread.
@@ -386,30 +400,51 @@ impl DriverHandle {
     }
 
     /// Waits until the local state is as recent as this handle's [`Consistency`] demands.
-    fn catch_up(&self) -> Result<(), DriverStopped> {
+    pub(crate) fn catch_up(&self) -> Result<(), DriverStopped> {
         self.read(|_| ())
     }
 
-    /// Like [`read`](Self::read), but also passes the trials that workers have reported as started.
-    pub fn read_with_running_trials<T, F>(&self, read: F) -> Result<T, DriverStopped>
+    /// Calls `read_part` until it returns `Break`, and returns `progress`, in which it keeps its
+    /// results and its position. Each call should visit at most [`ROWS_PER_READ`] rows. The driver
+    /// does its other work between the calls, so each sees the same state as the last or a newer one.
+    pub(crate) fn read_in_parts<P, F>(
+        &self,
+        mut progress: P,
+        mut read_part: F,
+    ) -> Result<P, DriverStopped>
     where
-        T: Send + 'static,
-        F: FnOnce(&State, &RunningTrials) -> T + Send + 'static,
+        P: Send + 'static,
+        F: FnMut(&State, &mut P) -> ControlFlow<()> + Send + 'static,
     {
-        self.run_read(move |state, running_trials| read(state, &running_trials()))
+        let caught_up = self.monotonic();
+        let mut handle = self;
+        loop {
+            // The closure and its progress move to the driver's thread and back.
+            let flow;
+            (flow, progress, read_part) = handle.read(move |state| {
+                let flow = read_part(state, &mut progress);
+                (flow, progress, read_part)
+            })?;
+            if flow.is_break() {
+                return Ok(progress);
+            }
+            // Only the first part needs a round trip to a majority.
+            handle = &caught_up;
+        }
     }
 
-    fn run_read<T, F>(&self, read: F) -> Result<T, DriverStopped>
+    /// Like [`read`](Self::read), but also passes what only the leader knows.
+    pub fn read_with_leader<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
-        F: FnOnce(&State, &dyn Fn() -> RunningTrials) -> T + Send + 'static,
+        F: FnOnce(&State, LeaderView<'_>) -> T + Send + 'static,
     {
         // We send the result as `dyn Any`, so that all reads share one channel type. Compiling the
         // channel for each of some fifty result types would add 0.7 MB to the binary.
         let (sender, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
-        let read_and_reply = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
-            let read_boxed = || -> Box<dyn Any + Send> { Box::new(read(state, running_trials)) };
+        let read_and_reply = move |state: &State, leader: LeaderView<'_>| {
+            let read_boxed = || -> Box<dyn Any + Send> { Box::new(read(state, leader)) };
             // A read changes nothing, so the driver can continue after its panic.
             let result = if is_isolated {
                 panics::isolate(read_boxed)
@@ -433,24 +468,44 @@ impl DriverHandle {
     }
 
     /// Copies runs, so that a slow read can use them without blocking the driver. This is cheap, as
-    /// the state is copy-on-write. Also returns the running trials.
+    /// the state is copy-on-write.
     pub fn copy_of_runs(
         &self,
         namespace: &Namespace,
         runs: Vec<RunId>,
+    ) -> Result<State, DriverStopped> {
+        self.copy(namespace, runs, |copy, _| copy)
+    }
+
+    /// Like [`copy_of_runs`](Self::copy_of_runs) for one run, with its running trials.
+    pub fn copy_of_run(
+        &self,
+        namespace: &Namespace,
+        run: &RunId,
     ) -> Result<(State, RunningTrials), DriverStopped> {
-        // The order matters. `CopyRuns` copies whatever state the driver has, so we rely on this
-        // read to wait until that state is as recent as the handle's consistency demands.
-        let running_trials =
-            self.read_with_running_trials(|_, running_trials| running_trials.clone())?;
-        let (sender, copy) = bounded(1);
-        let callback = move |copy: State| drop(sender.send(Box::new(copy)));
-        self.send(DriverInput::CopyRuns(
-            namespace.clone(),
+        self.copy(namespace, vec![run.clone()], |copy, leader| {
+            let running_trials = match copy.runs().next() {
+                Some(run) => leader.running_trials(run.number()).clone(),
+                None => RunningTrials::default(),
+            };
+            (copy, running_trials)
+        })
+    }
+
+    fn copy<T: Send + 'static>(
+        &self,
+        namespace: &Namespace,
+        runs: Vec<RunId>,
+        finish: fn(State, LeaderView<'_>) -> T,
+    ) -> Result<T, DriverStopped> {
+        let (sender, reply) = bounded(1);
+        let request = CopyRequest {
+            namespace: namespace.clone(),
             runs,
-            Box::new(callback),
-        ))?;
-        Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
+            on_copied: Box::new(move |copy, leader| drop(sender.send(finish(copy, leader)))),
+        };
+        self.send(DriverInput::CopyRuns(request, self.consistency))?;
+        reply.recv().map_err(|_| DriverStopped)
     }
 
     /// Returns an immutable copy of the whole state, which another thread can then serialize.
@@ -547,7 +602,7 @@ impl NamespaceHandle {
     }
 
     /// See [`DriverHandle::copy_of_runs`].
-    pub fn copy_of_runs(&self, runs: Vec<RunId>) -> Result<(State, RunningTrials), DriverStopped> {
+    pub fn copy_of_runs(&self, runs: Vec<RunId>) -> Result<State, DriverStopped> {
         self.driver.copy_of_runs(&self.namespace, runs)
     }
 

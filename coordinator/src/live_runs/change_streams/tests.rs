@@ -5,7 +5,7 @@
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Effect, Reply};
-use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::query::LeaderView;
 
 use super::*;
 use crate::live_runs::testing::{NoLogs, apply_entry, stubs, submission, wall};
@@ -38,7 +38,7 @@ fn serve() -> LiveRuns {
                         proposal.reply_to.unwrap().send(reply).unwrap();
                     }
                 }
-                DriverInput::Read(read, _) => read(&state, &RunningTrials::default),
+                DriverInput::Read(read, _) => read(&state, LeaderView::default()),
                 DriverInput::Watch(_, events, _) => watcher = Some(events),
                 _ => {}
             }

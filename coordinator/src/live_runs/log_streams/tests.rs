@@ -10,7 +10,7 @@ use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, WorkerHello};
-use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::query::LeaderView;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 
 use super::*;
@@ -74,10 +74,12 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
                 }
                 DriverInput::Read(read, _) => {
                     reads.fetch_add(1, Ordering::SeqCst);
-                    read(&state, &RunningTrials::default);
+                    read(&state, LeaderView::default());
                 }
-                DriverInput::CopyRuns(namespace, runs, callback) => {
-                    callback(state.clone_runs(&namespace, &runs))
+                DriverInput::CopyRuns(request, _) => {
+                    reads.fetch_add(1, Ordering::SeqCst);
+                    let copy = state.clone_runs(&request.namespace, &request.runs);
+                    (request.on_copied)(copy, LeaderView::default());
                 }
                 DriverInput::Watch(_, events, _) => watchers.push(events),
                 _ => {}

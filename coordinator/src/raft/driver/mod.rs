@@ -3,7 +3,7 @@
 //! The [`Member`] is this coordinator's Raft replica and state machine, and does no I/O. Other
 //! threads send it proposals, reads and peer messages through a `DriverHandle`. The driver passes
 //! its outputs on to the disk, peers, workers and waiting clients. Every request goes through this
-//! one thread, so slow work must be handed to another.
+//! one thread, so slow work must be handed to another, and reads wait until all other work is done.
 //!
 //! A *watcher* is a subscriber to the events of runs. The driver never waits for a slow watcher. It
 //! drops the events instead, and later sends a *reset*, which tells the watcher to read the state
@@ -11,12 +11,13 @@
 
 mod counters;
 mod instruments;
+mod reads;
 pub mod snapshot_writer;
 mod watchers;
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::ids::StreamNo;
@@ -30,12 +31,15 @@ use thiserror::Error;
 
 use self::counters::EndCounters;
 use self::instruments::Instruments;
+use self::reads::{ReadQueue, reading_time};
 pub use self::snapshot_writer::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::quarantine::Quarantine;
 use crate::raft::access_view::PublishedAccess;
 use crate::raft::disk::DiskThread;
-use crate::raft::handle::{Consistency, DriverInput, StateRead, WatchFilter};
+use crate::raft::handle::{
+    Consistency, CopyRequest, DriverInput, Inspection, StateRead, WatchFilter,
+};
 use crate::raft::leader_queues::{AlertQueue, LeaderTask, TaskQueue};
 use crate::raft::peers::{FailureCause, PeerInput, Peers, ReceivedSnapshot};
 use crate::raft::worker_transport::WorkerTransport;
@@ -44,8 +48,15 @@ use crate::raft::worker_transport::WorkerTransport;
 const RESET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The member keeps a value of ours with each pending request, and hands it back when the request
-/// can be answered. For a proposal that is the reply channel, and for a read the closure to run.
-pub type DriverMember = Member<Sender<Reply>, StateRead>;
+/// can be answered. For a proposal that is the reply channel. Reads need none, because they wait
+/// in our [`ReadQueue`].
+pub type DriverMember = Member<Sender<Reply>, ()>;
+
+enum QueuedRead {
+    State(StateRead),
+    Inspection(Inspection),
+    Copy(CopyRequest),
+}
 
 /// The reason why a driver ended without being asked to.
 #[derive(Debug, Error)]
@@ -89,6 +100,7 @@ pub struct DriverParts<T> {
 
 pub struct Driver<T> {
     parts: DriverParts<T>,
+    reads: ReadQueue<QueuedRead>,
     watchers: Watchers,
     /// Metrics that count what has succeeded, failed, or was skipped or cancelled.
     counters: EndCounters,
@@ -104,6 +116,7 @@ impl<T: WorkerTransport> Driver<T> {
     pub fn new(parts: DriverParts<T>, inputs: Receiver<DriverInput>) -> Self {
         Driver {
             parts,
+            reads: ReadQueue::new(),
             watchers: Watchers::default(),
             counters: EndCounters::default(),
             instruments: Instruments::default(),
@@ -156,10 +169,42 @@ impl<T: WorkerTransport> Driver<T> {
         }
 
         while !self.is_stopping {
+            let started_at = Instant::now();
             self.process_outputs()?;
+            self.run_reads(reading_time(started_at.elapsed()));
             self.wait_for_inputs()?;
         }
+        // Reads that arrived before the request to stop still get their answers.
+        self.run_reads(Duration::MAX);
         Ok(())
+    }
+
+    /// Runs the reads that are ready, until none is left or the time is up.
+    fn run_reads(&mut self, time: Duration) {
+        let member = &mut self.parts.member;
+        let started_at = Instant::now();
+        while let Some(read) = self.reads.pop_ready() {
+            match read {
+                QueuedRead::State(read) => read(member.state(), member.leader_view()),
+                QueuedRead::Inspection(inspect) => {
+                    inspect(member.state(), &self.instruments.queue_clock);
+                }
+                QueuedRead::Copy(request) => {
+                    let copy = member.clone_runs(&request.namespace, &request.runs);
+                    (request.on_copied)(copy, member.leader_view());
+                }
+            }
+            if started_at.elapsed() >= time {
+                return;
+            }
+        }
+    }
+
+    /// Asks a majority to confirm the linearizable reads that wait, unless it is being asked already.
+    fn confirm_reads(&mut self) {
+        if self.reads.start_round() {
+            self.parts.member.read(());
+        }
     }
 
     /// Handles inputs until a command is proposed or we are told to stop. Returns `Break` if all
@@ -173,6 +218,7 @@ impl<T: WorkerTransport> Driver<T> {
                 return Ok(ControlFlow::Break(()));
             };
             self.handle_input(input)?;
+            self.run_reads(Duration::MAX);
         }
         Ok(ControlFlow::Continue(()))
     }
@@ -184,6 +230,7 @@ impl<T: WorkerTransport> Driver<T> {
             // needs to know the highest one that all coordinators support.
             self.parts.member.set_levels(peers.roster.levels());
         }
+        self.confirm_reads();
         while let Some(output) = self.parts.member.next_output(clock::now()) {
             self.handle_output(output)?;
         }
@@ -223,6 +270,9 @@ impl<T: WorkerTransport> Driver<T> {
         if is_a_watcher_behind {
             timeout = timeout.min(RESET_RETRY_INTERVAL);
         }
+        if self.reads.has_ready() {
+            return self.drain_inputs();
+        }
 
         match self.inputs.recv_timeout(timeout) {
             Ok(input) => self.handle_input(input)?,
@@ -233,8 +283,11 @@ impl<T: WorkerTransport> Driver<T> {
     }
 
     fn drain_inputs(&mut self) -> Result<(), DriverError> {
-        while let Ok(input) = self.inputs.try_recv() {
-            self.handle_input(input)?;
+        // Inputs that arrive meanwhile wait, or a steady stream of them could hold up heartbeats.
+        for _ in 0..self.inputs.len() {
+            if let Ok(input) = self.inputs.try_recv() {
+                self.handle_input(input)?;
+            }
         }
         Ok(())
     }
@@ -257,15 +310,17 @@ impl<T: WorkerTransport> Driver<T> {
                     member.propose(proposal.command, proposal.reply_to);
                 }
             }
-            DriverInput::Read(read, Consistency::Linearizable) => member.read(read),
-            DriverInput::Read(read, Consistency::Monotonic) => {
-                read(member.state(), &|| member.running_trials());
+            DriverInput::Read(read, consistency) => {
+                self.reads.push(QueuedRead::State(read), consistency);
             }
-            DriverInput::Inspect(inspect) => inspect(member.state(), &self.instruments.queue_clock),
+            DriverInput::Inspect(inspect) => {
+                let read = QueuedRead::Inspection(inspect);
+                self.reads.push(read, Consistency::Monotonic);
+            }
             DriverInput::Tenure(callback) => callback(member.tenure()),
             DriverInput::Freeze(callback) => callback(member.freeze()),
-            DriverInput::CopyRuns(namespace, runs, callback) => {
-                callback(member.clone_runs(&namespace, &runs))
+            DriverInput::CopyRuns(request, consistency) => {
+                self.reads.push(QueuedRead::Copy(request), consistency);
             }
             DriverInput::Watch(filter, events, alive) => {
                 // If the run has already ended, no event would ever close the watcher's stream. We
@@ -305,7 +360,7 @@ impl<T: WorkerTransport> Driver<T> {
 
     fn handle_output(
         &mut self,
-        output: MemberOutput<Sender<Reply>, StateRead>,
+        output: MemberOutput<Sender<Reply>, ()>,
     ) -> Result<(), DriverError> {
         let DriverParts {
             member,
@@ -326,7 +381,10 @@ impl<T: WorkerTransport> Driver<T> {
                 ticket: client,
                 reply,
             } => reply_to(&client, reply),
-            MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
+            MemberOutput::ReadReady(()) => {
+                self.reads.on_confirmed();
+                self.confirm_reads();
+            }
             MemberOutput::LocalWorkerReady { stream, session } => {
                 tracing::debug!(
                     stream = stream.0,

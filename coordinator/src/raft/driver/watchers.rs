@@ -4,7 +4,7 @@
 //! are dropped and counted. Once there is room, it gets a `WatchItem::Reset`, which tells it to
 //! read the state again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
 use crossbeam_channel::Sender;
@@ -21,8 +21,10 @@ pub struct Watchers {
     lifecycle: Vec<Watcher>,
     /// Watchers of all events.
     all_events: Vec<Watcher>,
-    /// Whether a watcher may have to be reset.
-    is_lagging: bool,
+    /// The filters of the watchers that may have to be reset.
+    lagging: BTreeSet<WatchFilter>,
+    /// How many watchers may be added before we look for abandoned ones again.
+    additions_until_cleanup: usize,
 }
 
 struct Watcher {
@@ -37,7 +39,11 @@ struct Watcher {
 
 impl Watchers {
     pub fn add(&mut self, filter: WatchFilter, events: Sender<WatchItem>, alive: Weak<()>) {
-        self.remove_abandoned();
+        if self.additions_until_cleanup == 0 {
+            self.remove_abandoned();
+        } else {
+            self.additions_until_cleanup -= 1;
+        }
         let watchers = match filter {
             WatchFilter::Run(run) => self.by_run.entry(run).or_default(),
             WatchFilter::Lifecycle => &mut self.lifecycle,
@@ -59,6 +65,8 @@ impl Watchers {
             watchers.retain(|watcher| watcher.alive.strong_count() > 0);
         }
         self.by_run.retain(|_, watchers| !watchers.is_empty());
+        // The next cleanup waits until the watchers have doubled, so its cost for each is constant.
+        self.additions_until_cleanup = self.by_run.values().map(Vec::len).sum();
     }
 
     pub fn publish(&mut self, event: &RunEvent) {
@@ -67,7 +75,9 @@ impl Watchers {
             RunEvent::RunEnded { run, .. } => (run, true),
         };
         if let Some(watchers) = self.by_run.get_mut(run) {
-            self.is_lagging |= broadcast(watchers, event);
+            if broadcast(watchers, event) {
+                self.lagging.insert(WatchFilter::Run(*run));
+            }
             if is_end {
                 // The stream ends with the run, unless the watcher is still owed a reset.
                 watchers.retain(|watcher| watcher.dropped > 0);
@@ -77,10 +87,12 @@ impl Watchers {
             }
         }
 
-        if !matches!(event, RunEvent::Node { .. }) {
-            self.is_lagging |= broadcast(&mut self.lifecycle, event);
+        if !matches!(event, RunEvent::Node { .. }) && broadcast(&mut self.lifecycle, event) {
+            self.lagging.insert(WatchFilter::Lifecycle);
         }
-        self.is_lagging |= broadcast(&mut self.all_events, event);
+        if broadcast(&mut self.all_events, event) {
+            self.lagging.insert(WatchFilter::All);
+        }
     }
 
     /// Resets all watchers: the state has changed by a snapshot, without events.
@@ -88,25 +100,33 @@ impl Watchers {
         let others = [&mut self.lifecycle, &mut self.all_events];
         for watcher in self.by_run.values_mut().chain(others).flatten() {
             watcher.dropped += 1;
-            self.is_lagging = true;
         }
+        let of_runs = self.by_run.keys().copied().map(WatchFilter::Run);
+        self.lagging.extend(of_runs);
+        self.lagging
+            .extend([WatchFilter::Lifecycle, WatchFilter::All]);
     }
 
     /// Resets lagging watchers that have capacity again. Returns whether any are still behind.
     pub fn send_resets(&mut self) -> bool {
-        if std::mem::take(&mut self.is_lagging) {
-            let others = [&mut self.lifecycle, &mut self.all_events];
-            for watchers in self.by_run.values_mut().chain(others) {
-                for watcher in watchers.iter_mut() {
-                    if watcher.dropped > 0 {
-                        watcher.send_reset();
-                    }
+        for filter in std::mem::take(&mut self.lagging) {
+            let watchers = match filter {
+                WatchFilter::Run(run) => self.by_run.get_mut(&run),
+                WatchFilter::Lifecycle => Some(&mut self.lifecycle),
+                WatchFilter::All => Some(&mut self.all_events),
+            };
+            let Some(watchers) = watchers else { continue };
+            for watcher in watchers.iter_mut() {
+                if watcher.dropped > 0 {
+                    watcher.send_reset();
                 }
-                watchers.retain(|watcher| watcher.is_connected);
-                self.is_lagging |= watchers.iter().any(|watcher| watcher.dropped > 0);
+            }
+            watchers.retain(|watcher| watcher.is_connected);
+            if watchers.iter().any(|watcher| watcher.dropped > 0) {
+                self.lagging.insert(filter);
             }
         }
-        self.is_lagging
+        !self.lagging.is_empty()
     }
 }
 
