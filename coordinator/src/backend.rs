@@ -19,6 +19,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
+use dagmar_common::scope::Scope;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::deployment::DeployedPipeline;
 use dagmar_daemon::clock;
@@ -27,6 +28,7 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::deliveries::LedgerStore;
+use dagmar_runs::live_list::LiveList;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch};
 use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
@@ -35,6 +37,7 @@ use crate::blobs::{ClusterBlobs, PinGuard};
 use crate::free_space;
 use crate::history::ClusterHistory;
 use crate::live_runs::LiveRuns;
+use crate::live_runs::worker_list::Audience;
 use crate::pipelines::template;
 use crate::raft::backup::Backups;
 use crate::raft::backup_files::BackupFiles;
@@ -293,9 +296,11 @@ impl RunBackend for ClusterBackend {
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
         let own = self.live.namespace.clone();
-        self.live
-            .workers_of(move |namespace| *namespace == own)
-            .map(Some)
+        let audience = Audience::Namespaces(Box::new(move |namespace| *namespace == own));
+        let all = self
+            .live
+            .list_workers(audience, v1::ListWorkersRequest::default())?;
+        Ok(Some(all.workers))
     }
 
     fn ledger_store(&self) -> &dyn LedgerStore {
@@ -313,12 +318,22 @@ impl RunBackend for ClusterBackend {
         }
     }
 
-    fn live(&self) -> Result<Vec<RunSummary>, Error> {
+    fn live(&self) -> Result<Box<dyn LiveList>, Error> {
+        // One round trip to a majority serves all queries of the list.
+        self.live.handle.catch_up()?;
+        Ok(Box::new(self.live.monotonic()))
+    }
+
+    fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
         self.live.list()
     }
 
-    fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
-        self.live.runs_without_worker()
+    fn live_candidates(&self, reference: &str, limit: usize) -> Result<Vec<RunSummary>, Error> {
+        self.live.candidates(reference, limit)
+    }
+
+    fn loaded_parameters(&self, runs: &[RunId]) -> Result<HashMap<RunId, Arc<Scope>>, Error> {
+        self.live.monotonic().initial_scopes(runs)
     }
 
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {

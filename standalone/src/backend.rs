@@ -22,6 +22,7 @@ use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::deliveries::LedgerStore;
 use dagmar_runs::history::UnreadableArchive;
+use dagmar_runs::live_list::LiveList;
 use dagmar_runs::{
     ArchivedRuns, RecoveryAction, Retention, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
     data_parameters,
@@ -230,6 +231,10 @@ impl RunBackend for StandaloneBackend {
         Ok(Arc::new(self.project.history()))
     }
 
+    fn available_history(&self) -> Result<Arc<dyn RunHistory>, Error> {
+        Ok(Arc::new(self.project.history().for_listing()))
+    }
+
     fn with_run<T>(
         &self,
         run: &RunId,
@@ -296,7 +301,7 @@ impl RunBackend for StandaloneBackend {
         Ok(live_directory::presence_of(&self.project, run)?.is_some())
     }
 
-    fn live(&self) -> Result<Vec<RunSummary>, Error> {
+    fn live(&self) -> Result<Box<dyn LiveList>, Error> {
         let mut summaries = Vec::new();
         for (run, presence) in self.unarchived()? {
             // `annotate_list` warns of the runs that cannot be read.
@@ -304,7 +309,7 @@ impl RunBackend for StandaloneBackend {
                 summaries.push(self.with_current_state(self.summary_from_files(&run), &presence));
             }
         }
-        Ok(summaries)
+        Ok(Box::new(summaries))
     }
 
     fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
@@ -420,12 +425,12 @@ impl RunBackend for StandaloneBackend {
 
 /// Each run has its own embedded worker, so no workers join and no queue is shared.
 impl WorkerRegistry for StandaloneBackend {
-    fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
-        Ok(Vec::new())
+    fn worker_page(&self, _: v1::ListWorkersRequest) -> Result<v1::ListWorkersResponse, Error> {
+        Ok(v1::ListWorkersResponse::default())
     }
 
-    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
-        Ok(Vec::new())
+    fn queue(&self, _: v1::GetQueueRequest) -> Result<v1::GetQueueResponse, Error> {
+        Ok(v1::GetQueueResponse::default())
     }
 }
 

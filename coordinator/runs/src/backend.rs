@@ -17,6 +17,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::scope::Scope;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::deployment::DeployedPipeline;
 use dagmar_coordinator_core::retry::decode_step_records;
@@ -31,6 +32,7 @@ use dagmar_storage::upload::{OnProgress, WriteBlobs};
 use crate::archive::Archive;
 use crate::deliveries::LedgerStore;
 use crate::history::UnreadableArchive;
+use crate::live_list::LiveList;
 use crate::registry_store::RegistryStore;
 use crate::{Retention, RunHistory, WorkingTree};
 
@@ -60,24 +62,28 @@ pub trait RunBackend:
 
     fn contains(&self, run: &RunId) -> Result<bool, Error>;
 
-    /// The runs that have not been archived, in any order.
-    fn live(&self) -> Result<Vec<RunSummary>, Error>;
+    /// The runs that have not been archived, for listings.
+    fn live(&self) -> Result<Box<dyn LiveList>, Error>;
 
-    /// Like [`live`](Self::live), without asking other processes: a summary may have only the name
-    /// and the start time.
-    fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
-        self.live()
+    /// All runs that have not been archived, in any order, without asking other processes: a summary
+    /// may have only the name and the start time.
+    fn live_outlines(&self) -> Result<Vec<RunSummary>, Error>;
+
+    /// The outlines of the live runs that a prefix, `@latest` or `@failed` may mean or resemble. Of
+    /// many such runs, `limit` are enough.
+    fn live_candidates(&self, _reference: &str, _limit: usize) -> Result<Vec<RunSummary>, Error> {
+        self.live_outlines()
+    }
+
+    /// The initial parameters of those of these listed runs that the backend has in memory. This
+    /// saves a listing from opening each of them.
+    fn loaded_parameters(&self, _runs: &[RunId]) -> Result<HashMap<RunId, Arc<Scope>>, Error> {
+        Ok(HashMap::new())
     }
 
     /// Adds what only the backend knows to a page of runs, and reports the archives that are missing
     /// from the page because they cannot be read.
     fn annotate_list(&self, _runs: &mut [RunSummary], _unreadable: &[UnreadableArchive]) {}
-
-    /// The live runs with a ready step that no worker could take, each with what that step needs.
-    /// A directory has none, because it refuses such a run at the start.
-    fn runs_without_worker(&self) -> Result<HashMap<RunId, String>, Error> {
-        Ok(HashMap::new())
-    }
 
     /// The deadline of each of these live runs, if any. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {

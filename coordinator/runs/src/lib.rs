@@ -31,6 +31,7 @@ pub mod images;
 pub mod items;
 mod lifecycle;
 mod listing;
+pub mod live_list;
 pub mod logs;
 pub mod metrics;
 pub mod overview;

@@ -1,47 +1,47 @@
 //! Lists of runs, with their initial parameters.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
 use dagmar_common::parameter;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
 use crate::history::parameters::{ParameterFilter, ParameterHashes, for_display};
 use crate::history::query_index;
+use crate::paging::PendingPage;
 use crate::results::marks;
-use crate::{RunBackend, RunHistory, paging};
+use crate::{RunBackend, RunHistory};
 
 const PARAMETERS_MAX: usize = 20;
 
 pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<RunPage, Error> {
-    // Live runs first, so that a run that ends in between is found twice instead of missed.
     let live = backend.live()?;
+    let filter = |runs| filter_by_parameters(backend, query, runs);
+    let pending = PendingPage::read_live(&*live, query, &filter)?;
+
     let history = backend.available_history()?;
     let registry = backend.registry()?;
-    let parameters_of = |run: &RunSummary| parameters(backend, &*history, run);
-    let filter = ParameterFilter::new(&query.parameters);
-    let matches_parameters =
-        |run: &RunSummary| filter.matches(&ParameterHashes::of(&parameters_of(run)));
     let (mut page, unreadable) = query_index(&*history, |indexed| {
         // The index has the status with which an invalidated run ended. For a filter by status, such
-        // a run must take the place of its row, as a live run does.
-        let mut overriding = Vec::new();
+        // a run must take the place of its row.
+        let mut corrected = Vec::new();
         if !query.statuses.is_empty() || !query.states.is_empty() {
-            overriding = marks::invalidated_runs(&registry, &indexed.index)?;
-            overriding.retain(|ended| live.iter().all(|run| run.run_id != ended.run_id));
+            corrected = marks::invalidated_runs(&registry, &indexed.index)?;
         }
-        overriding.extend(live.iter().cloned());
-        Ok((
-            paging::page(overriding, &indexed.index, query, matches_parameters)?,
-            indexed.unreadable,
-        ))
+        let page = pending.finish(&indexed.index, corrected)?;
+        Ok((page, indexed.unreadable))
     })?;
 
     if query.include_parameters {
+        let reader = ParameterReader::new(backend, history, &page.runs)?;
         for run in &page.runs {
-            let values = parameters_of(run)
+            let values = reader
+                .read(run)
                 .into_iter()
                 .filter(|(name, _)| !parameter::is_hidden(name))
                 .take(PARAMETERS_MAX)
@@ -56,20 +56,58 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     Ok(page)
 }
 
-/// The initial parameters of a run. Empty if the run cannot be read, so that it does not keep other
-/// runs from being listed.
-fn parameters(
+fn filter_by_parameters(
     backend: &impl RunBackend,
-    history: &dyn RunHistory,
-    run: &RunSummary,
-) -> Vec<(Arc<str>, Value)> {
-    let id = &run.run_id;
-    if run.status != RunStatus::Running
-        && let Ok(archive) = history.open(id, run.generation)
-    {
-        return archive.manifest.record.initial_parameters;
+    query: &ListRunsQuery,
+    mut runs: Vec<RunSummary>,
+) -> Result<Vec<RunSummary>, Error> {
+    if query.parameters.is_empty() || runs.is_empty() {
+        return Ok(runs);
     }
-    backend
-        .with_run(id, |access| access.initial_parameters(id))
-        .unwrap_or_default()
+    let filter = ParameterFilter::new(&query.parameters);
+    let reader = ParameterReader::new(backend, backend.available_history()?, &runs)?;
+    runs.retain(|run| filter.matches(&ParameterHashes::of(&reader.read(run))));
+    Ok(runs)
+}
+
+/// Reads the initial parameters of listed runs.
+struct ParameterReader<'a, B> {
+    backend: &'a B,
+    history: Arc<dyn RunHistory>,
+    loaded: HashMap<RunId, Arc<Scope>>,
+}
+
+impl<'a, B: RunBackend> ParameterReader<'a, B> {
+    fn new(
+        backend: &'a B,
+        history: Arc<dyn RunHistory>,
+        runs: &[RunSummary],
+    ) -> Result<Self, Error> {
+        let running: Vec<RunId> = runs
+            .iter()
+            .filter(|run| run.status == RunStatus::Running)
+            .map(|run| run.run_id.clone())
+            .collect();
+        Ok(ParameterReader {
+            backend,
+            history,
+            loaded: backend.loaded_parameters(&running)?,
+        })
+    }
+
+    /// Empty if the run cannot be read, so that it does not keep other runs from being listed.
+    fn read(&self, run: &RunSummary) -> Vec<(Arc<str>, Value)> {
+        let id = &run.run_id;
+        if let Some(scope) = self.loaded.get(id) {
+            return scope.flatten().into_iter().collect();
+        }
+        if run.status != RunStatus::Running
+            && let Ok(archive) = self.history.open(id, run.generation)
+        {
+            return archive.manifest.record.initial_parameters;
+        }
+        self.backend
+            .with_run(id, |access| access.initial_parameters(id))
+            .unwrap_or_default()
+    }
 }

@@ -1,7 +1,7 @@
 //! Pagination of runs: the live ones and those in the index, newest first.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RunId;
@@ -10,53 +10,116 @@ use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::time::WallTime;
 
 use crate::history::index::{RunIndex, SortKey};
+use crate::live_list::LiveList;
 
-/// One page of runs. The page token is a `SortKey`, which does not change when a run ends, so a run
-/// that ends between two requests is not missed. `matches_parameters` applies the query's
-/// `parameters` to a live run.
-pub fn page(
-    mut live: Vec<RunSummary>,
-    index: &RunIndex,
-    query: &ListRunsQuery,
-    matches_parameters: impl Fn(&RunSummary) -> bool,
-) -> Result<RunPage, Error> {
-    let before = parse_token(&query.page_token)?;
-    let limit = query.limit.max(1);
-    // One more than fits, to know whether another page follows.
-    let mut ended = index.scan(query, before.as_ref(), limit.saturating_add(1))?;
+/// Keeps the runs whose initial parameters match those of the query.
+pub type FilterByParameters<'a> = &'a dyn Fn(Vec<RunSummary>) -> Result<Vec<RunSummary>, Error>;
 
-    // A run is both live and in the index while it is retried, and for a moment after it is
-    // archived.
-    let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
-    ended.runs.retain(|run| !live_ids.contains(&run.run_id));
-    // Keep the live runs in the range that the scan has covered. An older one must wait for a later
-    // page, or the token would skip the ended runs in between.
-    live.retain(|run| {
-        let key = SortKey::of(run);
-        query.matches(run)
-            && before.as_ref().is_none_or(|before| key < *before)
-            && ended.stopped_at.as_ref().is_none_or(|last| key >= *last)
-    });
-    let mut candidates = [live, ended.runs].concat();
-    candidates.sort_by_cached_key(|run| Reverse(SortKey::of(run)));
-    let mut matching = candidates.into_iter().filter(|run| {
-        // The index has already filtered the ended runs by their parameters.
-        query.parameters.is_empty() || !live_ids.contains(&run.run_id) || matches_parameters(run)
-    });
-    let runs: Vec<RunSummary> = matching.by_ref().take(limit).collect();
-    let has_more = matching.next().is_some();
-    let continue_after = if has_more {
-        runs.last().map(SortKey::of)
-    } else {
-        // The scan may have stopped early, with matching runs still to come.
-        ended.stopped_at
-    };
-    let token = continue_after.map(|key| format!("{}:{}", key.submitted_at.0, key.run_id));
-    Ok(RunPage {
-        runs,
-        next_page_token: token.unwrap_or_default(),
-        ..RunPage::default()
-    })
+/// A page for which the live runs have been read, and the ended ones not yet. In this order, a run
+/// that ends in between is found twice instead of missed.
+///
+/// The page token is a `SortKey`, which does not change when a run ends, so a run that ends between
+/// two requests is not missed either.
+pub struct PendingPage<'a> {
+    live: &'a dyn LiveList,
+    query: &'a ListRunsQuery,
+    filter_by_parameters: FilterByParameters<'a>,
+    before: Option<SortKey>,
+    limit: usize,
+    /// The newest live runs that match: all of them, or more than fit on the page.
+    matching_live: Vec<RunSummary>,
+}
+
+impl<'a> PendingPage<'a> {
+    pub fn read_live(
+        live: &'a dyn LiveList,
+        query: &'a ListRunsQuery,
+        filter_by_parameters: FilterByParameters<'a>,
+    ) -> Result<Self, Error> {
+        let before = parse_token(&query.page_token)?;
+        let limit = query.limit.max(1);
+        // One more than fits, to know whether another page follows.
+        let wanted = limit.saturating_add(1);
+
+        let mut matching_live = Vec::new();
+        let mut position = before.clone();
+        while matching_live.len() < wanted {
+            let runs = live.newest(query, position.as_ref(), wanted)?;
+            let is_exhausted = runs.len() < wanted;
+            position = runs.last().map(SortKey::of);
+            matching_live.extend(filter_by_parameters(runs)?);
+            if is_exhausted {
+                break;
+            }
+        }
+        Ok(PendingPage {
+            live,
+            query,
+            filter_by_parameters,
+            before,
+            limit,
+            matching_live,
+        })
+    }
+
+    /// Adds the ended runs. Those in `corrected` take the place of their rows in the index.
+    pub fn finish(&self, index: &RunIndex, corrected: Vec<RunSummary>) -> Result<RunPage, Error> {
+        let wanted = self.limit.saturating_add(1);
+        let ended = index.scan(self.query, self.before.as_ref(), wanted)?;
+        let mut runs = by_id(ended.runs);
+        self.replace(&mut runs, corrected)?;
+
+        // A run is both live and in the index while it is retried, and for a moment after it is
+        // archived. Its live summary counts, even if that belongs on another page or on none.
+        let also_live = self.live.find(runs.keys().cloned().collect())?;
+        self.replace(&mut runs, also_live)?;
+        runs.extend(by_id(self.matching_live.clone()));
+
+        let mut runs: Vec<RunSummary> = runs.into_values().collect();
+        // Keep the runs in the range that the scan has covered. An older one must wait for a later
+        // page, or the token would skip the ended runs in between.
+        if let Some(last) = &ended.stopped_at {
+            runs.retain(|run| SortKey::of(run) >= *last);
+        }
+        runs.sort_by_cached_key(|run| Reverse(SortKey::of(run)));
+
+        let continue_after = if runs.len() > self.limit {
+            runs.truncate(self.limit);
+            runs.last().map(SortKey::of)
+        } else {
+            // The scan may have stopped early, with matching runs still to come.
+            ended.stopped_at
+        };
+        let token = continue_after.map(|key| format!("{}:{}", key.submitted_at.0, key.run_id));
+        Ok(RunPage {
+            runs,
+            next_page_token: token.unwrap_or_default(),
+            ..RunPage::default()
+        })
+    }
+
+    /// Replaces runs by newer summaries of them, and drops those that then no longer match.
+    fn replace(
+        &self,
+        runs: &mut HashMap<RunId, RunSummary>,
+        mut newer: Vec<RunSummary>,
+    ) -> Result<(), Error> {
+        for run in &newer {
+            runs.remove(&run.run_id);
+        }
+        newer.retain(|run| self.query.matches(run));
+        if let Some(before) = &self.before {
+            newer.retain(|run| SortKey::of(run) < *before);
+        }
+        runs.extend(by_id((self.filter_by_parameters)(newer)?));
+        Ok(())
+    }
+}
+
+fn by_id(runs: Vec<RunSummary>) -> HashMap<RunId, RunSummary> {
+    runs.into_iter()
+        .map(|run| (run.run_id.clone(), run))
+        .collect()
 }
 
 fn parse_token(text: &str) -> Result<Option<SortKey>, Error> {
@@ -90,11 +153,19 @@ mod tests {
         }
     }
 
+    fn page(
+        live: &[RunSummary],
+        index: &RunIndex,
+        query: &ListRunsQuery,
+    ) -> Result<RunPage, Error> {
+        PendingPage::read_live(&live.to_vec(), query, &Ok)?.finish(index, Vec::new())
+    }
+
     fn pages(live: &[RunSummary], index: &RunIndex, query: &ListRunsQuery) -> Vec<Vec<i64>> {
         let mut query = query.clone();
         let mut pages = Vec::new();
         loop {
-            let page = page(live.to_vec(), index, &query, |_| true).unwrap();
+            let page = page(live, index, &query).unwrap();
             pages.push(page.runs.iter().map(|run| run.submitted_at.0).collect());
             if page.next_page_token.is_empty() {
                 return pages;
@@ -154,10 +225,7 @@ mod tests {
             limit: 1,
             ..ListRunsQuery::default()
         };
-        let first = page(vec![running(2), running(1)], &index_of(&[]), &query, |_| {
-            true
-        })
-        .unwrap();
+        let first = page(&[running(2), running(1)], &index_of(&[]), &query).unwrap();
         let query = ListRunsQuery {
             page_token: first.next_page_token,
             ..query
@@ -173,16 +241,30 @@ mod tests {
     }
 
     #[test]
+    fn a_retry_hides_its_archive_on_every_page() {
+        let index = index_of(&[1, 2, 3].map(|number| run(number, RunStatus::Failed)));
+        let live = [RunSummary {
+            submitted_at: WallTime(9),
+            ..run(1, RunStatus::Running)
+        }];
+        let mut query = ListRunsQuery {
+            limit: 1,
+            ..ListRunsQuery::default()
+        };
+        assert_eq!(pages(&live, &index, &query).concat(), [9, 3, 2]);
+
+        query.statuses = vec![RunStatus::Failed];
+        assert_eq!(pages(&live, &index, &query).concat(), [3, 2]);
+    }
+
+    #[test]
     fn invalid_tokens_are_refused() {
         for token in ["x", "ended:7", ":r"] {
             let query = ListRunsQuery {
                 page_token: token.into(),
                 ..ListRunsQuery::default()
             };
-            assert!(
-                page(Vec::new(), &index_of(&[]), &query, |_| true).is_err(),
-                "{token}"
-            );
+            assert!(page(&[], &index_of(&[]), &query).is_err(), "{token}");
         }
     }
 }

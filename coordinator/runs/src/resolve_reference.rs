@@ -13,7 +13,7 @@ use crate::history::query_index;
 
 /// How many matching runs the error for an ambiguous prefix lists.
 const LISTED_MATCHES_MAX: usize = 5;
-/// The ended runs that are compared with a reference.
+/// How many ended runs, and how many live ones, are compared with a reference.
 const CANDIDATES_MAX: usize = 1_000;
 /// The search for similar names takes time in proportion to the length of the reference.
 const REFERENCE_BYTES_MAX: usize = 1_024;
@@ -31,9 +31,9 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
     choose(reference, &candidates(backend, reference)?)
 }
 
-/// The live runs, and the ended ones that a reference may mean or resemble; the newest last.
+/// The live and the ended runs that a reference may mean or resemble; the newest last.
 fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSummary>, Error> {
-    let mut runs = backend.live_outlines()?;
+    let mut runs = backend.live_candidates(reference, CANDIDATES_MAX)?;
     let ended = query_index(&*backend.available_history()?, |indexed| {
         let matching = indexed
             .index
@@ -54,7 +54,14 @@ fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSumma
         };
         Ok(indexed.index.scan(&query, None, CANDIDATES_MAX)?.runs)
     })?;
-    let live: HashSet<RunId> = runs.iter().map(|run| run.run_id.clone()).collect();
+    let mut live: HashSet<RunId> = runs.iter().map(|run| run.run_id.clone()).collect();
+    if reference == "@failed" {
+        // The index still lists a run as failed while its retry is running.
+        let failed = ended.iter().map(|run| run.run_id.clone()).collect();
+        let retried = backend.live()?.find(failed)?.into_iter();
+        let retried = retried.filter(|run| run.status != RunStatus::Failed);
+        live.extend(retried.map(|run| run.run_id));
+    }
     runs.extend(ended.into_iter().filter(|run| !live.contains(&run.run_id)));
     runs.sort_by_cached_key(SortKey::of);
     Ok(runs)

@@ -5,6 +5,7 @@ mod descriptions;
 mod environments;
 mod inspection;
 mod lifecycle;
+mod listing;
 mod metrics;
 mod recall;
 mod retention;

@@ -1,7 +1,7 @@
 //! The history of a project: a directory for each archive, and an index file.
 //!
 //! The directories `runs/RUN/GENERATION/` are the source of truth. The SQLite index only speeds up
-//! listings, and is reconciled with the names in `runs/` before each one.
+//! listings, and is reconciled with the names in `runs/` before it is used.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -12,8 +12,10 @@ use std::sync::Arc;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::archive_format::ArchiveManifest;
+use dagmar_daemon::clock;
 
 use super::index::{IndexedRun, RunIndex};
+use super::reconciled::DirectoryVersion;
 use super::{IndexedHistory, RunHistory, UnreadableArchive};
 use crate::archive::Archive;
 
@@ -21,12 +23,24 @@ use crate::archive::Archive;
 #[derive(Clone, Debug)]
 pub struct ArchiveDirectory {
     directory: PathBuf,
+    is_for_listing: bool,
 }
 
 impl ArchiveDirectory {
     pub fn at(directory: impl Into<PathBuf>) -> Self {
         ArchiveDirectory {
             directory: directory.into(),
+            is_for_listing: false,
+        }
+    }
+
+    /// The same history, whose index is reconciled only if `runs/` has changed. That relies on the
+    /// times of the file system, so nothing that deletes data may use it.
+    #[must_use]
+    pub fn for_listing(self) -> Self {
+        ArchiveDirectory {
+            is_for_listing: true,
+            ..self
         }
     }
 
@@ -97,6 +111,20 @@ impl ArchiveDirectory {
 
     /// Makes an index agree with the directories, which a crash or a user may have changed.
     fn reconcile(&self, index: &RunIndex) -> Result<IndexedHistory, Error> {
+        // The version is taken first, so that it does not cover a change during the comparison.
+        let mut version = None;
+        if self.is_for_listing {
+            version = DirectoryVersion::of(&self.runs_dir(), clock::wall());
+        }
+        if let Some(version) = &version
+            && index.is_reconciled_with(version)?
+        {
+            return Ok(IndexedHistory {
+                index: index.clone(),
+                unreadable: Vec::new(),
+            });
+        }
+
         // Read the index before the directory. Otherwise a run that is archived in between would
         // appear only in the index, and be taken for a deleted one.
         let indexed = index.ids()?;
@@ -126,6 +154,13 @@ impl ArchiveDirectory {
         }
         if !indexed.is_subset(&present) {
             index.remove(indexed.difference(&present))?;
+        }
+
+        // An archive that is unreadable or still being written can change without `runs/` changing.
+        let is_complete = found.len() == present.difference(&indexed).count();
+        if is_complete && let Some(version) = &version {
+            // This only saves time later, so an index that we may not write is no error.
+            let _ = index.mark_reconciled_with(version);
         }
 
         unreadable.sort_by(|a, b| a.run.cmp(&b.run));

@@ -19,6 +19,7 @@ use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::results::BuildId;
 use dagmar_common::time::WallTime;
+pub use dagmar_coordinator_core::query::SortKey;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension, Params, Row, named_params, params};
 
@@ -81,22 +82,6 @@ impl IndexedRun {
         IndexedRun {
             summary: RunSummary::of(&manifest.record, &manifest.pipeline),
             parameters: ParameterHashes::of(&manifest.record.initial_parameters),
-        }
-    }
-}
-
-/// Orders runs from oldest to newest. Lists are in descending order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SortKey {
-    pub submitted_at: WallTime,
-    pub run_id: RunId,
-}
-
-impl SortKey {
-    pub fn of(run: &RunSummary) -> Self {
-        SortKey {
-            submitted_at: run.submitted_at,
-            run_id: run.run_id.clone(),
         }
     }
 }

@@ -7,6 +7,7 @@ mod database;
 pub mod directory;
 pub mod index;
 pub mod parameters;
+mod reconciled;
 pub mod segment;
 pub mod segment_index;
 

@@ -8,6 +8,7 @@ use std::sync::PoisonError;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_span_short;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::timeline::TimelineQuery;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
@@ -19,6 +20,7 @@ use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1::{self, AttentionItem, AttentionKind};
 
 use super::Overview;
+use crate::live_list::LiveList;
 use crate::results::marks;
 use crate::{RunBackend, references};
 
@@ -54,55 +56,48 @@ struct Failure {
 impl<B: RunBackend> Overview<B> {
     pub fn attention(&self) -> Result<v1::ListAttentionItemsResponse, Error> {
         let now = clock::wall();
-        let mut live = self.backend.live()?;
-        live.retain(|run| run.status == RunStatus::Running);
-        live.sort_by_key(|run| Reverse(run.submitted_at));
-        let in_state = |state| {
-            live.iter()
-                .filter(|run| run.state() == state)
-                .collect::<Vec<_>>()
-        };
+        let live = &*self.backend.live()?;
 
         // The index still lists a run as failed while its retry is running.
-        let running: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
+        let retried = live.find(failed.iter().map(|run| run.run_id.clone()).collect())?;
+        let running: HashSet<RunId> = retried
+            .into_iter()
+            .filter(|run| run.status == RunStatus::Running)
+            .map(|run| run.run_id)
+            .collect();
         failed.retain(|run| !running.contains(&run.run_id));
         failed.sort_by_key(|run| Reverse(run.ended_at));
 
         let mut response = v1::ListAttentionItemsResponse::default();
-        add_items(&mut response, in_state(RunState::AwaitingApproval), |run| {
+        add_runs_in(&mut response, live, RunState::AwaitingApproval, |run| {
             self.approval_item(run)
+        })?;
+
+        let stuck = live.without_worker(ITEMS_PER_KIND)?;
+        response.omitted_count += stuck.omitted_count;
+        add_items(&mut response, stuck.runs, |run| {
+            item(AttentionKind::NoWorker, &run.summary, run.message)
         });
 
-        add_items(&mut response, self.no_worker_items(&live)?, |item| item);
-
+        let possibly_late = live.possibly_late(now, ITEMS_PER_KIND)?;
+        response.omitted_count += possibly_late.omitted_count;
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
         self.add_failures(&mut response, failed, &mut facts);
-        let late = self.late_runs(&live, &mut facts, now)?;
+        let late = self.late_runs(&possibly_late.runs, &mut facts, now)?;
         add_items(&mut response, late, |(run, deadline)| {
             late_item(run, deadline, now)
         });
         drop(facts);
 
-        add_items(&mut response, in_state(RunState::Interrupted), |run| {
+        add_runs_in(&mut response, live, RunState::Interrupted, |run| {
             let message = "its process exited before the run ended".to_owned();
             item(AttentionKind::Interrupted, run, message)
-        });
+        })?;
         add_items(&mut response, self.blocked_items()?, |item| item);
         add_items(&mut response, self.not_current_items()?, |item| item);
         add_items(&mut response, self.recalled_items()?, |item| item);
         Ok(response)
-    }
-
-    fn no_worker_items(&self, live: &[RunSummary]) -> Result<Vec<AttentionItem>, Error> {
-        let mut messages = self.backend.runs_without_worker()?;
-        let mut items = Vec::new();
-        for run in live {
-            if let Some(message) = messages.remove(&run.run_id) {
-                items.push(item(AttentionKind::NoWorker, run, message));
-            }
-        }
-        Ok(items)
     }
 
     /// The deployed pipelines with partitions that are failed, missing, late or stale.
@@ -357,6 +352,25 @@ fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem
         message,
         ..AttentionItem::default()
     }
+}
+
+/// Describes the newest runs in a state, and counts the others.
+fn add_runs_in(
+    response: &mut v1::ListAttentionItemsResponse,
+    live: &dyn LiveList,
+    state: RunState,
+    describe: impl Fn(&RunSummary) -> AttentionItem,
+) -> Result<(), Error> {
+    let query = ListRunsQuery {
+        states: vec![state],
+        ..ListRunsQuery::default()
+    };
+    let runs = live.newest(&query, None, ITEMS_PER_KIND)?;
+    if runs.len() == ITEMS_PER_KIND {
+        response.omitted_count += live.count_in(state)?.saturating_sub(runs.len()) as u64;
+    }
+    response.items.extend(runs.iter().map(describe));
+    Ok(())
 }
 
 /// Describes the first items of one kind, and counts the others.

@@ -10,12 +10,14 @@ use std::sync::{Arc, Mutex};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 
 use self::attention::RunFacts;
 use crate::RunBackend;
-use crate::history::index::RunIndex;
+use crate::history::index::{RunIndex, SortKey};
+use crate::live_list::LiveList;
 use crate::results::marks;
 
 const RUNS_PER_PIPELINE: usize = 30;
@@ -64,12 +66,12 @@ impl<B: RunBackend> Overview<B> {
 
         // Live runs first, so that a run that ends in between is found twice instead of missed.
         let live = self.backend.live()?;
-        let index = self.index()?;
-        let archived_names = index.pipelines()?;
+        let live_names = live.pipelines()?;
+        let archived_names = self.index()?.pipelines()?;
 
         let search = request.search.to_lowercase();
         let names: BTreeSet<&str> = (archived_names.iter().map(String::as_str))
-            .chain(live.iter().map(|run| run.pipeline.as_str()))
+            .chain(live_names.iter().map(|name| &**name))
             .chain(deployed_names.iter().map(|name| &**name))
             .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
             .collect();
@@ -81,8 +83,8 @@ impl<B: RunBackend> Overview<B> {
         let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
         for name in following.by_ref().take(size) {
             let runs = page.entry(name.to_owned()).or_default();
-            for run in index.latest_of(name, RUNS_PER_PIPELINE)? {
-                insert_run(runs, run);
+            if live_names.contains(name) {
+                *runs = latest_live_runs(&*live, name)?;
             }
         }
         let has_more = following.count() > 0;
@@ -92,9 +94,13 @@ impl<B: RunBackend> Overview<B> {
             None
         };
 
-        // Live runs come last, so that a running retry replaces its archived generation.
-        for run in live {
-            if let Some(runs) = page.get_mut(&run.pipeline) {
+        // The index is fetched again, so that it has the runs that were archived in the meantime.
+        let index = self.index()?;
+        for (name, runs) in &mut page {
+            let live_runs = std::mem::take(runs);
+            let archived = index.latest_of(name, RUNS_PER_PIPELINE)?;
+            // Live runs come last, so that a running retry replaces its archived generation.
+            for run in archived.into_iter().chain(live_runs) {
                 insert_run(runs, run);
             }
         }
@@ -133,6 +139,34 @@ impl<B: RunBackend> Overview<B> {
     fn index(&self) -> Result<RunIndex, Error> {
         Ok(self.backend.available_history()?.indexed()?.index)
     }
+}
+
+/// The live runs of a pipeline that were first submitted most recently.
+fn latest_live_runs(live: &dyn LiveList, pipeline: &str) -> Result<Vec<RunSummary>, Error> {
+    let query = ListRunsQuery {
+        pipeline: pipeline.to_owned(),
+        ..ListRunsQuery::default()
+    };
+    let mut latest = Vec::new();
+    let mut before = None;
+    // The list is ordered by the latest submission, so a retried run comes too early in it. Only the
+    // runs that were never retried are certain to be newer than all that follow.
+    let mut missing = RUNS_PER_PIPELINE;
+    while missing > 0 {
+        let runs = live.newest(&query, before.as_ref(), RUNS_PER_PIPELINE)?;
+        let is_exhausted = runs.len() < RUNS_PER_PIPELINE;
+        before = runs.last().map(SortKey::of);
+        for run in runs {
+            if run.first_submitted_at.is_none() {
+                missing = missing.saturating_sub(1);
+            }
+            insert_run(&mut latest, run);
+        }
+        if is_exhausted {
+            break;
+        }
+    }
+    Ok(latest)
 }
 
 /// Adds or replaces a run among the newest of a pipeline. A retried run keeps its place.

@@ -18,9 +18,10 @@ use dagmar_common::record::{RunRecord, RunStatus, RunSummary, Submission};
 use dagmar_common::reference::{InvalidReference, ReferenceSource, ResultReference};
 use dagmar_coordinator_core::deployment::{Build, DeployedPipeline};
 
+use crate::RunBackend;
 use crate::archive::Archive;
 use crate::history::query_index;
-use crate::{RunBackend, paging};
+use crate::paging::PendingPage;
 
 /// How many runs are listed at a time.
 const PAGE_RUNS: usize = 20;
@@ -400,13 +401,13 @@ fn find_run(
     mut query: ListRunsQuery,
     is_wanted: impl Fn(&RunRecord) -> bool,
 ) -> Result<Option<RunLog>, Error> {
-    // Live runs come first, so that a run that ends in between is not missed. Unlike a listing, this
-    // must fail if the history is unreachable, or an older run could pass for the newest.
     let live = backend.live()?;
-    let history = backend.history()?;
     loop {
-        let page = query_index(&*history, |indexed| {
-            paging::page(live.clone(), &indexed.index, &query, |_| true)
+        let pending = PendingPage::read_live(&*live, &query, &Ok)?;
+        // Unlike a listing, this must fail if the history is unreachable, or an older run could pass
+        // for the newest.
+        let page = query_index(&*backend.history()?, |indexed| {
+            pending.finish(&indexed.index, Vec::new())
         })?;
         for summary in page.runs.iter().filter(|run| is_candidate(backend, run)) {
             let run_log = open(backend, &summary.run_id, summary.generation)?;
