@@ -118,7 +118,7 @@ impl fmt::Debug for Namespace {
 }
 
 /// The namespaces that a worker serves, or to which a setting is granted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NamespaceSet {
     /// Includes namespaces that are created later.
     #[default]

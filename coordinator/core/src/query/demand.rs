@@ -14,7 +14,7 @@ use super::wait_reasons::{UnschedulableReason, unschedulable_reason};
 use crate::placement::ClassNo;
 use crate::placement::quota::Allocation;
 use crate::state::State;
-use crate::state::run::RunRow;
+use crate::state::census::ClassQueue;
 
 /// Steps with equal requirements that would start immediately if there were enough workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct WorkerDemand {
     pub steps: u64,
     /// The longest time limit among them; None if a step has none.
     pub time_limit: Option<Span>,
-    /// Why no worker takes these steps now.
-    pub workers: UnavailableWorkers,
+    /// The number of a scheduling class with these requirements, for [`State::workers_for`].
+    pub class: u32,
 }
 
 /// Numbers of unavailable workers, by reason.
@@ -53,6 +53,13 @@ pub struct RunWithoutWorker {
     pub placement: Placement,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunsWithoutWorker {
+    pub count: u64,
+    /// The first of them, starting with the one that was submitted last.
+    pub newest: Vec<RunWithoutWorker>,
+}
+
 /// What the steps of one [`WorkerDemand`] have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DemandKey<'a> {
@@ -63,29 +70,40 @@ struct DemandKey<'a> {
     namespace: &'a Namespace,
 }
 
-/// One ready queue of one run.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct QueueId {
-    pub run_slot: u32,
-    /// The position in the run's `queues`.
-    pub index: usize,
+/// The trials of one scheduling class that lack nothing but a free worker.
+pub(super) struct WaitingTrials<'a> {
+    class: ClassNo,
+    pub queue: &'a ClassQueue,
+    /// The number of ready trials that quotas and pools would allow to start.
+    leasable: u64,
+}
+
+impl WaitingTrials<'_> {
+    /// Prefetched leases have left their queues, but still wait on a busy worker.
+    fn count(&self) -> u64 {
+        self.leasable + self.queue.prefetched
+    }
 }
 
 impl State {
     /// The steps that wait for workers, by requirement; the kind with the most steps comes first.
     pub fn demand(&self) -> Vec<WorkerDemand> {
         let by_time_limit = false;
-        self.demand_by(by_time_limit)
+        self.demand_by(by_time_limit, |_| true)
     }
 
-    /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
-    pub fn demand_by(&self, by_time_limit: bool) -> Vec<WorkerDemand> {
+    /// Like [`State::demand`], for the visible namespaces. With `by_time_limit`, different time
+    /// limits are counted separately.
+    pub fn demand_by(
+        &self,
+        by_time_limit: bool,
+        is_visible: impl Fn(&Namespace) -> bool,
+    ) -> Vec<WorkerDemand> {
         let mut demands: BTreeMap<DemandKey<'_>, WorkerDemand> = BTreeMap::new();
-        for (queue, steps) in self.waiting_trials() {
-            let run = self.runs.get(queue.run_slot);
-            let class_no = run.queues[queue.index].class;
-            let class = &self.scheduler.classes[class_no];
-            let time_limit = longest_time_limit(run, queue.index);
+        for trials in self.waiting_trials(is_visible) {
+            let class = &self.scheduler.classes[trials.class];
+            // A class records its tasks' time limit as the lifetime that it requires of a worker.
+            let time_limit = class.placement.required_lifetime();
             // The scheduler separates steps by priority and time limit, but they need the same kind
             // of worker.
             let placement = class.placement.clone().with_lifetime(None);
@@ -105,9 +123,9 @@ impl State {
                 placement: key.placement.clone(),
                 steps: 0,
                 time_limit,
-                workers: self.unavailable_workers(class_no),
+                class: trials.class.0,
             });
-            demand.steps += steps;
+            demand.steps += trials.count();
             // None means unlimited, so it wins over any limit.
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
         }
@@ -117,93 +135,110 @@ impl State {
         demands
     }
 
-    /// The runs of a namespace that cannot finish until a suitable worker joins or recovers.
-    pub fn runs_without_worker(&self, namespace: &Namespace) -> Vec<RunWithoutWorker> {
-        // Many runs have the same requirements, so the workers are checked once for each class.
-        let mut checked = BTreeMap::new();
-        let mut lacks_worker = |class: ClassNo| {
-            *checked
-                .entry(class)
-                .or_insert_with(|| self.unavailable_workers(class).busy == 0)
-        };
+    /// Why no worker takes the steps of a demand, which may come from an earlier state. Returns
+    /// None if their class has been replaced since, which happens only when none of them waits.
+    pub fn workers_for(&self, demand: &WorkerDemand) -> Option<UnavailableWorkers> {
+        let class = self.scheduler.classes.get(demand.class as usize)?;
+        let is_same = class.namespace == demand.namespace
+            && class.cpu_millis() == demand.cpu_millis
+            && class.placement.amounts == demand.placement.amounts
+            && class
+                .placement
+                .required_labels()
+                .eq(demand.placement.required_labels());
+        is_same.then(|| self.unavailable_workers(ClassNo(demand.class)))
+    }
 
-        let mut found = Vec::new();
-        for (_, run) in self.runs.unarchived() {
-            if run.namespace != *namespace {
-                continue;
+    /// The runs of a namespace that cannot finish until a suitable worker joins or recovers. At most
+    /// `limit` of them are described.
+    pub fn runs_without_worker(&self, namespace: &Namespace, limit: usize) -> RunsWithoutWorker {
+        let mut stuck = Vec::new();
+        for &class_no in self.census.queues.classes.keys() {
+            let class = &self.scheduler.classes[class_no];
+            if class.namespace == *namespace && !self.has_usable_worker(class_no) {
+                stuck.extend(class.waiting.iter().map(|waiting| (waiting, class)));
             }
-            // A queue has no key if it is empty, or if its run may not start steps.
-            let mut waiting = run.queues.iter().filter(|queue| queue.key.is_some());
-            if let Some(queue) = waiting.find(|queue| lacks_worker(queue.class)) {
-                let class = &self.scheduler.classes[queue.class];
-                found.push(RunWithoutWorker {
-                    run: run.id.clone(),
-                    cpu_millis: class.cpu_millis(),
-                    placement: class.placement.clone(),
+        }
+        // A run may wait in several classes, but counts once.
+        stuck.sort_by_key(|(waiting, _)| Reverse(waiting.run));
+        stuck.dedup_by_key(|(waiting, _)| waiting.run);
+
+        let newest = stuck
+            .iter()
+            .take(limit)
+            .map(|(waiting, class)| RunWithoutWorker {
+                run: self.runs.get(waiting.slot).id.clone(),
+                cpu_millis: class.cpu_millis(),
+                placement: class.placement.clone(),
+            });
+        RunsWithoutWorker {
+            count: stuck.len() as u64,
+            newest: newest.collect(),
+        }
+    }
+
+    /// The classes with trials that lack nothing but a free worker.
+    pub(super) fn waiting_trials(
+        &self,
+        is_visible: impl Fn(&Namespace) -> bool,
+    ) -> Vec<WaitingTrials<'_>> {
+        let mut waiting = Vec::new();
+        for (&class, queue) in &self.census.queues.classes {
+            if is_visible(&self.scheduler.classes[class].namespace) {
+                waiting.push(WaitingTrials {
+                    class,
+                    queue,
+                    leasable: 0,
                 });
             }
         }
-        found
-    }
-
-    /// The number of trials in each queue that lack nothing but a free worker.
-    pub(super) fn waiting_trials(&self) -> BTreeMap<QueueId, u64> {
-        let mut waiting = self.leasable_trials();
-        // Prefetched leases have left their queues, but still wait on a busy worker.
-        for worker in &self.workers.rows {
-            for (_, lease) in self.prefetched(worker) {
-                let run_slot = lease.slot;
-                let queues = &self.runs.get(run_slot).queues;
-                if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
-                    *waiting.entry(QueueId { run_slot, index }).or_default() += 1;
-                }
-            }
-        }
+        waiting.sort_by_cached_key(|trials| trials.queue.oldest_sequence());
+        self.share_out_limits(&mut waiting);
+        waiting.retain(|trials| trials.count() > 0);
         waiting
     }
 
-    /// The number of ready trials in each queue that quotas and pools would allow to start. Queues
-    /// share those limits, so each queue gets only what the queues before it have left.
-    fn leasable_trials(&self) -> BTreeMap<QueueId, u64> {
-        let mut leasable = BTreeMap::new();
+    /// Divides the room in quotas and pools among the classes, in the given order.
+    fn share_out_limits(&self, waiting: &mut [WaitingTrials<'_>]) {
         let mut free_slots_by_pool = BTreeMap::new();
         let mut planned_by_namespace: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
-        for (run_slot, run) in self.runs.unarchived() {
-            for (index, queue) in run.queues.iter().enumerate() {
-                // A queue has no key if it is empty, or if its run may not start steps.
-                if queue.key.is_none() {
-                    continue;
-                }
-
-                let class = &self.scheduler.classes[queue.class];
-                let planned = planned_by_namespace.entry(&run.namespace).or_default();
-                let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
+        // Each class gets one trial before any gets more. Otherwise a long queue for which nobody
+        // can start a worker would hide the other classes from their autoscalers.
+        for most in [1, u64::MAX] {
+            for trials in &mut *waiting {
+                let class = &self.scheduler.classes[trials.class];
+                let planned = planned_by_namespace.entry(&class.namespace).or_default();
+                let wanted = most.min(trials.queue.startable - trials.leasable);
+                let mut steps = wanted.min(self.quota_slots(trials.class, *planned));
                 if let Some(pool) = &class.pool {
                     let free = free_slots_by_pool
-                        .entry((&run.namespace, pool))
+                        .entry((&class.namespace, pool))
                         .or_insert_with(|| {
-                            u64::from(self.scheduler.pools.free_slots(&run.namespace, pool))
+                            u64::from(self.scheduler.pools.free_slots(&class.namespace, pool))
                         });
                     steps = steps.min(*free);
                     *free -= steps;
                 }
-
-                if steps > 0 {
-                    *planned = planned.plus(class.allocation().times(steps));
-                    leasable.insert(QueueId { run_slot, index }, steps);
-                }
+                *planned = planned.plus(class.allocation().times(steps));
+                trials.leasable += steps;
             }
         }
-        leasable
     }
 
     fn unavailable_workers(&self, class: ClassNo) -> UnavailableWorkers {
         let mut unavailable = UnavailableWorkers::default();
-        for (_, worker) in self
-            .workers
-            .serving(&self.scheduler.classes[class].namespace)
-        {
-            let count = match unschedulable_reason(self, worker, class) {
+        let namespace = &self.scheduler.classes[class].namespace;
+        // The workers of a group differ only in their load, so one of them stands for all.
+        for group in self.scheduler.workers.groups() {
+            let Some(&worker_no) = group.first() else {
+                continue;
+            };
+            let worker = self.workers.get(worker_no);
+            if !worker.namespaces.contains(namespace) {
+                continue;
+            }
+
+            let count = match unschedulable_reason(self, worker_no, class) {
                 UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {
                     &mut unavailable.disconnected
                 }
@@ -223,32 +258,8 @@ impl State {
                 | UnschedulableReason::Avoided { .. }
                 | UnschedulableReason::Schedulable => &mut unavailable.busy,
             };
-            *count += 1;
+            *count += group.len() as u32;
         }
         unavailable
     }
-}
-
-/// The longest time limit of the tasks of a queue; None if one has none.
-fn longest_time_limit(run: &RunRow, queue_index: usize) -> Option<Span> {
-    // `queue_of` gives the index of each task's regular queue. If this queue is for isolated
-    // trials, its tasks are those of the regular queue that points to it.
-    let regular_index = run
-        .queues
-        .iter()
-        .position(|queue| queue.isolated == Some(queue_index as u32))
-        .unwrap_or(queue_index) as u32;
-    let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
-    let declared = tasks
-        .filter(|(index, _)| **index == regular_index)
-        .map(|(_, task)| task);
-
-    // A step that is retried with more memory waits in another queue than its task's regular one.
-    let retried = run.memory_increases.keys().filter_map(|&row| {
-        let task = run.task_of(row)?;
-        (run.queue_index(row, task) == queue_index).then(|| run.graph.graph.task(task))
-    });
-
-    let mut limits = declared.chain(retried).map(|task| task.time_limit);
-    limits.try_fold(Span(0), |longest, limit| Some(longest.max(limit?)))
 }

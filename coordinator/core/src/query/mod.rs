@@ -14,8 +14,9 @@ mod preceding_steps;
 mod queue_clock;
 mod records;
 pub(crate) mod resident_work;
+mod run_lists;
 mod run_view;
-mod running;
+pub(crate) mod running;
 pub(crate) mod scope;
 mod start;
 mod totals;
@@ -23,21 +24,27 @@ mod unstarted;
 mod wait_reasons;
 mod waits;
 mod worker;
+mod worker_lists;
 
 pub use approval::{ApprovalDenial, PendingApproval, pending_approvals};
 pub use decision::{DecisionKind, DecisionRequest};
-pub use demand::{RunWithoutWorker, UnavailableWorkers, WorkerDemand};
+pub use demand::{RunWithoutWorker, RunsWithoutWorker, UnavailableWorkers, WorkerDemand};
 pub use namespace_status::NamespaceStatus;
 pub use namespace_view::NamespaceView;
-pub use output_owners::{OutputOwner, WorkerAttempt};
+pub use output_owners::{OutputOwner, OutputOwnerSearch, WorkerAttempt};
 pub use pool_views::PoolView;
 pub use queue_clock::QueueClock;
 pub use records::NodeRecords;
 pub use run_view::RunView;
-pub use running::RunningTrials;
+pub use running::{LeaderView, RunningTrials};
 pub use totals::{ArchiveBacklog, StateTotals};
-pub use wait_reasons::{UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons};
+pub use wait_reasons::{
+    AHEAD_COUNTED_MAX, UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons,
+};
 pub use waits::ChildRequest;
 pub use worker::{LeaseView, LeasedStep, WorkerView};
+pub use worker_lists::{WorkerCounts, WorkerQuery};
 
 pub use crate::placement::quota::{Allocation, QuotaResource, QuotaUsage};
+pub use crate::state::census::{ConditionChange, WorkerCondition, WorkerPosition, WorkerSums};
+pub use crate::state::run_lists::SortKey;

@@ -40,31 +40,17 @@ impl State {
             };
             all.insert(namespace, status);
         }
-        for (_, run) in self.runs.unarchived() {
-            let Some(status) = all.get_mut(&run.namespace) else {
-                continue;
-            };
-            status.waiting_steps += run
-                .queues
-                .iter()
-                .map(|queue| u64::from(queue.len))
-                .sum::<u64>();
-        }
 
-        // The scheduler counts leases that are queued on a worker as used. To users they are
-        // waiting.
-        let prefetched = self
-            .workers
-            .rows
-            .iter()
-            .flat_map(|worker| self.prefetched(worker));
-        for (_, lease) in prefetched {
-            let class = &self.scheduler.classes[lease.class];
+        for (class, queue) in &self.census.queues.classes {
+            let class = &self.scheduler.classes[*class];
             let Some(status) = all.get_mut(&class.namespace) else {
                 continue;
             };
-            status.used = status.used.minus(class.allocation());
-            status.waiting_steps += 1;
+            // The scheduler counts leases that are queued on a worker as used. To users they are
+            // waiting.
+            let prefetched = class.allocation().times(queue.prefetched);
+            status.used = status.used.minus(prefetched);
+            status.waiting_steps += queue.ready + queue.prefetched;
         }
         all.into_values().collect()
     }

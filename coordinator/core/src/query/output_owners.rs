@@ -1,18 +1,19 @@
 //! Finds the runs to which the output of attempts belongs. Workers label output only with a fence.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
-use dagmar_common::ids::{Fence, RunId, ShortWorkerId, WorkerNo};
+use dagmar_common::ids::{Fence, RunId, RunNo, ShortWorkerId, WorkerNo};
 use dagmar_common::namespace::Namespace;
 
 use crate::state::State;
 use crate::state::run::RunRow;
 
-/// An attempt, and the worker that claims to have run it.
+/// An attempt, and the worker that claims to have run it. Older attempts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerAttempt {
-    pub worker: ShortWorkerId,
     pub fence: Fence,
+    pub worker: ShortWorkerId,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,43 +23,107 @@ pub struct OutputOwner {
     pub generation: u32,
 }
 
-impl State {
-    /// The runs of these attempts. Leaves out those whose run is not in the state, and those that
-    /// were leased to another worker.
-    pub fn output_owners(
-        &self,
-        mut wanted: BTreeSet<WorkerAttempt>,
-    ) -> BTreeMap<WorkerAttempt, OutputOwner> {
-        let source_of = |worker: WorkerNo, fence| WorkerAttempt {
-            worker: self.workers.get(worker).id.short(),
-            fence,
-        };
+/// A search that is done in parts, between which the state may change.
+///
+/// It examines the leases first and the ended attempts afterwards, so an attempt that ends
+/// meanwhile is still found. It finds no owner for an attempt whose run has left the state, or that
+/// was leased to another worker.
+#[derive(Debug)]
+pub struct OutputOwnerSearch {
+    pub owners: BTreeMap<WorkerAttempt, OutputOwner>,
+    unexamined: BTreeSet<WorkerAttempt>,
+    without_lease: BTreeSet<WorkerAttempt>,
+    /// Where the search among the ended attempts continues.
+    next_run: RunNo,
+    next_trial: usize,
+}
 
-        let mut owners = BTreeMap::new();
-        for source in &wanted {
-            if let Some(lease) = self.leases.get(source.fence)
-                && source_of(lease.worker, source.fence) == *source
-            {
-                owners.insert(*source, owner(self.runs.get(lease.slot)));
+impl OutputOwnerSearch {
+    pub fn new(wanted: BTreeSet<WorkerAttempt>) -> Self {
+        OutputOwnerSearch {
+            owners: BTreeMap::new(),
+            unexamined: wanted,
+            without_lease: BTreeSet::new(),
+            next_run: RunNo(0),
+            next_trial: 0,
+        }
+    }
+
+    /// Examines up to `rows` rows of the state. Breaks when the search is complete.
+    pub fn advance(&mut self, state: &State, rows: usize) -> ControlFlow<()> {
+        let mut remaining = rows;
+        while remaining > 0 {
+            if let Some(attempt) = self.unexamined.pop_first() {
+                self.examine_lease(state, attempt);
+                remaining -= 1;
+                continue;
+            }
+            if self.without_lease.is_empty() {
+                return ControlFlow::Break(());
+            }
+
+            // Ended attempts have no index by fence, because it would add to the memory of each.
+            let Some((_, slot)) = state.runs.by_number.range(self.next_run..).next() else {
+                return ControlFlow::Break(());
+            };
+            let examined = self.examine_trials(state, state.runs.get(*slot), remaining);
+            // A run without trials costs something too.
+            remaining -= examined.max(1);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn examine_lease(&mut self, state: &State, attempt: WorkerAttempt) {
+        if let Some(lease) = state.leases.get(attempt.fence)
+            && attempt_of(state, lease.worker, attempt.fence) == attempt
+        {
+            self.owners
+                .insert(attempt, owner(state.runs.get(lease.slot)));
+        } else {
+            self.without_lease.insert(attempt);
+        }
+    }
+
+    /// Examines up to `limit` ended attempts of a run, and returns how many there were.
+    fn examine_trials(&mut self, state: &State, run: &RunRow, limit: usize) -> usize {
+        // The run at which the last part stopped may have been archived since.
+        let start = if run.number == self.next_run {
+            self.next_trial
+        } else {
+            0
+        };
+        let end = run.trials.len().min(start + limit);
+        for row in start..end {
+            let trial = run.trials.get(row as u32);
+            let Some(log) = trial.details.as_ref().and_then(|details| details.log) else {
+                continue;
+            };
+            // The fence alone rules out nearly all attempts, without a lookup of their worker.
+            let oldest = self.without_lease.first();
+            if oldest.is_none_or(|oldest| log.fence < oldest.fence) {
+                continue;
+            }
+            let attempt = attempt_of(state, trial.worker, log.fence);
+            if self.without_lease.remove(&attempt) {
+                self.owners.insert(attempt, owner(run));
             }
         }
-        wanted.retain(|source| !owners.contains_key(source));
 
-        // Ended attempts have no index by fence. Most are too old to need a lookup in `wanted`.
-        let Some(oldest) = wanted.iter().map(|source| source.fence).min() else {
-            return owners;
-        };
-        for (_, run) in self.runs.unarchived() {
-            for trial in run.trials.iter() {
-                if let Some(log) = trial.details.as_ref().and_then(|details| details.log)
-                    && log.fence >= oldest
-                    && let Some(source) = wanted.take(&source_of(trial.worker, log.fence))
-                {
-                    owners.insert(source, owner(run));
-                }
-            }
+        if end < run.trials.len() {
+            self.next_run = run.number;
+            self.next_trial = end;
+        } else {
+            self.next_run = RunNo(run.number.0 + 1);
+            self.next_trial = 0;
         }
-        owners
+        end.saturating_sub(start)
+    }
+}
+
+fn attempt_of(state: &State, worker: WorkerNo, fence: Fence) -> WorkerAttempt {
+    WorkerAttempt {
+        fence,
+        worker: state.workers.id(worker).short(),
     }
 }
 

@@ -29,12 +29,11 @@ impl NamespaceView<'_> {
             .chain(used)
             .map(|name| (name, 0))
             .collect();
-        let queues = self.runs().flat_map(|view| &view.run.queues);
-        // A queue has a key only while it has ready steps that its run may start.
-        for queue in queues.filter(|queue| queue.key.is_some()) {
-            let pool = self.state.scheduler.classes[queue.class].pool.as_ref();
-            if let Some(pool) = pool.filter(|pool| !pool.is_mutex) {
-                *waiting_by_pool.entry(&pool.name).or_default() += u64::from(queue.len);
+        let scheduler = &self.state.scheduler;
+        for ((namespace, pool), classes) in &scheduler.waiting.by_pool {
+            if namespace == self.namespace && !pool.is_mutex {
+                let ready = classes.iter().map(|class| scheduler.classes[*class].ready);
+                waiting_by_pool.insert(&pool.name, ready.sum());
             }
         }
 

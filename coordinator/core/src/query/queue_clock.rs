@@ -59,11 +59,10 @@ impl QueueClock {
 
     /// Since when the oldest step has waited that lacks nothing but a worker.
     pub fn waiting_since(&self, state: &State) -> Option<WallTime> {
-        let heads = state.waiting_trials().into_keys().filter_map(|queue| {
-            let run = state.runs.get(queue.run_slot);
-            let head = run.queues[queue.index].first_row()?;
-            Some(run.nodes.get(head).ready_sequence())
-        });
+        let waiting = state.waiting_trials(|_| true);
+        let heads = waiting
+            .iter()
+            .filter_map(|trials| trials.queue.oldest_sequence());
         self.time_of(heads.min()?)
     }
 

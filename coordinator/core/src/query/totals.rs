@@ -1,11 +1,14 @@
 //! Totals over the whole state, for metrics.
 
+use std::collections::BTreeSet;
+
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::record::RunStatus;
 use dagmar_common::time::{Span, WallTime};
 
-use crate::state::State;
+use super::NamespaceView;
+use crate::state::census::WorkerCondition;
+use crate::state::{RunLocation, State};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateTotals {
@@ -34,48 +37,62 @@ impl ArchiveBacklog {
     }
 }
 
-impl State {
-    /// `is_exempt` selects runs that are not meant to be archived.
-    pub fn archive_backlog(
-        &self,
-        is_exempt: impl Fn(&Namespace, &RunId) -> bool,
-    ) -> ArchiveBacklog {
-        let mut backlog = ArchiveBacklog::default();
-        for (_, run) in self.runs.unarchived() {
-            if run.status == RunStatus::Running || is_exempt(&run.namespace, &run.id) {
-                continue;
+impl NamespaceView<'_> {
+    /// The number of runs that have not ended.
+    pub fn live_run_count(self) -> u64 {
+        let runs = &self.state.runs;
+        let mut count = 0;
+        for slots in runs.lists.of(self.namespace).by_state.values() {
+            // The runs of one list are in the same state, so the first speaks for all.
+            if let Some(slot) = slots.values().next()
+                && runs.get(*slot).is_live()
+            {
+                count += slots.len() as u64;
             }
-            backlog.runs += 1;
-            backlog.oldest_end = backlog.oldest_end.into_iter().chain(run.ended).min();
         }
-        backlog
+        count
+    }
+}
+
+impl State {
+    /// The runs in `exempt` are not meant to be archived, and do not count.
+    pub fn archive_backlog<'a>(
+        &self,
+        exempt: impl IntoIterator<Item = (&'a Namespace, &'a RunId)>,
+    ) -> ArchiveBacklog {
+        let mut exempt_slots = BTreeSet::new();
+        for (namespace, run) in exempt {
+            if let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run)
+                && self.runs.get(slot).ended.is_some()
+            {
+                exempt_slots.insert(slot);
+            }
+        }
+
+        let ended = &self.census.queues.ended_runs;
+        let oldest = ended.iter().find(|(_, slot)| !exempt_slots.contains(slot));
+        ArchiveBacklog {
+            runs: ended.len().saturating_sub(exempt_slots.len()) as u64,
+            oldest_end: oldest.map(|(ended_at, _)| *ended_at),
+        }
+    }
+
+    /// The number of runs that are live, or have ended and await their archive.
+    pub fn unarchived_run_count(&self) -> u64 {
+        self.runs.by_number.len() as u64
     }
 
     pub fn totals(&self) -> StateTotals {
-        let mut totals = StateTotals {
+        let queues = &self.census.queues;
+        let workers = self.worker_counts(|_| true);
+        let connected = workers.of(&[WorkerCondition::Connected, WorkerCondition::Unhealthy]);
+        StateTotals {
+            runs: self.unarchived_run_count() - queues.ended_runs.len() as u64,
+            ready: queues.classes.values().map(|queue| queue.ready).sum(),
+            leased: workers.all().leases,
+            cpu_millis: connected.cpu_millis,
+            cpu_millis_used: connected.used_cpu_millis,
             is_in_maintenance: self.is_in_maintenance,
-            ..StateTotals::default()
-        };
-        for (_, run) in self.runs.unarchived() {
-            if run.status != RunStatus::Running {
-                continue;
-            }
-            totals.runs += 1;
-            totals.ready += run
-                .queues
-                .iter()
-                .map(|queue| u64::from(queue.len))
-                .sum::<u64>();
-            totals.leased += u64::from(run.leases);
         }
-
-        for worker in self.workers() {
-            if worker.ready_session.is_none() {
-                continue;
-            }
-            totals.cpu_millis += u64::from(worker.cpu_millis);
-            totals.cpu_millis_used += worker.used_cpu_millis;
-        }
-        totals
     }
 }

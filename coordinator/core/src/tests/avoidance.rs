@@ -102,7 +102,14 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
             reason: "disk full".into()
         }]
     );
-    assert_eq!(harness.state.demand()[0].workers.unhealthy, 1);
+    assert_eq!(
+        harness
+            .state
+            .workers_for(&harness.state.demand()[0])
+            .unwrap()
+            .unhealthy,
+        1
+    );
 
     set_health(&mut harness, WORKER, None);
     assert_eq!(harness.running_paths(), ["b"]);

@@ -1034,12 +1034,12 @@ fn the_latest_success_outlasts_later_runs_and_versions() {
     assert_eq!(results.failure, Some(utc(10, 1, 0)));
 
     // The harness archives nothing, so the two runs that have ended are the backlog.
-    let backlog = cluster.harness.state.archive_backlog(|_, _| false);
+    let backlog = cluster.harness.state.archive_backlog([]);
     assert_eq!((backlog.runs, backlog.oldest_end), (2, Some(utc(10, 0, 5))));
     let backlog = cluster
         .harness
         .state
-        .archive_backlog(|_, id| id.as_str() == run);
+        .archive_backlog([(&Namespace::DEFAULT, &RunId::new(&run))]);
     assert_eq!((backlog.runs, backlog.oldest_end), (1, Some(utc(10, 1, 0))));
 }
 
