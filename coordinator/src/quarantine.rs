@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::{Granted, Namespace};
+use dagmar_coordinator_core::State;
 
 /// The user-facing description of quarantine.
 pub(crate) const DESCRIPTION: &str =
@@ -31,6 +32,17 @@ impl Quarantine {
         self.0
             .iter()
             .any(|quarantined| quarantined.to(namespace) == Some(run))
+    }
+
+    /// Each quarantined run, once for each namespace of the state that it applies to.
+    pub(crate) fn runs<'a>(&'a self, state: &'a State) -> Vec<(&'a Namespace, &'a RunId)> {
+        let mut runs = Vec::new();
+        for quarantined in self.0.iter() {
+            for namespace in state.namespaces().names() {
+                runs.extend(quarantined.to(namespace).map(|run| (namespace, run)));
+            }
+        }
+        runs
     }
 
     /// Whether any `--quarantine` applies to this namespace.

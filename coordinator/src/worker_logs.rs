@@ -13,6 +13,8 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::LogText;
+use dagmar_common::time::{BootTime, Span};
+use dagmar_daemon::clock;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_storage::files;
 
@@ -23,6 +25,8 @@ use self::tombstones::{Tombstone, Tombstones};
 const TOMBSTONES_DIR: &str = "notices";
 /// Has a file for each worker, with the number of the last removal that it has applied.
 const APPLIED_DIR: &str = "applied";
+/// Added to the age that a worker reports, because its request may have been delayed.
+const WORKER_AGE_MARGIN: Span = Span::from_secs(60);
 
 pub struct WorkerLogs {
     pub(crate) tail: OutputTail,
@@ -46,6 +50,10 @@ impl WorkerLogs {
         })
     }
 
+    pub fn fault_guard(&self, worker: WorkerId) -> FaultGuard<'_> {
+        FaultGuard { logs: self, worker }
+    }
+
     /// Records why a worker cannot work. An empty string clears the fault.
     pub fn set_fault(&self, worker: WorkerId, reason: String) {
         if reason.is_empty() {
@@ -53,6 +61,13 @@ impl WorkerLogs {
         } else {
             self.faults().insert(worker, reason);
         }
+    }
+
+    /// The last removal that a worker can skip, because its data directory is younger.
+    pub fn last_removal_before(&self, data_age: Span) -> Option<u64> {
+        let age = data_age.0.saturating_add(WORKER_AGE_MARGIN.0);
+        let created_at = BootTime(clock::boot().0.checked_sub(age)?);
+        self.tombstones.last_before(created_at)
     }
 
     /// The next removal that a worker must apply; `applied` is the last one that it has completed.
@@ -74,6 +89,23 @@ impl WorkerLogs {
 
     fn faults(&self) -> MutexGuard<'_, BTreeMap<WorkerId, String>> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Forgets the fault of a worker when its last stream ends, so that the faults of workers that have
+/// left do not pile up. A worker reports its fault again on each new stream.
+pub struct FaultGuard<'a> {
+    logs: &'a WorkerLogs,
+    worker: WorkerId,
+}
+
+impl Drop for FaultGuard<'_> {
+    fn drop(&mut self) {
+        // Lock first, so that a new stream cannot report between the check and the removal.
+        let mut faults = self.logs.faults();
+        if !self.logs.tail.is_connected(self.worker.short()) {
+            faults.remove(&self.worker);
+        }
     }
 }
 

@@ -10,10 +10,11 @@ use std::time::Duration;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
-use dagmar_common::record::{RunStatus, display};
+use dagmar_common::record::display;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::query::WorkerCondition;
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
@@ -354,7 +355,7 @@ fn maintenance_status(state: &State) -> v1::GetMaintenanceResponse {
     });
     v1::GetMaintenanceResponse {
         enabled: state.is_in_maintenance(),
-        open_run_count: state.runs().count() as u64,
+        open_run_count: state.unarchived_run_count(),
         open_runs: open_runs.collect(),
     }
 }
@@ -366,25 +367,19 @@ fn visible_counts(state: &State, caller: &Caller) -> v1::GetStatusResponse {
         .names()
         .filter(|namespace| caller.reaches(namespace))
         .collect();
-    let runs = state
-        .runs()
-        .filter(|run| run.status() == RunStatus::Running && caller.reaches(run.namespace()));
-    let mut status = v1::GetStatusResponse {
+    let live_run_counts = visible
+        .iter()
+        .map(|namespace| state.within(namespace).live_run_count());
+    let workers = state.worker_counts(|served| visible.iter().any(|name| served.contains(name)));
+    let ready = workers.of(&[WorkerCondition::Connected, WorkerCondition::Unhealthy]);
+    let disconnected = workers.of(&[WorkerCondition::Disconnected, WorkerCondition::Departed]);
+    v1::GetStatusResponse {
         log_index: state.last_applied().0,
-        live_run_count: runs.count() as u64,
+        live_run_count: live_run_counts.sum(),
         is_in_maintenance: state.is_in_maintenance(),
+        ready_worker_count: ready.workers,
+        disconnected_worker_count: disconnected.workers,
+        lease_count: workers.all().leases,
         ..v1::GetStatusResponse::default()
-    };
-    for worker in state.workers() {
-        let is_visible = visible
-            .iter()
-            .any(|namespace| worker.namespaces.contains(namespace));
-        if !is_visible {
-            continue;
-        }
-        status.ready_worker_count += u32::from(worker.ready_session.is_some());
-        status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
-        status.lease_count += u64::from(worker.leases);
     }
-    status
 }

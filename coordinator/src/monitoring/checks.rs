@@ -7,11 +7,10 @@
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display::{format_count, format_span_short};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_coordinator_core::query::ArchiveBacklog;
+use dagmar_coordinator_core::query::{ArchiveBacklog, WorkerCondition};
 use dagmar_monitoring::{Check, CheckResult};
 
 use super::ClusterFacts;
-use super::workers::{WorkerCondition, WorkerStatus};
 use crate::raft::peers::{MemberStatus, Roster, StateComparison};
 
 pub const LEADER: Check =
@@ -22,6 +21,7 @@ const RESTORE: Check = Check::required("restore", "the cluster must be restored 
 /// An outage of the store hits all coordinators at once. If it made them unready, a load balancer
 /// would cut off the workers, and nobody could inspect or cancel a run.
 const STORE: Check = Check::advisory("store", "this coordinator cannot use the store");
+const CONNECTIONS: Check = Check::advisory("connections", "a limit of connections is reached");
 const PEERS: Check = Check::advisory("peers", "another coordinator is unreachable");
 const CONSISTENCY: Check = Check::advisory("consistency", "the coordinators' states differ");
 const CLOCK: Check = Check::advisory("clock", "the clock differs from the majority's");
@@ -36,7 +36,7 @@ const BACKUP_AGE_MAX: Span = Span::from_secs(45);
 const BACKLOG_AGE_MAX: Span = Span::from_secs(60);
 /// Generous, because the peers' times come from handshakes that can be a few seconds old.
 const CLOCK_SKEW_MAX: Span = Span::from_secs(30);
-const LISTED_WORKERS_MAX: usize = 10;
+pub(super) const LISTED_WORKERS_MAX: usize = 10;
 
 /// The inputs of one round of checks.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +45,7 @@ pub struct Observation {
     pub is_leader: bool,
     /// `None` if a linearizable read of the state did not complete, which fails the leader check.
     pub cluster: Option<ClusterFacts>,
+    pub connections_error: Option<Error>,
     pub disk_error: Option<Error>,
     /// The result of the last probe of the shared store. `None` if there is no such store.
     pub store_probe: Option<Result<(), Error>>,
@@ -76,6 +77,7 @@ impl Observation {
         let mut results = vec![
             LEADER.with_error(self.cluster.is_none().then(|| self.leader_error())),
             DISK.with_error(self.disk_error.clone()),
+            CONNECTIONS.with_error(self.connections_error.clone()),
             HISTORY.with_error(self.history_error.clone()),
         ];
         if let Some(probe) = &self.store_probe {
@@ -101,7 +103,7 @@ impl Observation {
             let archive_error = backlog_error(cluster.backlog, self.now).or(output_error);
             results.push(ARCHIVE.with_error(archive_error));
             results.push(PIPELINES.with_error(self.deployed_code_error.clone()));
-            results.push(WORKERS.with_error(workers_error(&cluster.workers)));
+            results.push(WORKERS.with_error(workers_error(cluster)));
         }
         results
     }
@@ -234,28 +236,26 @@ fn backlog_error(backlog: ArchiveBacklog, now: WallTime) -> Option<Error> {
     })
 }
 
-fn workers_error(workers: &[WorkerStatus]) -> Option<Error> {
-    let problems: Vec<String> = workers
-        .iter()
-        .filter_map(|worker| match &worker.condition {
-            WorkerCondition::Connected | WorkerCondition::Disconnected => None,
-            WorkerCondition::Unhealthy(reason) => Some(format!("{}: {reason}", worker.name)),
-            WorkerCondition::Lost => Some(format!("{}: lost", worker.name)),
-        })
-        .collect();
-    if problems.is_empty() {
+fn workers_error(cluster: &ClusterFacts) -> Option<Error> {
+    if cluster.failed_worker_count == 0 {
         return None;
     }
+    let problems = cluster.failed_workers.iter().map(|worker| {
+        if worker.condition == WorkerCondition::Lost {
+            format!("{}: lost", worker.name)
+        } else {
+            format!("{}: {}", worker.name, worker.unhealthy_reason)
+        }
+    });
 
     let message = format!(
         "{} lost or unhealthy",
-        format_count(problems.len() as u64, "worker")
+        format_count(cluster.failed_worker_count.into(), "worker")
     );
     let error = Error::new(Code::Unreachable, message)
         .with_help("dagmar worker remove NAME    for a worker that will not return");
     Some(
         problems
-            .into_iter()
             .take(LISTED_WORKERS_MAX)
             .fold(error, Error::with_detail),
     )
@@ -263,7 +263,7 @@ fn workers_error(workers: &[WorkerStatus]) -> Option<Error> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::{LogIndex, ReplicaId, WorkerId};
+    use dagmar_common::ids::{LogIndex, ReplicaId};
 
     use super::*;
 
@@ -314,7 +314,7 @@ mod tests {
             };
             observation.cluster = Some(ClusterFacts {
                 backlog,
-                workers: Vec::new(),
+                ..ClusterFacts::default()
             });
             observation.backup_age = Some(Span::from_secs(70));
         };
@@ -356,16 +356,8 @@ mod tests {
     #[test]
     fn only_the_leader_reports_a_lost_worker() {
         for (is_leader, expected) in [(true, &["workers"][..]), (false, &[])] {
-            let id = WorkerId(1);
-            let name = "w".into();
-            let condition = WorkerCondition::Lost;
-            let workers = vec![WorkerStatus {
-                id,
-                name,
-                condition,
-            }];
             let cluster = Some(ClusterFacts {
-                workers,
+                failed_worker_count: 1,
                 ..ClusterFacts::default()
             });
             let change = |observation: &mut Observation| {

@@ -4,31 +4,27 @@
 //! repeats only the checks that have failed, so a healthy cluster sends no further requests.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_count;
-use dagmar_coordinator_core::deployment::Stamp;
+use dagmar_coordinator_core::deployment::{Deployments, Stamp};
 use dagmar_daemon::panics::isolated;
 use dagmar_storage::references::BlobUses;
 
 use crate::blobs::ClusterBlobs;
 use crate::namespaces::NamespaceRegistry;
 use crate::pipelines::template;
+use crate::raft::handle::NamespaceHandle;
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const LISTED_PIPELINES_MAX: usize = 10;
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct CurrentVersion {
-    namespace: Namespace,
-    pipeline: String,
-    template: Digest,
-}
-
 struct Finding {
+    template: Digest,
     /// None if the store did not answer.
     is_complete: Option<bool>,
     checked_at: Instant,
@@ -36,49 +32,47 @@ struct Finding {
 
 #[derive(Default)]
 pub struct DeployedCode {
-    findings: BTreeMap<CurrentVersion, Finding>,
-    /// The last change to the pipelines of each namespace that `findings` includes.
-    seen: BTreeMap<Namespace, Stamp>,
+    namespaces: BTreeMap<Namespace, NamespaceCode>,
+}
+
+#[derive(Default)]
+struct NamespaceCode {
+    /// For the current version of each pipeline.
+    findings: BTreeMap<Arc<str>, Finding>,
+    /// The last change to the pipelines that `findings` includes.
+    seen: Stamp,
+}
+
+/// What has happened to the pipelines of a namespace since the last check.
+struct Changes {
+    stamp: Stamp,
+    /// The current template of each pipeline that has changed.
+    templates: Vec<(Arc<str>, Digest)>,
+    /// The state does not say which pipelines were removed, so `templates` then lists all others.
+    has_removals: bool,
 }
 
 impl DeployedCode {
     pub fn update(&mut self, namespaces: &NamespaceRegistry) -> Result<(), Error> {
-        // Listing thousands of idle pipelines each time would keep the Raft thread busy.
-        let stamps = last_changes(namespaces)?;
-        if stamps == self.seen && self.findings.values().all(Finding::is_current) {
-            return Ok(());
-        }
-        self.seen = stamps;
-
-        let mut earlier = std::mem::take(&mut self.findings);
-        for services in namespaces.opened().values() {
-            let namespace = services.live.namespace.clone();
-            let versions = services.live.handle.monotonic().read(move |state| {
-                let pipelines = state.within(&namespace).deployments().iter();
-                Vec::from_iter(pipelines.map(|(name, pipeline)| CurrentVersion {
-                    namespace: namespace.clone(),
-                    pipeline: name.to_string(),
-                    template: pipeline.current_version().template,
-                }))
-            })?;
-            for version in versions {
-                let finding = match earlier.remove(&version) {
-                    Some(finding) if finding.is_current() => finding,
-                    _ => Finding::of(&services.blobs, version.template),
-                };
-                self.findings.insert(version, finding);
-            }
+        let opened = namespaces.opened();
+        self.namespaces.retain(|name, _| opened.contains_key(name));
+        for (namespace, services) in opened {
+            let driver = services.live.handle.monotonic().within(&namespace);
+            let code = self.namespaces.entry(namespace).or_default();
+            code.update(&driver, &services.blobs)?;
         }
         Ok(())
     }
 
     pub fn error(&self) -> Option<Error> {
-        let incomplete: Vec<String> = self
-            .findings
-            .iter()
-            .filter(|(_, finding)| finding.is_complete == Some(false))
-            .map(|(version, _)| format!("{} in namespace {}", version.pipeline, version.namespace))
-            .collect();
+        let mut incomplete = Vec::new();
+        for (namespace, code) in &self.namespaces {
+            for (pipeline, finding) in &code.findings {
+                if finding.is_complete == Some(false) {
+                    incomplete.push(format!("{pipeline} in namespace {namespace}"));
+                }
+            }
+        }
         if incomplete.is_empty() {
             return None;
         }
@@ -97,6 +91,52 @@ impl DeployedCode {
     }
 }
 
+impl NamespaceCode {
+    fn update(&mut self, driver: &NamespaceHandle, blobs: &ClusterBlobs) -> Result<(), Error> {
+        let seen = self.seen;
+        let changes = driver.read(move |state| Changes::since(state.deployments(), seen))?;
+        self.seen = changes.stamp;
+        let templates = BTreeMap::from_iter(changes.templates);
+        if changes.has_removals {
+            self.findings.retain(|name, _| templates.contains_key(name));
+        }
+
+        for (name, template) in templates {
+            // Most changes are runs that start or end, which leave the version as it is.
+            let known = self.findings.get(&name);
+            if known.is_none_or(|finding| finding.template != template) {
+                self.findings.insert(name, Finding::of(blobs, template));
+            }
+        }
+        for finding in self.findings.values_mut() {
+            if !finding.is_current() {
+                *finding = Finding::of(blobs, finding.template);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Changes {
+    fn since(all: &Deployments, seen: Stamp) -> Changes {
+        // The stamp goes back only when the whole namespace is removed.
+        let has_removals = all.last_removal() > seen || all.stamp() < seen;
+        let pipelines: Vec<_> = if has_removals || seen == Stamp::default() {
+            all.iter().collect()
+        } else {
+            all.changed_since(seen).collect()
+        };
+        let templates = pipelines
+            .into_iter()
+            .map(|(name, pipeline)| (name.clone(), pipeline.current_version().template));
+        Changes {
+            stamp: all.stamp(),
+            templates: templates.collect(),
+            has_removals,
+        }
+    }
+}
+
 impl Finding {
     fn of(blobs: &ClusterBlobs, template: Digest) -> Finding {
         let is_complete = match isolated(|| has_all_blobs(blobs, template)) {
@@ -104,6 +144,7 @@ impl Finding {
             result => result.ok(),
         };
         Finding {
+            template,
             is_complete,
             checked_at: Instant::now(),
         }
@@ -112,17 +153,6 @@ impl Finding {
     fn is_current(&self) -> bool {
         self.is_complete == Some(true) || self.checked_at.elapsed() < RECHECK_INTERVAL
     }
-}
-
-fn last_changes(namespaces: &NamespaceRegistry) -> Result<BTreeMap<Namespace, Stamp>, Error> {
-    let mut stamps = BTreeMap::new();
-    for services in namespaces.opened().values() {
-        let namespace = services.live.namespace.clone();
-        let handle = services.live.handle.monotonic();
-        let stamp = handle.read(move |state| state.within(&namespace).deployments().stamp())?;
-        stamps.insert(services.live.namespace.clone(), stamp);
-    }
-    Ok(stamps)
 }
 
 fn has_all_blobs(blobs: &ClusterBlobs, digest: Digest) -> Result<bool, Error> {

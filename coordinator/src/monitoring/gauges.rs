@@ -5,6 +5,7 @@
 //! otherwise store once for each coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crossbeam_channel::bounded;
@@ -15,17 +16,20 @@ use dagmar_common::record::display::format_thousandths;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::deployment::LatestResults;
-use dagmar_coordinator_core::query::{NamespaceStatus, QueueClock, StateTotals, WorkerDemand};
+use dagmar_coordinator_core::query::{
+    ArchiveBacklog, NamespaceStatus, QueueClock, StateTotals, WorkerCondition, WorkerCounts,
+    WorkerDemand,
+};
 use dagmar_coordinator_core::status::PartitionCounts;
 use dagmar_daemon::clock;
 use dagmar_monitoring::{DaemonKind, Gauges, seconds, timestamp};
 use dagmar_runs::overview::DeployedPipelines as _;
 
-use super::workers::{WorkerCondition, WorkerStatus};
-use super::{ClusterFacts, Monitor, READ_TIMEOUT, checks};
+use super::workers::WorkerStatus;
+use super::{Monitor, READ_TIMEOUT, checks};
 use crate::free_space::DiskSpace;
 use crate::quarantine::Quarantine;
-use crate::raft::handle::DriverInput;
+use crate::raft::handle::{DriverInput, ROWS_PER_READ};
 use crate::raft::peers::{LeaderLocation, Roster};
 
 // These series are limited because users choose the values of their labels, and a monitoring system
@@ -34,17 +38,25 @@ const QUEUE_SERIES_MAX: usize = 100;
 const WORKER_SERIES_MAX: usize = 100;
 const PIPELINE_SERIES_MAX: usize = 20_000;
 
+/// The values of the label `state`. Workers that have left on purpose are not reported.
+const WORKER_STATES: [(WorkerCondition, &str); 4] = [
+    (WorkerCondition::Connected, "connected"),
+    (WorkerCondition::Unhealthy, "unhealthy"),
+    (WorkerCondition::Disconnected, "disconnected"),
+    (WorkerCondition::Lost, "lost"),
+];
+
 /// A copy of what a scrape needs, so that the driver does not wait for the text.
 struct StateSummary {
     totals: StateTotals,
     demand: Vec<WorkerDemand>,
     namespaces: Vec<NamespaceStatus>,
-    cluster: ClusterFacts,
+    backlog: ArchiveBacklog,
+    workers: WorkerCounts,
+    unavailable_workers: Vec<WorkerStatus>,
     waiting_since: Option<WallTime>,
     pending_notifications: usize,
     pipeline_count: usize,
-    /// Empty on a follower.
-    pipelines: Vec<PipelineResults>,
 }
 
 struct PipelineResults {
@@ -60,29 +72,49 @@ struct PartitionedPipeline {
 }
 
 impl StateSummary {
-    fn read(state: &State, queue: &QueueClock, quarantine: &Quarantine, is_leader: bool) -> Self {
-        let deployed = || {
-            state.namespaces().names().flat_map(|namespace| {
-                let all = state.within(namespace).deployments().iter();
-                all.map(|(name, pipeline)| PipelineResults {
-                    namespace: namespace.clone(),
-                    name: name.clone(),
-                    results: pipeline.results,
-                })
-            })
-        };
-
-        let pipelines = deployed().take(if is_leader { PIPELINE_SERIES_MAX } else { 0 });
+    fn read(state: &State, queue: &QueueClock, quarantine: &Quarantine) -> Self {
+        let unavailable = [
+            WorkerCondition::Unhealthy,
+            WorkerCondition::Disconnected,
+            WorkerCondition::Lost,
+        ];
+        let pipeline_counts = state
+            .namespaces()
+            .names()
+            .map(|namespace| state.within(namespace).deployments().pipeline_count());
         StateSummary {
             totals: state.totals(),
             demand: state.demand(),
             namespaces: state.namespace_statuses(),
-            cluster: ClusterFacts::read(state, quarantine),
+            backlog: state.archive_backlog(quarantine.runs(state)),
+            workers: state.worker_counts(|_| true),
+            unavailable_workers: WorkerStatus::sample(state, &unavailable, WORKER_SERIES_MAX),
             waiting_since: queue.waiting_since(state),
             pending_notifications: state.alerts().pending_count(),
-            pipeline_count: deployed().count(),
-            pipelines: pipelines.collect(),
+            pipeline_count: pipeline_counts.sum(),
         }
+    }
+}
+
+impl PipelineResults {
+    /// Appends the next pipelines of a namespace to `found`. Breaks when there are no more.
+    fn read_part(state: &State, namespace: &Namespace, found: &mut Vec<Self>) -> ControlFlow<()> {
+        let last_name = found
+            .last()
+            .map(|last| last.name.clone())
+            .unwrap_or_default();
+        let mut following = state.within(namespace).deployments().after(&last_name);
+        for _ in 0..ROWS_PER_READ {
+            let Some((name, pipeline)) = following.next() else {
+                return ControlFlow::Break(());
+            };
+            found.push(PipelineResults {
+                namespace: namespace.clone(),
+                name: name.clone(),
+                results: pipeline.results,
+            });
+        }
+        ControlFlow::Continue(())
     }
 }
 
@@ -105,6 +137,7 @@ impl Monitor {
             "1 if it knows a leader",
             f64::from(has_leader),
         );
+        super::connections::write_gauges(out, &subjects.connections);
         write_quorum(out, subjects.roster.as_deref());
         out.set(
             "dagmar_backup_age_seconds",
@@ -120,7 +153,7 @@ impl Monitor {
             "Step logs in this coordinator's memory that wait for the store",
             subjects.namespaces.output_tail().bytes() as f64,
         );
-        let Some(summary) = self.summarize(is_leader) else {
+        let Some(summary) = self.summarize() else {
             return;
         };
 
@@ -140,12 +173,13 @@ impl Monitor {
         out.set(
             "dagmar_archive_backlog_age_seconds",
             "Time since the end of the oldest run that is not archived",
-            is_leader.then(|| seconds(summary.cluster.backlog.age(now))),
+            is_leader.then(|| seconds(summary.backlog.age(now))),
         );
         if is_leader {
-            write_unavailable_workers(out, &summary.cluster.workers);
+            write_unavailable_workers(out, &summary.unavailable_workers);
             let services = subjects.namespaces.opened();
-            write_pipelines(out, &summary.pipelines, |namespace, name| {
+            let pipelines = self.pipeline_results(&summary.namespaces);
+            write_pipelines(out, &pipelines, |namespace, name| {
                 services
                     .get(namespace)
                     .is_some_and(|services| services.pipelines.start_error(name).is_some())
@@ -164,8 +198,26 @@ impl Monitor {
         }
     }
 
+    fn pipeline_results(&self, namespaces: &[NamespaceStatus]) -> Vec<PipelineResults> {
+        let driver = self.subjects.driver.monotonic();
+        let mut all = Vec::new();
+        for status in namespaces {
+            let namespace = status.namespace.clone();
+            let found = driver.read_in_parts(Vec::new(), move |state, found| {
+                PipelineResults::read_part(state, &namespace, found)
+            });
+            // If the driver has stopped, the process is about to exit.
+            all.extend(found.unwrap_or_default());
+            if all.len() >= PIPELINE_SERIES_MAX {
+                all.truncate(PIPELINE_SERIES_MAX);
+                break;
+            }
+        }
+        all
+    }
+
     /// None unless this coordinator's state is current.
-    fn summarize(&self, is_leader: bool) -> Option<StateSummary> {
+    fn summarize(&self) -> Option<StateSummary> {
         if !self.report().has_passed(checks::LEADER) {
             return None;
         }
@@ -174,7 +226,7 @@ impl Monitor {
         let quarantine = driver.quarantine().clone();
         let inspect = move |state: &State, queue: &QueueClock| {
             // The scrape may have timed out.
-            let _ = sender.send(StateSummary::read(state, queue, &quarantine, is_leader));
+            let _ = sender.send(StateSummary::read(state, queue, &quarantine));
         };
         driver.send(DriverInput::Inspect(Box::new(inspect))).ok()?;
         summary.recv_timeout(READ_TIMEOUT).ok()
@@ -224,9 +276,7 @@ fn write_quorum(out: &mut Gauges, roster: Option<&Roster>) {
 }
 
 fn write_totals(out: &mut Gauges, summary: &StateSummary) {
-    let StateSummary {
-        totals, cluster, ..
-    } = summary;
+    let totals = &summary.totals;
     out.set(
         "dagmar_runs",
         "Number of runs that have not ended",
@@ -244,12 +294,9 @@ fn write_totals(out: &mut Gauges, summary: &StateSummary) {
     out.sample(&[("state", "waiting")], totals.ready as f64);
     out.sample(&[("state", "leased")], totals.leased as f64);
     out.declare("dagmar_workers", "Number of workers, by state");
-    for state in WorkerCondition::LABELS {
-        let workers = cluster
-            .workers
-            .iter()
-            .filter(|worker| worker.condition.label() == state);
-        out.sample(&[("state", state)], workers.count() as f64);
+    for (condition, state) in WORKER_STATES {
+        let count = summary.workers.of(&[condition]).workers;
+        out.sample(&[("state", state)], f64::from(count));
     }
 
     out.set(
@@ -266,7 +313,7 @@ fn write_totals(out: &mut Gauges, summary: &StateSummary) {
     out.set(
         "dagmar_archive_backlog_runs",
         help,
-        cluster.backlog.runs as f64,
+        summary.backlog.runs as f64,
     );
     let help = "Number of notifications that are not delivered";
     out.set(
@@ -399,16 +446,11 @@ fn write_unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
         "dagmar_worker_unavailable",
         "1 for each worker that takes no steps, by state",
     );
-    // Each state has its own limit, so that many lost workers do not hide an unhealthy one. Within a
-    // state, the workers that joined last are reported.
-    for state in WorkerCondition::LABELS {
-        let workers = workers
-            .iter()
-            .filter(|worker| worker.condition != WorkerCondition::Connected)
-            .rev()
-            .filter(|worker| worker.condition.label() == state);
+    for (condition, state) in WORKER_STATES {
+        // Workers may have the same name, and then share one series.
         let names = workers
-            .take(WORKER_SERIES_MAX)
+            .iter()
+            .filter(|worker| worker.condition == condition)
             .map(|worker| sanitize(&worker.name));
         for name in BTreeSet::from_iter(names) {
             out.sample(&[("worker", &name), ("state", state)], 1.0);
@@ -493,8 +535,6 @@ fn write_partitions(out: &mut Gauges, pipelines: &[PartitionedPipeline]) {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::ids::WorkerId;
-
     use super::*;
 
     fn samples(write: impl FnOnce(&mut Gauges)) -> Vec<String> {
@@ -552,18 +592,15 @@ mod tests {
     }
 
     #[test]
-    fn series_of_workers_are_bounded_and_unique() {
-        let worker = |name: String, condition| WorkerStatus {
-            id: WorkerId(0),
-            name: name.into(),
-            condition,
+    fn workers_with_one_name_share_a_series() {
+        let twin = WorkerStatus {
+            name: "twin".into(),
+            condition: WorkerCondition::Lost,
+            unhealthy_reason: String::new(),
         };
-        let mut workers = vec![worker("twin".to_owned(), WorkerCondition::Lost); 2];
-        workers.push(worker("fine".to_owned(), WorkerCondition::Connected));
-        workers
-            .extend((0..500).map(|index| worker(index.to_string(), WorkerCondition::Disconnected)));
-        let samples = samples(|out| write_unavailable_workers(out, &workers));
-        assert_eq!(samples.len(), WORKER_SERIES_MAX + 1);
-        assert!(samples[WORKER_SERIES_MAX].contains(r#"worker="twin",state="lost""#));
+        assert_eq!(
+            samples(|out| write_unavailable_workers(out, &[twin.clone(), twin])),
+            [r#"dagmar_worker_unavailable{worker="twin",state="lost"} 1"#]
+        );
     }
 }

@@ -4,6 +4,7 @@
 //! probe never waits for the driver or the store. Gauges are computed at each scrape.
 
 mod checks;
+mod connections;
 mod deployed_code;
 mod gauges;
 pub mod rpc;
@@ -17,7 +18,7 @@ use axum::Router;
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_common::error::Error;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::query::ArchiveBacklog;
+use dagmar_coordinator_core::query::{ArchiveBacklog, ConditionChange, WorkerCondition};
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_monitoring::{DaemonKind, Health, HealthReport, Recorder};
 use dagmar_storage::SharedStore;
@@ -25,7 +26,8 @@ use tokio::runtime::Handle;
 
 use self::checks::Observation;
 use self::deployed_code::DeployedCode;
-use self::workers::{WorkerLog, WorkerStatus};
+use self::workers::{WorkerChanges, WorkerStatus};
+use crate::connection_limits::ConnectionLimiter;
 use crate::free_space;
 use crate::history::ClusterHistory;
 use crate::namespaces::NamespaceRegistry;
@@ -43,6 +45,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parts of a daemon that are monitored.
 pub struct Subjects {
+    pub connections: ConnectionLimiter,
     pub driver: DriverHandle,
     pub data_dir: PathBuf,
     /// None for a coordinator without peers.
@@ -63,15 +66,20 @@ pub struct Monitor {
 #[derive(Clone, Debug, Default)]
 struct ClusterFacts {
     backlog: ArchiveBacklog,
-    workers: Vec<WorkerStatus>,
+    /// The number of workers that are lost or unhealthy, and some of them.
+    failed_worker_count: u32,
+    failed_workers: Vec<WorkerStatus>,
+    worker_changes: WorkerChanges,
 }
 
 impl ClusterFacts {
-    fn read(state: &State, quarantine: &Quarantine) -> ClusterFacts {
-        let backlog = state.archive_backlog(|namespace, run| quarantine.contains(namespace, run));
+    fn read(state: &State, quarantine: &Quarantine, worker_changes: WorkerChanges) -> Self {
+        let failed = [WorkerCondition::Unhealthy, WorkerCondition::Lost];
         ClusterFacts {
-            backlog,
-            workers: state.workers().filter_map(WorkerStatus::of).collect(),
+            backlog: state.archive_backlog(quarantine.runs(state)),
+            failed_worker_count: state.worker_counts(|_| true).of(&failed).workers,
+            failed_workers: WorkerStatus::sample(state, &failed, checks::LISTED_WORKERS_MAX),
+            worker_changes,
         }
     }
 }
@@ -117,13 +125,14 @@ impl Monitor {
 
     fn run_checks(&self) {
         let mut pending_read = None;
-        let mut worker_log = WorkerLog::default();
+        let mut last_logged = None;
         loop {
-            let cluster = self.read_cluster(&mut pending_read);
+            let cluster = self.read_cluster(&mut pending_read, last_logged);
             let observation = self.observe(cluster);
             self.health.update(clock::boot(), observation.check());
             if let Some(cluster) = &observation.cluster {
-                worker_log.update(&cluster.workers, observation.is_leader);
+                cluster.worker_changes.log();
+                last_logged = cluster.worker_changes.last;
             }
 
             self.recorder.run_upkeep();
@@ -141,7 +150,11 @@ impl Monitor {
     ///
     /// Without such a leader, the read waits in the driver. `pending` keeps its receiver for the next
     /// call, so that reads do not pile up there.
-    fn read_cluster(&self, pending: &mut Option<Receiver<ClusterFacts>>) -> Option<ClusterFacts> {
+    fn read_cluster(
+        &self,
+        pending: &mut Option<Receiver<ClusterFacts>>,
+        last_logged: Option<ConditionChange>,
+    ) -> Option<ClusterFacts> {
         if self.leader() == LeaderLocation::Unknown {
             // Discard a response that arrived after its timeout. It proves nothing about the next
             // leader.
@@ -158,8 +171,10 @@ impl Monitor {
         let response = pending.get_or_insert_with(|| {
             let (sender, response) = bounded(1);
             let quarantine = driver.quarantine().clone();
+            let is_leader = self.leader() == LeaderLocation::Local;
             let read: StateRead = Box::new(move |state, _| {
-                let _ = sender.send(ClusterFacts::read(state, &quarantine));
+                let changes = WorkerChanges::read(state, last_logged, is_leader);
+                let _ = sender.send(ClusterFacts::read(state, &quarantine, changes));
             });
             // If the driver has stopped, the process is about to exit.
             let _ = driver.send(DriverInput::Read(read, Consistency::Linearizable));
@@ -181,6 +196,7 @@ impl Monitor {
             now: clock::wall(),
             is_leader: self.leader() == LeaderLocation::Local,
             cluster,
+            connections_error: self.subjects.connections.health_error(),
             disk_error: free_space::check(data_dir).err(),
             store_probe: backups.as_ref().map(|_| self.store_probe().clone()),
             output_error: self.subjects.namespaces.output_tail().store_error(),

@@ -1,100 +1,98 @@
-//! The workers that the cluster counts on, and the log of their comings and goings.
+//! What monitoring reads about the workers, and the log of their comings and goings.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
-use dagmar_common::ids::WorkerId;
-use dagmar_coordinator_core::query::WorkerView;
+use dagmar_common::ids::WorkerNo;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::query::{ConditionChange, WorkerCondition};
+
+use crate::raft::handle::ROWS_PER_READ;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerStatus {
-    pub id: WorkerId,
     pub name: Arc<str>,
     pub condition: WorkerCondition,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WorkerCondition {
-    Connected,
-    Unhealthy(String),
-    Disconnected,
-    Lost,
+    /// The fault that the worker last reported; empty if there is none.
+    pub unhealthy_reason: String,
 }
 
 impl WorkerStatus {
-    /// None for a worker that has left on purpose: it was removed, was drained, or has retired.
-    pub fn of(worker: WorkerView<'_>) -> Option<WorkerStatus> {
-        // A worker retires by advertising no CPUs.
-        let has_retired = worker.cpu_millis == 0;
-        let is_leaving = worker.is_draining || has_retired;
-        let condition = match (worker.ready_session, worker.unhealthy_reason) {
-            _ if worker.is_removed => return None,
-            _ if worker.is_lost => WorkerCondition::Lost,
-            (None, _) if is_leaving && worker.leases == 0 => return None,
-            (None, _) => WorkerCondition::Disconnected,
-            (Some(_), Some(reason)) => WorkerCondition::Unhealthy(escape_invisible(reason)),
-            (Some(_), None) => WorkerCondition::Connected,
-        };
+    /// Up to `limit` workers in each condition, so that many lost workers do not hide an unhealthy
+    /// one. Those that joined last are chosen.
+    pub fn sample(state: &State, conditions: &[WorkerCondition], limit: usize) -> Vec<Self> {
+        let mut workers = Vec::new();
+        for &condition in conditions {
+            for number in state.workers_in(condition).take(limit) {
+                workers.extend(WorkerStatus::read(state, number, condition));
+            }
+        }
+        workers
+    }
 
+    fn read(state: &State, number: WorkerNo, condition: WorkerCondition) -> Option<Self> {
+        let worker = state.worker(number)?;
         Some(WorkerStatus {
-            id: worker.id,
             name: worker.name.clone(),
             condition,
+            unhealthy_reason: escape_invisible(worker.unhealthy_reason.unwrap_or_default()),
         })
     }
-}
 
-impl WorkerCondition {
-    pub const LABELS: [&str; 4] = ["connected", "unhealthy", "disconnected", "lost"];
-
-    pub fn label(&self) -> &'static str {
-        match self {
-            WorkerCondition::Connected => "connected",
-            WorkerCondition::Unhealthy(_) => "unhealthy",
-            WorkerCondition::Disconnected => "disconnected",
-            WorkerCondition::Lost => "lost",
+    fn log(&self) {
+        let worker = &*self.name;
+        match self.condition {
+            WorkerCondition::Connected => tracing::info!(worker, "worker is ready"),
+            WorkerCondition::Unhealthy => {
+                tracing::warn!(worker, "worker is unhealthy: {}", self.unhealthy_reason);
+            }
+            WorkerCondition::Disconnected => {
+                tracing::warn!(
+                    worker,
+                    "worker is disconnected; its steps may still be running"
+                );
+            }
+            WorkerCondition::Departed => {}
+            WorkerCondition::Lost => {
+                tracing::warn!(worker, "worker is lost; its steps are rescheduled");
+            }
         }
     }
 }
 
-#[derive(Default)]
-pub struct WorkerLog {
-    known: BTreeMap<WorkerId, WorkerCondition>,
+/// The next changes of workers to log.
+#[derive(Clone, Debug, Default)]
+pub struct WorkerChanges {
+    workers: Vec<WorkerStatus>,
+    /// The change after which the next read continues.
+    pub last: Option<ConditionChange>,
 }
 
-impl WorkerLog {
-    /// Logs changed conditions. Followers only record them, so a new leader logs only what is new.
-    pub fn update(&mut self, workers: &[WorkerStatus], is_leader: bool) {
-        let current = workers
-            .iter()
-            .map(|worker| (worker.id, worker.condition.clone()));
-        let previous = std::mem::replace(&mut self.known, current.collect());
-        for WorkerStatus {
-            id,
-            name,
-            condition,
-        } in workers
-        {
-            if !is_leader || previous.get(id) == Some(condition) {
-                continue;
-            }
-            let worker = &**name;
-            match condition {
-                WorkerCondition::Connected => tracing::info!(worker, "worker is ready"),
-                WorkerCondition::Unhealthy(reason) => {
-                    tracing::warn!(worker, "worker is unhealthy: {reason}");
-                }
-                WorkerCondition::Disconnected => {
-                    tracing::warn!(
-                        worker,
-                        "worker is disconnected; its steps may still be running"
-                    );
-                }
-                WorkerCondition::Lost => {
-                    tracing::warn!(worker, "worker is lost; its steps are rescheduled");
-                }
-            }
+impl WorkerChanges {
+    /// When thousands of workers change at once, the later ones are left for the following reads.
+    pub fn read(state: &State, seen: Option<ConditionChange>, is_leader: bool) -> Self {
+        let mut unseen = state.condition_changes(seen);
+        let mut changes = WorkerChanges {
+            workers: Vec::new(),
+            last: seen,
+        };
+        // A follower skips to the end, so that it logs only what is new once it leads.
+        if !is_leader {
+            changes.last = unseen.next_back().map(|(change, _)| *change).or(seen);
+            return changes;
+        }
+
+        for (change, condition) in unseen.take(ROWS_PER_READ) {
+            let status = WorkerStatus::read(state, change.worker, *condition);
+            changes.workers.extend(status);
+            changes.last = Some(*change);
+        }
+        changes
+    }
+
+    pub fn log(&self) {
+        for worker in &self.workers {
+            worker.log();
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::query::{OutputOwner, WorkerAttempt};
+use dagmar_coordinator_core::query::{OutputOwner, OutputOwnerSearch, WorkerAttempt};
 use dagmar_daemon::panics::isolated;
 
 use super::{ClusterResources, NamespaceRegistry};
@@ -24,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often the thread checks whether output that an archive lacks has arrived.
 const LATE_OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
+/// Bounds the time for which the search for owners occupies the Raft thread at once.
+const ATTEMPTS_PER_READ: usize = 2_048;
 
 type Owners = BTreeMap<WorkerAttempt, OutputOwner>;
 
@@ -100,10 +102,13 @@ impl OutputWriter {
 
         // Find the run of each chunk. Search live runs before archived ones: in the other order, a
         // run that is archived between the searches would be missed, and its output dropped.
-        let wanted = sources.clone();
+        let search = OutputOwnerSearch::new(sources.clone());
         let mut owners = registry
             .driver()
-            .read(move |state| state.output_owners(wanted))?;
+            .read_in_parts(search, |state, search| {
+                search.advance(state, ATTEMPTS_PER_READ)
+            })?
+            .owners;
         let mut result = Ok(());
         let mut readable = BTreeSet::new();
         if owners.len() < sources.len() {
