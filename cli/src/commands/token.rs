@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_api::WorkerRegistry as _;
 use dagmar_client::Client;
 use dagmar_client::connection::{Address, Scheme};
 use dagmar_common::error::shell_quote;
@@ -133,7 +132,7 @@ pub fn execute(
             external,
         } => {
             let target = if *worker {
-                Target::WorkerId(find_worker(&client.workers()?, name)?.worker_id.clone())
+                Target::WorkerId(find_worker(&client, name)?.worker_id)
             } else if *external {
                 Target::ExternalName(name.clone())
             } else {

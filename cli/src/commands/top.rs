@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_common::error::Error;
-use dagmar_common::record::display::format_count;
+use dagmar_common::record::display::{format_count, format_thousandths};
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::terminal::TerminalGuard;
+use dagmar_proto::v1;
 use dagmar_standalone::signals;
 use rustix::termios::{LocalModes, SpecialCodeIndex, Termios};
 
@@ -27,6 +28,9 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ENDED_RUNS_MAX: usize = 5;
 /// Maximum number of live runs that are fetched from a cluster.
 const LIVE_MAX: usize = 200;
+/// The most rows in the tables of workers and of queued steps. JSON has all of them.
+const WORKERS_MAX: u32 = 20;
+const QUEUE_GROUPS_MAX: u32 = 20;
 
 /// Moves to the upper left corner and clears the screen below.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
@@ -136,15 +140,51 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
         dagmar_daemon::clock::wall(),
         &session.out,
     ));
-    let workers = session.workers.workers()?;
-    let queue = session.workers.queue()?;
-    if !workers.is_empty() {
-        lines.push(String::new());
-        lines.extend(workers::table(&workers, &session.out));
+    lines.extend(worker_lines(session)?);
+    lines.extend(queue_lines(session)?);
+    Ok(lines)
+}
+
+fn worker_lines(session: &Session) -> Result<Vec<String>, Error> {
+    let page = session.workers.worker_page(v1::ListWorkersRequest {
+        page_size: WORKERS_MAX,
+        ..v1::ListWorkersRequest::default()
+    })?;
+    if page.workers.is_empty() {
+        return Ok(Vec::new());
     }
-    if !queue.is_empty() {
-        lines.extend([String::new(), "Queued steps:".to_owned()]);
-        lines.extend(queue::table(&queue, &session.out));
+
+    let mut lines = vec![String::new()];
+    if !page.next_page_token.is_empty() {
+        let totals = page.totals.unwrap_or_default();
+        lines.push(format!(
+            "{}, {} unavailable, {}/{} CPUs in use; to list all: dagmar worker ls",
+            format_count(totals.worker_count.into(), "worker"),
+            totals.unavailable_count,
+            format_thousandths(totals.cpu_millis_used),
+            format_thousandths(totals.cpu_millis),
+        ));
+    }
+    lines.extend(workers::table(&page.workers, &session.out));
+    Ok(lines)
+}
+
+fn queue_lines(session: &Session) -> Result<Vec<String>, Error> {
+    let page = session.workers.queue(v1::GetQueueRequest {
+        page_size: QUEUE_GROUPS_MAX,
+        ..v1::GetQueueRequest::default()
+    })?;
+    if page.groups.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut lines = vec![String::new(), "Queued steps:".to_owned()];
+    lines.extend(queue::table(&page.groups, &session.out));
+    if page.group_count > QUEUE_GROUPS_MAX {
+        lines.push(format!(
+            "{} in total; to list all: dagmar top -o json",
+            format_count(page.step_count, "step")
+        ));
     }
     Ok(lines)
 }
@@ -152,7 +192,10 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
     let runs = live_runs(session)?;
     let workers = session.workers.workers()?;
-    let queue = session.workers.queue()?;
+    let queue = session
+        .workers
+        .queue(v1::GetQueueRequest::default())?
+        .groups;
     Ok(serde_json::json!({
         "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),
         "workers": workers.iter().map(workers::json).collect::<Vec<_>>(),

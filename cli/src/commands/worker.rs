@@ -5,7 +5,7 @@ mod scale;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use dagmar_api::WorkerRegistry as _;
+use dagmar_api::WorkerRegistry;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::namespace::Namespace;
 use dagmar_proto::v1;
@@ -32,6 +32,11 @@ pub enum WorkerAction {
     /// List workers with their resources and usage
     #[command(visible_alias = "list")]
     Ls {
+        /// Only workers whose names start with this
+        prefix: Option<String>,
+        /// Only workers that are unhealthy, disconnected or lost
+        #[arg(long)]
+        unavailable: bool,
         /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
         output: OutputFormat,
@@ -62,34 +67,41 @@ pub fn execute(
     namespaces: &[Namespace],
     action: &WorkerAction,
 ) -> CommandResult {
-    let connect_and_list = || {
-        let (_, client) = connect_or_local(on, token_file)?;
-        client.workers().map(|workers| (client, workers))
-    };
+    let connect = || connect_or_local(on, token_file).map(|(_, client)| client);
 
     match action {
         WorkerAction::Scale(arguments) => {
             return scale::execute(session, on, token_file, namespaces, arguments);
         }
-        WorkerAction::Ls { output } => {
-            let (_, summaries) = connect_and_list()?;
+        WorkerAction::Ls {
+            prefix,
+            unavailable,
+            output,
+        } => {
+            let summaries = connect()?.matching_workers(v1::ListWorkersRequest {
+                name_prefix: prefix.clone().unwrap_or_default(),
+                only_unavailable: *unavailable,
+                ..v1::ListWorkersRequest::default()
+            })?;
             if *output == OutputFormat::Json {
                 print_json(&summaries.iter().map(workers::json).collect())?;
-            } else if summaries.is_empty() {
-                session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
-            } else {
+            } else if !summaries.is_empty() {
                 print_lines(workers::table(&summaries, &session.out))?;
+            } else if prefix.is_some() || *unavailable {
+                session.hint("no worker matches; to list all: dagmar worker ls");
+            } else {
+                session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
             }
         }
         WorkerAction::Drain { worker, undo } => {
-            let (client, summaries) = connect_and_list()?;
-            let found = find_worker(&summaries, worker)?;
+            let client = connect()?;
+            let found = find_worker(&client, worker)?;
             client.drain_worker(&found.worker_id, *undo)?;
-            print_line(drain_message(found, *undo))?;
+            print_line(drain_message(&found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
-            let (client, summaries) = connect_and_list()?;
-            let found = find_worker(&summaries, worker)?;
+            let client = connect()?;
+            let found = find_worker(&client, worker)?;
             client.remove_worker(&found.worker_id)?;
             print_line(format!(
                 "removed {}; its steps will be rescheduled",
@@ -112,7 +124,22 @@ fn drain_message(worker: &v1::WorkerSummary, undo: bool) -> String {
 }
 
 /// Finds a worker by its name or an id prefix.
-pub fn find_worker<'a>(
+pub fn find_worker(
+    registry: &impl WorkerRegistry,
+    query: &str,
+) -> Result<v1::WorkerSummary, Error> {
+    let mut candidates = registry.matching_workers(v1::ListWorkersRequest {
+        name_prefix: query.to_owned(),
+        ..v1::ListWorkersRequest::default()
+    })?;
+    // A name takes precedence, so only an id needs the whole list.
+    if candidates.iter().all(|worker| worker.name != query) {
+        candidates = registry.workers()?;
+    }
+    select_worker(&candidates, query).cloned()
+}
+
+fn select_worker<'a>(
     summaries: &'a [v1::WorkerSummary],
     query: &str,
 ) -> Result<&'a v1::WorkerSummary, Error> {
@@ -139,7 +166,7 @@ mod tests {
             ..v1::WorkerSummary::default()
         };
         let summaries = [worker("a", 1), worker("b", 2), worker("b", 3)];
-        let found = |query| find_worker(&summaries, query).map(|worker| worker.worker_id[0]);
+        let found = |query| select_worker(&summaries, query).map(|worker| worker.worker_id[0]);
         assert_eq!(found("a"), Ok(1));
         assert_eq!(found("0303"), Ok(3));
         assert_eq!(found("c").map_err(|error| error.code), Err(Code::NotFound));

@@ -1,16 +1,16 @@
 //! `dagmar.v1.WorkerAdminService`: lists, drains and removes workers.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Placement, SecretLocation, TERMINATION_TIME};
+use dagmar_common::graph::Placement;
 use dagmar_common::ids::WorkerId;
-use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::time::{LogTime, Span};
+use dagmar_common::namespace::Namespace;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::query::{WorkerDemand, WorkerView};
-use dagmar_proto::convert::{duration, enforcement_to_wire, worker_id, worker_id_bytes};
+use dagmar_coordinator_core::query::{UnavailableWorkers, WorkerDemand};
+use dagmar_proto::convert::{duration, worker_id};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
 use tonic::{Request, Response, Status};
@@ -18,6 +18,8 @@ use tonic::{Request, Response, Status};
 use super::handlers::{blocking, malformed_status};
 use crate::auth::caller::Caller;
 use crate::live_runs::LiveRuns;
+use crate::live_runs::worker_list::Audience;
+use crate::raft::handle::DriverHandle;
 
 pub struct WorkerAdminGrpc {
     live: Arc<LiveRuns>,
@@ -39,9 +41,8 @@ impl WorkerAdminGrpc {
         let worker = worker_id(id).map_err(malformed_status)?;
         let propose = move |live: &LiveRuns| {
             let exists = move |state: &State, _| {
-                state
-                    .workers()
-                    .any(|candidate| candidate.id == worker && !candidate.is_removed)
+                let number = state.worker_no(worker);
+                number.is_some_and(|number| state.worker(number).is_some())
             };
             if live.read_with_time(exists)? {
                 live.propose(&command(worker))
@@ -54,33 +55,6 @@ impl WorkerAdminGrpc {
     }
 }
 
-impl LiveRuns {
-    fn all_workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_with_time(|state: &State, now| {
-            let members = state.workers().filter(|worker| !worker.is_removed);
-            members.map(|worker| summary(&worker, now)).collect()
-        })
-    }
-
-    /// The workers of some namespaces, without anything that concerns the others.
-    pub(crate) fn workers_of(
-        &self,
-        is_visible: impl Fn(&Namespace) -> bool + Send + 'static,
-    ) -> Result<Vec<v1::WorkerSummary>, Error> {
-        self.read_with_time(move |state: &State, now| {
-            let visible: Vec<_> = state
-                .namespaces()
-                .names()
-                .filter(|namespace| is_visible(namespace))
-                .collect();
-            let members = state.workers().filter(|worker| !worker.is_removed);
-            members
-                .filter_map(|worker| summary_within(&visible, state, &worker, now))
-                .collect()
-        })
-    }
-}
-
 #[tonic::async_trait]
 impl WorkerAdminService for WorkerAdminGrpc {
     async fn list_workers(
@@ -88,12 +62,17 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let list = move |live: &LiveRuns| match caller.cluster_role() {
-            Some(_) => live.all_workers(),
-            None => live.workers_of(move |namespace| caller.role_in(namespace).is_some()),
+        let request = request.into_inner();
+        let list = move |live: &LiveRuns| {
+            let audience = match caller.cluster_role() {
+                Some(_) => Audience::Cluster,
+                None => Audience::Namespaces(Box::new(move |namespace: &Namespace| {
+                    caller.role_in(namespace).is_some()
+                })),
+            };
+            live.list_workers(audience, request)
         };
-        let workers = blocking(&self.live, list).await?;
-        Ok(Response::new(v1::ListWorkersResponse { workers }))
+        Ok(Response::new(blocking(&self.live, list).await?))
     }
 
     async fn get_queue(
@@ -101,18 +80,9 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::GetQueueRequest {
-            group_by_time_limit,
-        } = request.into_inner();
-        let list = move |state: &State, _| {
-            let demand = state.demand_by(group_by_time_limit).into_iter();
-            demand
-                .filter(|queued| caller.role_in(&queued.namespace).is_some())
-                .map(queued_steps)
-                .collect()
-        };
-        let groups = blocking(&self.live, move |live| live.read_with_time(list)).await?;
-        Ok(Response::new(v1::GetQueueResponse { groups }))
+        let request = request.into_inner();
+        let read = move |live: &LiveRuns| read_queue(&live.handle, caller, request);
+        Ok(Response::new(blocking(&self.live, read).await?))
     }
 
     async fn drain_worker(
@@ -139,7 +109,55 @@ impl WorkerAdminService for WorkerAdminGrpc {
     }
 }
 
-fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
+/// The groups of the queue, while their workers are being counted.
+struct QueueListing {
+    remaining: std::vec::IntoIter<WorkerDemand>,
+    groups: Vec<v1::QueuedSteps>,
+}
+
+impl QueueListing {
+    fn describe_next(&mut self, state: &State) -> ControlFlow<()> {
+        let Some(demand) = self.remaining.next() else {
+            return ControlFlow::Break(());
+        };
+        if let Some(workers) = state.workers_for(&demand) {
+            self.groups.push(queued_steps(demand, workers));
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+fn read_queue(
+    driver: &DriverHandle,
+    caller: Caller,
+    request: v1::GetQueueRequest,
+) -> Result<v1::GetQueueResponse, Error> {
+    let mut demand = driver.read(move |state| {
+        let is_visible = |namespace: &Namespace| caller.role_in(namespace).is_some();
+        state.demand_by(request.group_by_time_limit, is_visible)
+    })?;
+    let group_count = demand.len() as u32;
+    let step_count = demand.iter().map(|group| group.steps).sum();
+    if request.page_size > 0 {
+        demand.truncate(request.page_size as usize);
+    }
+
+    // Counting the workers costs more than finding the groups, so each group is a read of its own.
+    let listing = QueueListing {
+        remaining: demand.into_iter(),
+        groups: Vec::new(),
+    };
+    let listing = driver
+        .monotonic()
+        .read_in_parts(listing, |state, listing| listing.describe_next(state))?;
+    Ok(v1::GetQueueResponse {
+        groups: listing.groups,
+        group_count,
+        step_count,
+    })
+}
+
+fn queued_steps(demand: WorkerDemand, workers: UnavailableWorkers) -> v1::QueuedSteps {
     let Placement {
         amounts, requires, ..
     } = demand.placement;
@@ -156,99 +174,11 @@ fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
             .map(|(key, value)| v1::Label { key, value })
             .collect(),
         time_limit: demand.time_limit.map(duration),
-        busy_worker_count: demand.workers.busy,
-        undersized_worker_count: demand.workers.undersized,
-        unlabeled_worker_count: demand.workers.unlabeled,
-        draining_worker_count: demand.workers.draining,
-        disconnected_worker_count: demand.workers.disconnected,
-        unhealthy_worker_count: demand.workers.unhealthy,
-    }
-}
-
-/// What these namespaces may know of a worker; None if it serves only others.
-fn summary_within(
-    visible: &[&Namespace],
-    state: &State,
-    worker: &WorkerView<'_>,
-    now: LogTime,
-) -> Option<v1::WorkerSummary> {
-    let served: Vec<_> = visible
-        .iter()
-        .filter(|namespace| worker.namespaces.contains(namespace))
-        .collect();
-    // The label of a secret is visible only to the namespaces to which the secret is granted.
-    let visible_label = |(key, value): &(String, String)| {
-        let value = served
-            .iter()
-            .find_map(|namespace| SecretLocation::label_in(namespace, key, value))?;
-        Some(v1::Label {
-            key: key.clone(),
-            value: value.to_owned(),
-        })
-    };
-
-    let mut summary = summary(worker, now);
-    summary.labels = worker.labels.iter().filter_map(visible_label).collect();
-    if *worker.namespaces != NamespaceSet::All {
-        summary.namespaces = served.iter().map(ToString::to_string).collect();
-    }
-    if let Some(reason) = &mut summary.unhealthy_reason {
-        *reason = state.redact_fault(worker.namespaces, reason).to_owned();
-    }
-    (!served.is_empty()).then_some(summary)
-}
-
-fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
-    let status = match (worker.ready_session, worker.is_lost) {
-        (Some(_), _) if worker.unhealthy_reason.is_some() => v1::WorkerStatus::Unhealthy,
-        (Some(_), _) => v1::WorkerStatus::Ready,
-        (None, true) => v1::WorkerStatus::Lost,
-        (None, false) => v1::WorkerStatus::Disconnected,
-    };
-
-    let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
-        name: name.clone(),
-        amount: *amount,
-    };
-    // The time at which a worker shuts down is stored as a resource, but shown separately.
-    let termination = worker
-        .resources
-        .iter()
-        .find(|(name, _)| name == TERMINATION_TIME);
-    v1::WorkerSummary {
-        worker_id: worker_id_bytes(worker.id),
-        name: worker.name.to_string(),
-        status: status.into(),
-        time_since_contact: worker
-            .suspended_since
-            .map(|since| duration(Span(now.0.saturating_sub(since.0)))),
-        draining: worker.is_draining,
-        cpu_millis: worker.cpu_millis,
-        cpu_millis_used: worker.used_cpu_millis,
-        resources: worker
-            .resources
-            .iter()
-            .filter(|(name, _)| name != TERMINATION_TIME)
-            .map(|(name, total)| amount((name, total)))
-            .collect(),
-        resources_used: worker
-            .used_resources
-            .iter()
-            .filter(|(_, used)| **used > 0)
-            .map(amount)
-            .collect(),
-        labels: (worker.labels.iter().cloned())
-            .map(|(key, value)| v1::Label { key, value })
-            .collect(),
-        namespaces: worker.namespaces.to_field(),
-        lease_count: worker.leases,
-        remaining_lifetime: termination.map(|(_, time)| duration(Span(time.saturating_sub(now.0)))),
-        binary_version: worker.binary_version.to_owned(),
-        enforcement: enforcement_to_wire(worker.enforcement),
-        unhealthy_reason: worker
-            .ready_session
-            .and(worker.unhealthy_reason)
-            .map(str::to_owned),
-        lost_after: Some(duration(worker.lost_after)),
+        busy_worker_count: workers.busy,
+        undersized_worker_count: workers.undersized,
+        unlabeled_worker_count: workers.unlabeled,
+        draining_worker_count: workers.draining,
+        disconnected_worker_count: workers.disconnected,
+        unhealthy_worker_count: workers.unhealthy,
     }
 }

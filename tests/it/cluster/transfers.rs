@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::RunService as _;
-use dagmar_client::Client;
 use dagmar_common::error::Code;
 use dagmar_common::ids::Digest;
 use dagmar_proto::convert::{blob_chunks, from_status};
@@ -27,13 +26,6 @@ fn streaming_cluster() -> Cluster {
     Cluster::with_settings(TestProject::with(PIPELINE), settings)
 }
 
-fn connect(cluster: &Cluster) -> Client {
-    dagmar_client::connection::install_crypto_provider();
-    let found = dagmar_client::contexts::find(&cluster.address, None);
-    let (addresses, credentials) = found.expect("the cluster is local");
-    Client::connect(&addresses, &credentials).expect("the coordinator runs")
-}
-
 fn messages(blob: Digest, content: &[u8]) -> impl Stream<Item = v1::BlobChunk> + use<> {
     tokio_stream::iter(Vec::from_iter(
         blob_chunks(blob, content).map_while(Result::ok),
@@ -41,7 +33,9 @@ fn messages(blob: Digest, content: &[u8]) -> impl Stream<Item = v1::BlobChunk> +
 }
 
 fn download(cluster: &Cluster, blob: Digest) -> Result<Digest, Code> {
-    let opened = connect(cluster).open_blobs(&[blob], &cluster.project.path(""));
+    let opened = cluster
+        .client()
+        .open_blobs(&[blob], &cluster.project.path(""));
     let files = opened.map_err(|error| error.code)?;
     Ok(dagmar_storage::hash(&files[0]).expect("the file is readable"))
 }
@@ -67,7 +61,7 @@ fn an_artifact_passes_a_coordinator_without_touching_its_disk() {
 #[test]
 fn a_plain_client_can_upload_any_size_but_no_wrong_content() {
     let cluster = streaming_cluster();
-    let client = connect(&cluster);
+    let client = cluster.client();
     let runtime = dagmar_client::runtime().unwrap();
     let mut service = BlobServiceClient::new(client.connection());
     for size in [1, WHOLE_BYTES_MAX, 3 * CHUNK_BYTES + 1] {
@@ -90,7 +84,7 @@ fn a_plain_client_can_upload_any_size_but_no_wrong_content() {
 #[test]
 fn a_forged_list_of_chunks_neither_fools_a_reader_nor_blocks_the_true_file() {
     let cluster = streaming_cluster();
-    let client = connect(&cluster);
+    let client = cluster.client();
     let runtime = dagmar_client::runtime().unwrap();
     let mut service = BlobServiceClient::new(client.connection());
     let size = 3 * CHUNK_BYTES;

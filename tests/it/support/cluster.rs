@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use dagmar_client::Client;
 use rustix::process::Signal;
 
 use super::project::{CommandOutput, RunningCommand, TestProject, wait_until};
@@ -106,6 +107,13 @@ impl Cluster {
         let process = process.take().expect("it runs");
         process.signal(Signal::KILL);
         process.wait();
+    }
+
+    pub fn client(&self) -> Client {
+        dagmar_client::connection::install_crypto_provider();
+        let found = dagmar_client::contexts::find(&self.address, None);
+        let (addresses, credentials) = found.expect("the cluster is local");
+        Client::connect(&addresses, &credentials).expect("the coordinator runs")
     }
 
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {

@@ -75,7 +75,10 @@ impl Autoscaler {
             .scheduler
             .list(&self.policy.group().name, &self.scheduler_arguments)?;
         jobs.retain(|name, _| self.policy.group().owns(name));
-        let workers = self.client.workers()?;
+        let workers = self.client.matching_workers(v1::ListWorkersRequest {
+            name_prefix: format!("{}-", self.policy.group().name),
+            ..v1::ListWorkersRequest::default()
+        })?;
         self.remove_orphaned_workers(&jobs, &workers)?;
         let workers = workers.into_iter().map(joined_worker).collect();
         let mut observed = Observation {
@@ -213,8 +216,11 @@ impl Autoscaler {
     }
 
     fn demand(&self) -> Result<Vec<Demand>, Error> {
-        let group_by_time_limit = true;
-        let queue = self.client.queue_by(group_by_time_limit)?;
+        let request = v1::GetQueueRequest {
+            group_by_time_limit: true,
+            ..v1::GetQueueRequest::default()
+        };
+        let queue = self.client.queue(request)?.groups;
         let namespace = self.template.namespace.to_field();
         let demand = queue
             .iter()

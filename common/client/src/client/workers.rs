@@ -9,30 +9,21 @@ use dagmar_proto::v1::worker_admin_service_client::WorkerAdminServiceClient;
 use crate::Client;
 
 impl WorkerRegistry for Client {
-    fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+    fn worker_page(
+        &self,
+        request: v1::ListWorkersRequest,
+    ) -> Result<v1::ListWorkersResponse, Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::ListWorkersRequest {};
         self.wait_for(service.list_workers(request))
-            .map(|response| response.workers)
     }
 
-    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
-        let group_by_time_limit = false;
-        self.queue_by(group_by_time_limit)
+    fn queue(&self, request: v1::GetQueueRequest) -> Result<v1::GetQueueResponse, Error> {
+        let mut service = WorkerAdminServiceClient::new(self.connection());
+        self.wait_for(service.get_queue(request))
     }
 }
 
 impl Client {
-    /// Like [`WorkerRegistry::queue`], optionally also grouped by time limit.
-    pub fn queue_by(&self, group_by_time_limit: bool) -> Result<Vec<v1::QueuedSteps>, Error> {
-        let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::GetQueueRequest {
-            group_by_time_limit,
-        };
-        self.wait_for(service.get_queue(request))
-            .map(|response| response.groups)
-    }
-
     pub fn status(&self) -> Result<v1::GetStatusResponse, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         self.wait_for(service.get_status(v1::GetStatusRequest {}))
