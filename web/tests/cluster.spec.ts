@@ -39,6 +39,13 @@ test("the cluster shows why steps wait, and its workers can be drained", async (
   await worker.getByRole("button", { name: "Undrain" }).click();
   await expect(worker).not.toContainText("draining");
 
+  await page.getByRole("button", { name: "Unavailable (0)" }).click();
+  await page.getByRole("link", { name: "Show all workers" }).click();
+  await page.getByRole("searchbox", { name: "Search workers" }).fill("gpu");
+  await expect(page.getByText("No workers match")).toBeVisible();
+  await page.getByRole("searchbox", { name: "Search workers" }).fill("work");
+  await expect(worker).toBeVisible();
+
   await pools.getByRole("link").click();
   await expect(page).toHaveURL(/#\/run\/one\/(first|second)$/);
 

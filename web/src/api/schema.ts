@@ -1151,6 +1151,8 @@ export interface components {
             workerId?: string;
             /** @description The last removal that this worker has applied. The coordinator remembers it, so 0 also returns the next one. */
             afterSequence?: number;
+            /** @description How long ago the worker started without any data, if it knows. Older removals are skipped. */
+            dataAgeMicros?: number;
         };
         GetPipelineRequest: {
             name?: string;
@@ -1198,10 +1200,16 @@ export interface components {
         GetQueueRequest: {
             /** @description Counts steps with different time limits separately. */
             groupByTimeLimit?: boolean;
+            /** @description Returns only this many of the largest groups; 0 returns all. */
+            pageSize?: number;
         };
         GetQueueResponse: {
             /** @description Sorted by number of steps, descending. */
             groups?: components["schemas"]["QueuedSteps"][];
+            /** @description The number of groups, including those beyond `page_size`. */
+            groupCount?: number;
+            /** @description The number of steps in all of them. */
+            stepCount?: number;
         };
         GetRecallRequest: {
             runId?: string;
@@ -1743,9 +1751,21 @@ export interface components {
                 [key: string]: components["schemas"]["RunParameters"];
             };
         };
-        ListWorkersRequest: Record<string, never>;
+        ListWorkersRequest: {
+            /** @description The most workers to return; 0 returns all. Set it in a cluster with thousands of workers. */
+            pageSize?: number;
+            /** @description The `next_page_token` of the previous page. */
+            pageToken?: string;
+            /** @description Only the workers whose names start with this. */
+            namePrefix?: string;
+            /** @description Only the workers that are unhealthy, disconnected or lost. */
+            onlyUnavailable?: boolean;
+        };
         ListWorkersResponse: {
             workers?: components["schemas"]["WorkerSummary"][];
+            /** @description Empty on the last page. */
+            nextPageToken?: string;
+            totals?: components["schemas"]["WorkerTotals"];
         };
         /** @description Gaps in the output of an attempt. */
         LogEnd: {
@@ -3608,6 +3628,18 @@ export interface components {
             /** @description Those of the caller's namespaces to which the worker is dedicated; empty if it serves all. */
             namespaces?: string[];
         };
+        /** @description Sums over all workers that the caller may see, whatever the filters and the page. */
+        WorkerTotals: {
+            workerCount?: number;
+            /** @description Workers that are connected, healthy and not draining. */
+            readyCount?: number;
+            /** @description Workers that are unhealthy, disconnected or lost. */
+            unavailableCount?: number;
+            /** @description The CPUs of the workers that are not lost, in thousandths. */
+            cpuMillis?: number;
+            /** @description The part of them that is allocated to steps. */
+            cpuMillisUsed?: number;
+        };
     };
     responses: never;
     parameters: never;
@@ -3999,5 +4031,6 @@ export type WatchRunRequest = components['schemas']['WatchRunRequest'];
 export type WatchRunResponse = components['schemas']['WatchRunResponse'];
 export type WorkerStatus = components['schemas']['WorkerStatus'];
 export type WorkerSummary = components['schemas']['WorkerSummary'];
+export type WorkerTotals = components['schemas']['WorkerTotals'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

@@ -1,6 +1,7 @@
 import { FingerprintPattern, Package } from "lucide-preact";
 import { useCall } from "@/api/queries";
 import { Meta, Page } from "@/components/Page";
+import { useRoute } from "@/lib/router";
 import { Coordinators } from "./Coordinators";
 import { Pools } from "./Pools";
 import { Queue } from "./Queue";
@@ -8,10 +9,24 @@ import { Quota } from "./Quota";
 import { Tiles } from "./Tiles";
 import { Workers } from "./Workers";
 
+const WORKERS_PER_PAGE = 50;
+const QUEUE_GROUPS = 20;
+
+/** Query parameters, all for the table of workers: search, show, page. */
 export function Cluster() {
+  const { search, show, page } = useRoute().query;
   const status = useCall("ClusterService/GetStatus", {}, { poll: true }).data;
-  const workers = useCall("WorkerAdminService/ListWorkers", {}, { poll: true });
-  const queue = useCall("WorkerAdminService/GetQueue", {}, { poll: true });
+  const workers = useCall(
+    "WorkerAdminService/ListWorkers",
+    {
+      namePrefix: search,
+      onlyUnavailable: show === "unavailable",
+      pageToken: page,
+      pageSize: WORKERS_PER_PAGE,
+    },
+    { poll: true, keepPrevious: true },
+  );
+  const queue = useCall("WorkerAdminService/GetQueue", { pageSize: QUEUE_GROUPS }, { poll: true });
   const meta = status && (
     <>
       <Meta icon={Package} label="Version">
@@ -24,13 +39,8 @@ export function Cluster() {
   );
   return (
     <Page title="Cluster" meta={meta}>
-      <Tiles
-        status={status}
-        workers={workers.data && (workers.data.workers ?? [])}
-        queue={queue.data && (queue.data.groups ?? [])}
-      />
+      <Tiles status={status} workers={workers.data?.totals} queue={queue.data} />
       <Quota />
-      <Workers query={workers} />
       <div class="columns">
         <div class="stack">
           <Queue query={queue} />
@@ -38,6 +48,7 @@ export function Cluster() {
         </div>
         <Coordinators />
       </div>
+      <Workers query={workers} />
     </Page>
   );
 }

@@ -10,8 +10,11 @@ import styles from "./Cluster.module.css";
 import { describeWait, listNeeds, needsOtherWorker } from "./resources";
 
 export function Queue({ query }: { query: Loadable<GetQueueResponse> }) {
+  const { groups: shown = [], groupCount = 0 } = query.data ?? {};
+  const note =
+    groupCount > shown.length && `the ${shown.length} largest of ${plural(groupCount, "group")}`;
   return (
-    <Card title="Queue" flush>
+    <Card title="Queue" note={note} flush>
       <Loaded query={query}>
         {({ groups }) =>
           groups ? (

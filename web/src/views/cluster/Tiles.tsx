@@ -1,24 +1,27 @@
-import type { GetStatusResponse, QueuedSteps, WorkerSummary } from "@/api/schema";
+import type { GetQueueResponse, GetStatusResponse, WorkerTotals } from "@/api/schema";
 import { formatCount } from "@/lib/format";
 import styles from "./Cluster.module.css";
-import { cpuUsage, sum } from "./resources";
+import { cpuUsage } from "./resources";
 
 interface Props {
   status?: GetStatusResponse;
-  workers?: WorkerSummary[];
-  queue?: QueuedSteps[];
+  workers?: WorkerTotals;
+  queue?: GetQueueResponse;
 }
 
 /** The load of the cluster. A number whose source has not loaded is a dash. */
 export function Tiles({ status, workers, queue }: Props) {
-  const ready = workers?.filter((it) => it.status === "WORKER_STATUS_READY" && !it.draining);
-  const cpus = workers && cpuUsage(workers.filter((it) => it.status !== "WORKER_STATUS_LOST"));
+  const cpus = workers && cpuUsage(workers);
   return (
     <dl class={styles.tiles}>
-      <Tile label="Workers ready" value={ready?.length} total={workers?.length} />
+      <Tile
+        label="Workers ready"
+        value={workers && (workers.readyCount ?? 0)}
+        total={workers && (workers.workerCount ?? 0)}
+      />
       <Tile label="CPUs in use" value={cpus?.used} total={cpus?.total} />
       <Tile label="Running steps" value={status && (status.leaseCount ?? 0)} />
-      <Tile label="Queued steps" value={queue && sum(queue, (group) => group.stepCount)} />
+      <Tile label="Queued steps" value={queue && (queue.stepCount ?? 0)} />
       <Tile label="Live runs" value={status && (status.liveRunCount ?? 0)} />
     </dl>
   );

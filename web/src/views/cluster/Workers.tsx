@@ -4,6 +4,7 @@ import {
   CirclePause,
   CircleX,
   Cpu,
+  SearchX,
   TriangleAlert,
   Unplug,
 } from "lucide-preact";
@@ -12,12 +13,21 @@ import { type Loadable, useCan, useNamespaces } from "@/api/queries";
 import type { ListWorkersResponse, WorkerSummary } from "@/api/schema";
 import { Button } from "@/components/Button";
 import { EmptyState, Loaded, Message } from "@/components/Feedback";
+import { SearchInput, Segmented } from "@/components/Form";
 import { Card } from "@/components/Page";
 import { Tag } from "@/components/Status";
-import { Table } from "@/components/Table";
+import { Table, TokenPager } from "@/components/Table";
 import { toast } from "@/components/Toasts";
 import { classes } from "@/lib/classes";
-import { capitalize, formatDuration, formatRelative, parseDuration, plural } from "@/lib/format";
+import {
+  capitalize,
+  formatCount,
+  formatDuration,
+  formatRelative,
+  parseDuration,
+  plural,
+} from "@/lib/format";
+import { updateQuery, urls, useRoute } from "@/lib/router";
 import styles from "./Cluster.module.css";
 import { Meter } from "./Meter";
 import { formatLabel, usageOf } from "./resources";
@@ -38,20 +48,53 @@ const HEALTH = {
 } as const;
 
 export function Workers({ query }: { query: Loadable<ListWorkersResponse> }) {
+  const { workers = [], nextPageToken, totals = {} } = query.data ?? {};
+  const { workerCount = 0, unavailableCount = 0 } = totals;
+  const filters = workerCount > 0 && <Filters unavailableCount={unavailableCount} />;
+  const empty =
+    workerCount > 0 ? (
+      <EmptyState icon={SearchX} title="No workers match">
+        <a href={urls.cluster()}>Show all workers</a>
+      </EmptyState>
+    ) : (
+      <EmptyState icon={Cpu} title="No workers have joined">
+        To add one, run <code>dagmar worker --join ADDRESS</code>.
+      </EmptyState>
+    );
   return (
-    <Card title="Workers" flush>
+    <Card title="Workers" actions={filters} flush>
       <Loaded query={query}>
-        {({ workers }) =>
-          workers ? (
-            <WorkerTable workers={workers} />
-          ) : (
-            <EmptyState icon={Cpu} title="No workers have joined">
-              To add one, run <code>dagmar worker --join ADDRESS</code>.
-            </EmptyState>
-          )
-        }
+        {() => (workers.length > 0 ? <WorkerTable workers={workers} /> : empty)}
       </Loaded>
+      <TokenPager next={nextPageToken} firstLabel="First page" nextLabel="Next page">
+        {workers.length} of {plural(workerCount, "worker")}
+      </TokenPager>
     </Card>
+  );
+}
+
+function Filters({ unavailableCount }: { unavailableCount: number }) {
+  const { search = "", show = "" } = useRoute().query;
+  return (
+    <>
+      <Segmented
+        label="Show"
+        options={[
+          ["", "All"],
+          ["unavailable", `Unavailable (${formatCount(unavailableCount)})`],
+        ]}
+        value={show}
+        onChange={(show) => updateQuery({ show, page: undefined })}
+      />
+      <div class="row">
+        <SearchInput
+          label="Search workers"
+          placeholder="Name starts with"
+          value={search}
+          onChange={(search) => updateQuery({ search, page: undefined })}
+        />
+      </div>
+    </>
   );
 }
 

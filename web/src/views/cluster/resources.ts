@@ -1,6 +1,12 @@
 // What workers have and steps need, in words.
 
-import type { Label, NamespaceSummary, QueuedSteps, WorkerSummary } from "@/api/schema";
+import type {
+  Label,
+  NamespaceSummary,
+  QueuedSteps,
+  WorkerSummary,
+  WorkerTotals,
+} from "@/api/schema";
 import { formatCount, formatSize, plural } from "@/lib/format";
 
 export interface Usage {
@@ -18,13 +24,13 @@ const NAMES = new Map([
 
 export const resourceLabel = (name: string) => NAMES.get(name) ?? name;
 
-export const sum = <T>(items: T[], amountOf: (item: T) => number | undefined) =>
-  items.reduce((total, item) => total + (amountOf(item) ?? 0), 0);
-
-export const cpuUsage = (workers: WorkerSummary[]): Usage => ({
+export const cpuUsage = ({
+  cpuMillisUsed = 0,
+  cpuMillis = 0,
+}: WorkerSummary | WorkerTotals): Usage => ({
   name: CPUS,
-  used: sum(workers, (worker) => worker.cpuMillisUsed) / 1000,
-  total: sum(workers, (worker) => worker.cpuMillis) / 1000,
+  used: cpuMillisUsed / 1000,
+  total: cpuMillis / 1000,
 });
 
 export function usageOf(worker: WorkerSummary): Usage[] {
@@ -35,7 +41,7 @@ export function usageOf(worker: WorkerSummary): Usage[] {
   }));
   // What every worker has comes first, so that it lines up in a table.
   others.sort((a, b) => Number(b.name === "memory") - Number(a.name === "memory"));
-  return [cpuUsage([worker]), ...others];
+  return [cpuUsage(worker), ...others];
 }
 
 /** The resources that a namespace's quota limits. */

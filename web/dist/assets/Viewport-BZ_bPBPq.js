@@ -1,1 +1,0 @@
-import{Ar as e,F as t,Rr as n,Yt as r,fn as i,un as a}from"./index-Cwy1a2VK.js";function o({artifact:r,isTruncated:o,grows:c,children:l}){return e(n,{children:[e(a,{label:`Preview of ${r.path}`,class:i(t.viewport,c&&t.grows),children:l}),o&&e(s,{})]})}var s=()=>e(r,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
