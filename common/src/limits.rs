@@ -180,8 +180,8 @@ pub const ARCHIVED_SUMMARIES_MAX: u32 = 10_000;
 /// Ended runs that wait for their archive. Beyond this, submissions wait.
 pub const ARCHIVE_BACKLOG_MAX: usize = 5_000;
 
-/// Pairs of class and worker examined in one entry; the next entry continues where this one
-/// stopped.
+/// Pairs of class and worker that a namespace may examine in vain in one entry; the next entry
+/// continues.
 pub const SCHEDULE_PAIRS_MAX: u32 = 256;
 /// Leases of one worker, whatever its capacity, so that all of them can be given up in one entry
 /// when the worker is lost.
@@ -194,8 +194,8 @@ pub const PREFETCH_LEASES_MAX: u32 = 2_048;
 pub const PREFETCH_WINDOW: Span = Span::from_millis(100);
 /// Classes with a longer mean trial time are not granted beyond capacity.
 pub const PREFETCH_TRIAL_TIME_MAX: Span = Span::from_secs(1);
-/// If the first trial of a class cannot be placed for this long (log time), the worker that fits it
-/// best is reserved for it.
+/// A class that gets no lease for this long (log time) reserves workers against equal priorities,
+/// and one worker against all priorities.
 pub const RESERVE_AFTER: Span = Span::from_secs(60);
 /// The minimum of concurrently open frames of one map; there are more if the workers can take more.
 pub const MAP_FRAMES_OPEN_MIN: u32 = 1_024;

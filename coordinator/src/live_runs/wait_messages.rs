@@ -17,7 +17,7 @@ use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::query::{
-    QuotaResource, QuotaUsage, RunWithoutWorker, UnschedulableReason, WaitReason,
+    AHEAD_COUNTED_MAX, QuotaResource, QuotaUsage, RunWithoutWorker, UnschedulableReason, WaitReason,
 };
 
 /// Whether the run is live or interrupted.
@@ -275,7 +275,9 @@ fn reason_details(
     holders: LockHolders<'_>,
 ) -> Vec<String> {
     match reason {
-        WaitReason::Unschedulable { workers, .. } => unschedulable_details(workers, now),
+        WaitReason::Unschedulable {
+            workers, omitted, ..
+        } => unschedulable_details(workers, *omitted, now),
         WaitReason::Pool {
             pool, occupancy, ..
         } if liveness == Liveness::Live => {
@@ -322,11 +324,21 @@ fn reason_details(
     }
 }
 
-fn unschedulable_details(workers: &[(Arc<str>, UnschedulableReason)], now: LogTime) -> Vec<String> {
+fn unschedulable_details(
+    workers: &[(Arc<str>, UnschedulableReason)],
+    omitted: usize,
+    now: LogTime,
+) -> Vec<String> {
     let mut details: Vec<String> = workers
         .iter()
         .map(|(name, obstacle)| format!("{name}: {}", obstacle_message(obstacle, now)))
         .collect();
+    if omitted > 0 {
+        details.push(format!(
+            "and {}",
+            format_count(omitted as u64, "more worker")
+        ));
+    }
     if !workers.is_empty()
         && workers
             .iter()
@@ -429,6 +441,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
                 display::node_status_label(status)
             )
         }
+        WaitReason::MoreUpstream { count } => {
+            format!("waiting for {}", format_count(count as u64, "more step"))
+        }
         WaitReason::ItemPending { noun, open, next } => {
             let open = format_count(u64::from(open), noun);
             format!("waiting for a free slot: {open} in progress, {noun} {next} is next")
@@ -492,6 +507,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             cpu_millis,
             placement,
             workers,
+            ..
         } if workers.is_empty() => {
             format!(
                 "needs {}, but no worker has joined that may run it",
@@ -502,6 +518,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             cpu_millis,
             placement,
             workers,
+            ..
         } => {
             let needs = format_requirements(cpu_millis, &placement);
             if workers.iter().any(|(_, obstacle)| !obstacle.is_permanent()) {
@@ -510,6 +527,12 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
                 format!("no worker has {needs} (E0217)")
             }
         }
+        WaitReason::BehindSteps {
+            ready: AHEAD_COUNTED_MAX,
+        } => format!("queued behind at least {AHEAD_COUNTED_MAX} steps of this run"),
+        WaitReason::BehindRuns {
+            runs: AHEAD_COUNTED_MAX,
+        } => format!("queued behind at least {AHEAD_COUNTED_MAX} other runs"),
         WaitReason::BehindSteps { ready } => {
             let steps = format_count(u64::from(ready), "step");
             format!("queued behind {steps} of this run")
@@ -580,7 +603,9 @@ fn obstacle_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
         UnschedulableReason::Isolation => {
             "busy, and a step must run alone after repeated crashes".to_owned()
         }
-        UnschedulableReason::Reserved => "reserved for a step that has waited longer".to_owned(),
+        UnschedulableReason::Reserved => {
+            "reserved for a step that is more urgent or has waited longer".to_owned()
+        }
         UnschedulableReason::Schedulable => "about to start the step".to_owned(),
     }
 }
@@ -699,6 +724,7 @@ mod tests {
                 cpu_millis: 1_500,
                 placement: placement.clone(),
                 workers,
+                omitted: 0,
             },
             "waiting for a worker with 1.5 CPUs",
             &[
@@ -715,6 +741,7 @@ mod tests {
                     "a".into(),
                     UnschedulableReason::InsufficientCpu { cpu_millis: 2_000 },
                 )],
+                omitted: 0,
             },
             "no worker has 16 CPUs (E0217)",
             &[
@@ -762,6 +789,7 @@ mod tests {
                 cpu_millis: 1_000,
                 placement,
                 workers,
+                omitted: 0,
             },
             "waiting for a worker with 1 CPU, 2 GPUs, 4.0 GB of memory and zone=a",
             &[

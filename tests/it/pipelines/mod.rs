@@ -16,6 +16,7 @@ pub mod pass_env;
 pub mod path_locks;
 pub mod places;
 pub mod pools;
+mod priorities;
 pub mod python_values;
 pub mod resident_release;
 pub mod unreachable_steps;

@@ -181,6 +181,7 @@ impl State {
         // `SharedGraph` holds two copies of each task.
         let generated = turn.run.graph.generated_bytes - generated_before;
         turn.charge(bytes + 2 * generated);
+        self.add_to_classes(slot);
         Ok(())
     }
 }

@@ -13,7 +13,6 @@ use crate::rules::lease_expiry::LeaseExpiry;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::run::{MemoryIncrease, ReadyQueue};
-use crate::state::worker::Readiness;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
 const INITIAL_MEMORY_BYTES: u64 = 1 << 30;
@@ -92,7 +91,8 @@ impl State {
         self.leases.record(fence, digest);
         // A cancelled trial says nothing about how long trials of its class take.
         if outcome.status != TrialStatus::Cancelled {
-            self.scheduler.classes[lease.class].add_sample(outcome.duration, &self.ruleset);
+            self.scheduler
+                .add_sample(lease.class, outcome.duration, &self.ruleset);
         }
 
         out.effects.push(Effect::Recorded { worker, fence });
@@ -118,13 +118,8 @@ impl State {
     fn increased_memory(&self, lease: &LeaseRow) -> Option<u64> {
         let class = &self.scheduler.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
-        let largest_worker = self
-            .workers
-            .rows
-            .iter()
-            .filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker))
-            .map(|worker| amount_of(&worker.resources, MEMORY))
-            .max()?;
+        let worker = self.fitting_workers(lease.class).next()?;
+        let largest_worker = amount_of(&self.workers.get(worker).resources, MEMORY);
         let quota = self.namespaces.quota(&class.namespace).memory;
         let largest = largest_worker.min(quota.unwrap_or(u64::MAX));
         let memory = requested
@@ -141,6 +136,7 @@ impl State {
         entry: EntryContext,
         lease: &LeaseRow,
     ) -> Option<MemoryIncrease> {
+        self.review_changed_workers();
         let memory = self.increased_memory(lease)?;
         let class = self
             .scheduler
@@ -157,6 +153,7 @@ impl State {
             queues.push(ReadyQueue::new(class));
             queues.len() - 1
         });
+        self.add_to_classes(lease.slot);
         Some(MemoryIncrease {
             queue: queue as u32,
             memory,

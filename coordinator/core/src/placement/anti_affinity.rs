@@ -38,7 +38,8 @@ impl State {
             .waiting
             .iter()
             .flat_map(|waiting| {
-                let rows = self.runs.get(waiting.slot).ready_rows(class);
+                let queue = self.scheduler.classes[class].queue_in(waiting.slot);
+                let rows = self.runs.get(waiting.slot).ready_rows(queue);
                 rows.map(|row| ReadyTrial {
                     slot: waiting.slot,
                     row,
@@ -76,17 +77,15 @@ impl State {
             .workers
             .iter()
             .position(|failed| *failed == worker)?;
-        let required = &self.scheduler.classes[class];
-        let now = self.log_time();
-        let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        let has_better = workers.any(|(number, other)| {
-            // The list is in order of failure, so this excludes `worker` and the later failures.
-            !avoidance.workers[index..].contains(&number)
-                && other.is_schedulable(self.leader_epoch)
-                && required.fits(other)
-                && required.fits_lifetime(other, now)
-                && (now < avoidance.until || self.can_start_now(class, number))
-        });
+        // The list is in order of failure, so this excludes `worker` and the later failures.
+        let is_better = |other: WorkerNo| !avoidance.workers[index..].contains(&other);
+        let has_better = if self.log_time() < avoidance.until {
+            self.any_usable_worker(class, is_better)
+        } else {
+            self.any_free_worker(class, |other| {
+                is_better(other) && self.can_start_now(class, other)
+            })
+        };
         has_better.then_some(avoidance.until)
     }
 

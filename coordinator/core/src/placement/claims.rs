@@ -10,20 +10,23 @@
 //! quarter of the time. The windows double in length, so that one of them is eventually long enough
 //! for the steps in the way to end. Changing the constants below needs a new rule level.
 
-use std::cmp::Reverse;
-
 use dagmar_common::graph::{GPUS, amount_of};
 use dagmar_common::ids::WorkerNo;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
 
 use super::fair_share::ClusterCapacity;
 use super::quota::Allocation;
+use super::worker_index::WorkerLoad;
 use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 
 const FIRST_WINDOW: Span = Span::from_secs(10);
 /// The number of classes for which a namespace tries to claim a worker in one round.
 const CLASSES_TRIED_MAX: usize = 8;
+/// The number of workers on which a class tries to claim room, among all workers and again among
+/// those that have just gained capacity or were claimed before.
+const WORKERS_TRIED_MAX: usize = 8;
 
 /// The resources for one trial of a class on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,36 +66,80 @@ impl Window {
 }
 
 impl State {
-    /// Makes at most one claim for a namespace: for the first of its `classes`, in serving order,
+    /// Makes at most one claim for a namespace: for the first of its classes, in serving order,
     /// that has no claim yet and can make a justified one.
-    pub(super) fn claim_worker(&mut self, classes: &[ClassNo], capacity: ClusterCapacity) {
-        let claims = &self.scheduler.claims;
-        let mut classes: Vec<ClassNo> = self
-            .startable(classes)
-            .filter(|class| claims.iter().all(|claim| claim.class != *class))
+    pub(super) fn claim_worker(&mut self, namespace: &Namespace, capacity: ClusterCapacity) {
+        let mut tried: Vec<ClassNo> = self
+            .scheduler
+            .claims
+            .iter()
+            .map(|claim| claim.class)
             .collect();
-        classes.sort_by_cached_key(|class| self.serving_order(*class));
-        let claim = classes
-            .into_iter()
-            .map(|class| self.possible_claims(class))
-            .filter(|claims| !claims.is_empty())
-            .take(CLASSES_TRIED_MAX)
-            .flatten()
-            .find(|claim| self.is_justified(*claim, capacity));
-        if let Some(claim) = claim {
-            self.add_claim(claim, capacity);
+        for _ in 0..CLASSES_TRIED_MAX {
+            let next = self.find_with_worker(|state| {
+                state.best_startable(
+                    namespace,
+                    |class| Some(class.order),
+                    |class| !tried.contains(&class),
+                )
+            });
+            let Some(class) = next else { return };
+            if let Some(claim) = self.find_claim(class, capacity) {
+                self.add_claim(claim, capacity);
+                return;
+            }
+            tried.push(class);
         }
     }
 
-    /// The claims that a class could make, starting with the worker that has the most free CPUs.
-    fn possible_claims(&self, class: ClassNo) -> Vec<Claim> {
-        let mut claims: Vec<Claim> = (0..self.workers.rows.len() as u32)
-            .map(WorkerNo)
-            .map(|worker| Claim { class, worker })
-            .filter(|claim| self.is_claimable(*claim))
-            .collect();
-        claims.sort_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()));
-        claims
+    /// A justified claim for the class, preferably on the worker that has the most free CPUs.
+    fn find_claim(&self, class_no: ClassNo, capacity: ClusterCapacity) -> Option<Claim> {
+        let class = &self.scheduler.classes[class_no];
+        let priority = class.placement.priority;
+        let need = self.need_of(class_no);
+        let rank = |load: &WorkerLoad| {
+            let is_suitable =
+                load.total.covers(&need) && !load.is_reserved_against(&class.namespace, priority);
+            is_suitable.then_some(load.idlest_first())
+        };
+        let accept = |worker| self.waits_for(class_no, worker);
+
+        // The index does not know whose a reservation is, so `rank` also skips the class's own.
+        let own = class
+            .reserved
+            .last()
+            .filter(|own| own.up_to >= priority && accept(own.worker));
+        let workers = &self.scheduler.workers;
+        own.map(|own| own.worker)
+            .into_iter()
+            .chain(workers.by_load.ranked(rank, accept).take(WORKERS_TRIED_MAX))
+            .chain(
+                workers
+                    .candidates
+                    .ranked(rank, accept)
+                    .take(WORKERS_TRIED_MAX),
+            )
+            .map(|worker| Claim {
+                class: class_no,
+                worker,
+            })
+            .find(|claim| self.is_justified(*claim, capacity))
+    }
+
+    /// Among the namespace's reservations against all priorities, the one whose class has waited
+    /// longest, as the claim that would protect the worker from other namespaces too.
+    pub(super) fn oldest_reservation(&self, namespace: &Namespace) -> Option<Claim> {
+        let claim_of = |class: ClassNo| {
+            let worker = self.scheduler.classes[class].protected_worker()?;
+            self.waits_for(class, worker)
+                .then_some(Claim { class, worker })
+        };
+        let oldest = self.best_startable(
+            namespace,
+            |class| class.protected_since,
+            |class| claim_of(class).is_some(),
+        );
+        claim_of(oldest?)
     }
 
     pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
@@ -191,65 +238,35 @@ impl State {
         }
     }
 
-    /// Whether a trial of the class starts on the worker once the claimed resources are free.
-    pub(super) fn is_claimable(&self, claim: Claim) -> bool {
-        let class = &self.scheduler.classes[claim.class];
-        let worker = self.workers.get(claim.worker);
-        self.is_usable(worker, class)
-            && !worker.is_reserved_against(claim.class, class)
-            && self.next_trial(claim.class, claim.worker).is_ok()
+    /// The classes of other namespaces that have a claim on the worker.
+    pub(super) fn claimants(
+        &self,
+        namespace: &Namespace,
+        worker: WorkerNo,
+    ) -> impl Iterator<Item = &SchedulingClass> {
+        self.scheduler
+            .claims
+            .iter()
+            .filter(move |claim| claim.worker == worker)
+            .map(|claim| &self.scheduler.classes[claim.class])
+            .filter(move |claimant| claimant.namespace != *namespace)
     }
 
     /// The number of trials of a class for which the claims of other namespaces leave room on a
     /// worker; `u64::MAX` if they have no claim on it.
-    pub(crate) fn unclaimed_slots(&self, class: &SchedulingClass, worker_no: WorkerNo) -> u64 {
-        let claims = self
-            .scheduler
-            .claims
-            .iter()
-            .filter(|claim| claim.worker == worker_no);
-        let claimants = claims
-            .map(|claim| &self.scheduler.classes[claim.class])
-            .filter(|claimant| claimant.namespace != class.namespace);
-        if claimants.clone().next().is_none() {
+    pub(crate) fn unclaimed_slots(&self, class: &SchedulingClass, worker: WorkerNo) -> u64 {
+        let claimants: Vec<_> = self.claimants(&class.namespace, worker).collect();
+        if claimants.is_empty() {
             return u64::MAX;
         }
-        // An isolated trial needs the whole worker, so there is no remainder to share.
-        if class.is_isolated || claimants.clone().any(|claimant| claimant.is_isolated) {
-            return 0;
-        }
-
-        let worker = self.workers.get(worker_no);
-        let unclaimed_cpu_millis = claimants
-            .clone()
-            .map(|claimant| u64::from(claimant.cpu_millis()))
-            .fold(worker.free_cpu_millis(), u64::saturating_sub);
-        let mut slots = unclaimed_cpu_millis / u64::from(class.cpu_millis());
-        for (name, _) in class.placement.whole_amounts() {
-            let claimed = claimants
-                .clone()
-                .map(|claimant| claimant.placement.whole_amount(name))
-                .fold(0, u64::saturating_add);
-            // While a claim is unmet, not even a shared GPU is refilled, or it would never be free.
-            let Some(unclaimed) = worker.free_resource(name).checked_sub(claimed) else {
-                return 0;
-            };
-            slots = slots.min(class.slots_in(worker, name, unclaimed));
-        }
-        slots
+        class.slots_beside(self.workers.get(worker), &claimants)
     }
 
-    /// If the claims differ from those of the `previous` round, asks for a round that examines
-    /// the previously claimed workers. Classes that skipped them because of a claim may fit now.
-    pub(super) fn release_claims(&mut self, previous: &[Claim]) {
-        if previous == self.scheduler.claims {
-            return;
-        }
-        for Claim { worker, .. } in previous {
-            if self.workers.get(*worker).free_cpu_millis() > 0 {
-                self.scheduler.candidates.insert(*worker);
-                self.scheduler.is_unfinished = true;
-            }
-        }
+    /// Whether a class has lost its last trial, its slot or its quota since it made its claim.
+    pub(super) fn has_futile_claim(&self) -> bool {
+        self.scheduler
+            .claims
+            .iter()
+            .any(|claim| !self.is_startable(claim.class))
     }
 }

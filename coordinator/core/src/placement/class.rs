@@ -3,7 +3,7 @@
 //! Trials of one class need the same from a worker: if one does not fit, none does. The mean run
 //! time decides how many leases a worker may *prefetch*, that is, queue beyond its free CPUs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Index, IndexMut};
 
@@ -22,6 +22,8 @@ use crate::state::worker::WorkerRow;
 
 /// The fixed-point scale of the mean, in parts per microsecond.
 const MEAN_SCALE: u64 = 16;
+/// No priority is higher, so every step has to respect a reservation up to this one.
+pub(crate) const ALL_PRIORITIES: i32 = i32::MAX;
 
 /// The position of a [`SchedulingClass`] in the scheduler's list of classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,23 +42,72 @@ pub(crate) struct SchedulingClass {
     pub pool: Option<PoolId>,
     /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
     pub mean_duration: Option<u64>,
-    /// Runs with ready trials of this class. Derived from their queues.
-    pub waiting: BTreeSet<WaitingRun>,
     /// Log time since which no trial of the class could be placed.
     pub blocked_since: LogTime,
-    /// Whether the next search must examine every worker, rather than only those that have just
-    /// gained capacity. This is set, for example, when a new run starts to wait.
-    pub needs_full_scan: bool,
-    /// The worker at which an unfinished search continues.
-    pub cursor: WorkerNo,
-    /// The worker that is being drained for this class, because the class has waited too long.
-    pub reserved: Option<WorkerNo>,
+    pub status: WaitStatus,
+    /// Until this time, its reservation against all priorities yields to no other class.
+    pub turn_ends_at: LogTime,
+    /// How often that reservation has had to yield since the class last got a lease.
+    pub turns_lost: u8,
+    /// Runs with ready trials of this class. This and all further fields are derived.
+    pub waiting: BTreeSet<WaitingRun>,
+    /// The ready trials of those runs.
+    pub ready: u64,
+    /// The queue of every run that has steps of this class, by the slot of the run.
+    pub queues: BTreeMap<u32, ListedQueue>,
+    /// The workers that keep room for its trials; the weakest reservation comes first.
+    pub reserved: BTreeSet<ReservedWorker>,
+}
+
+/// What the scheduler knows about a class with ready trials, and so where it has to look next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitStatus {
+    /// Any worker may have room for it.
+    Unsearched,
+    /// No worker had room, so only one that has gained capacity since can take it.
+    Blocked,
+    /// No worker could run it even when idle, so only a new or changed worker can.
+    Parked,
+    /// It waits for a slot of its pool, or for exclusive processes from before a restore.
+    Withheld,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ListedQueue {
+    /// The position among the queues of its run.
+    pub index: usize,
+    /// The trials with which it counts in [`SchedulingClass::ready`].
+    pub ready: u32,
+}
+
+/// Room on a worker for one trial of a class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub class: ClassNo,
+    /// The highest priority that has to leave the room free. A higher one is a stronger reservation.
+    pub up_to: i32,
+}
+
+/// A [`Reservation`] as its class and its namespace list it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReservedWorker {
+    pub up_to: i32,
+    pub worker: WorkerNo,
+}
+
+impl Reservation {
+    pub fn on(self, worker: WorkerNo) -> ReservedWorker {
+        ReservedWorker {
+            up_to: self.up_to,
+            worker,
+        }
+    }
 }
 
 /// A run waiting in a class, in serving order: fewest leases first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WaitingRun {
-    /// The value of `RunRow::serving_key`: the number of leases, raised for a backfill.
+    /// The value of `RunRow::listing_key`: the number of leases, raised for a backfill.
     pub leases: u32,
     pub run: RunNo,
     pub slot: u32,
@@ -79,21 +130,59 @@ impl SchedulingClass {
             mean_duration: None,
             waiting: BTreeSet::new(),
             blocked_since: now,
-            needs_full_scan: false,
-            cursor: WorkerNo(0),
-            reserved: None,
+            status: WaitStatus::Unsearched,
+            turn_ends_at: now,
+            turns_lost: 0,
+            ready: 0,
+            queues: BTreeMap::new(),
+            reserved: BTreeSet::new(),
         }
     }
 
-    /// A copy without the waiting runs, which are derived from the queues.
+    /// A copy without what is derived.
     pub fn freeze(&self) -> Self {
         SchedulingClass {
             namespace: self.namespace.clone(),
             placement: self.placement.clone(),
             pool: self.pool.clone(),
             waiting: BTreeSet::new(),
+            ready: 0,
+            queues: BTreeMap::new(),
+            reserved: BTreeSet::new(),
             ..*self
         }
+    }
+
+    /// The position of this class's queue among the queues of the run in `slot`.
+    pub fn queue_in(&self, slot: u32) -> usize {
+        self.queues[&slot].index
+    }
+
+    /// Records how many trials the run in `slot` has waiting in this class.
+    pub fn set_ready(&mut self, slot: u32, ready: u32) {
+        if let Some(queue) = self.queues.get_mut(&slot) {
+            self.ready = self.ready - u64::from(queue.ready) + u64::from(ready);
+            queue.ready = ready;
+        }
+    }
+
+    /// Prepares for a run that starts to wait in this class.
+    pub fn note_new_run(&mut self, now: LogTime) {
+        if self.waiting.is_empty() {
+            self.blocked_since = now;
+            self.turns_lost = 0;
+        }
+        // A class misses all changes of the workers while nothing waits in it. A blocked class
+        // searches again too, because its mean run time may allow prefetching by now.
+        if self.waiting.is_empty() || self.status == WaitStatus::Blocked {
+            self.status = WaitStatus::Unsearched;
+        }
+    }
+
+    /// The worker that the class has reserved against all priorities.
+    pub fn protected_worker(&self) -> Option<WorkerNo> {
+        let strongest = self.reserved.last()?;
+        (strongest.up_to == ALL_PRIORITIES).then_some(strongest.worker)
     }
 
     /// Milli-CPUs that one trial occupies; at least 1, so that leases are bounded.
@@ -155,6 +244,33 @@ impl SchedulingClass {
         slots
     }
 
+    /// Like [`Self::free_slots`], if room for one trial of each of the `others` must stay free.
+    pub fn slots_beside(&self, worker: &WorkerRow, others: &[&SchedulingClass]) -> u64 {
+        // An isolated trial needs the whole worker, so there is no remainder to share.
+        if self.is_isolated || others.iter().any(|other| other.is_isolated) {
+            return 0;
+        }
+
+        let cpu_millis_left = others
+            .iter()
+            .map(|other| u64::from(other.cpu_millis()))
+            .fold(worker.free_cpu_millis(), u64::saturating_sub);
+        let mut slots = cpu_millis_left / u64::from(self.cpu_millis());
+        for (name, _) in self.placement.whole_amounts() {
+            let kept = others
+                .iter()
+                .map(|other| other.placement.whole_amount(name))
+                .fold(0, u64::saturating_add);
+            // While the others lack a GPU, not even a shared one is refilled, or it would never be
+            // free.
+            let Some(left) = worker.free_resource(name).checked_sub(kept) else {
+                return 0;
+            };
+            slots = slots.min(self.slots_in(worker, name, left));
+        }
+        slots
+    }
+
     /// The number of trials that fit into the `free` amount of a resource that the class needs.
     pub fn slots_in(&self, worker: &WorkerRow, resource: &str, free: u64) -> u64 {
         let amount = self.placement.whole_amount(resource);
@@ -180,30 +296,31 @@ impl SchedulingClass {
         });
     }
 
-    /// The number of leases a worker may prefetch beyond its capacity. Zero for exclusive and
-    /// non-idempotent tasks: if their worker is lost, trials that were only queued on it would be
-    /// blocked or end as unknown. Also zero for tasks that need other resources, since a queued
-    /// lease can wait only for CPUs, and for tasks in a pool, whose slot would be idle meanwhile.
-    pub fn prefetch_limit(&self, worker_cpu_millis: u32, ruleset: &Ruleset) -> u32 {
+    /// The mean run time, if it is known and the trials may be prefetched.
+    ///
+    /// Exclusive and non-idempotent tasks may not: if their worker is lost, trials that were only
+    /// queued on it would be blocked or end as unknown. Nor may tasks that need other resources,
+    /// since a queued lease can wait only for CPUs, or tasks in a pool, whose slot would be idle.
+    pub fn prefetch_duration(&self) -> Option<Span> {
         let needs_more_than_cpus = !self.placement.amounts.is_empty() || self.pool.is_some();
         if self.is_isolated || !self.guarantees.is_none() || needs_more_than_cpus {
-            return 0;
+            return None;
         }
-        let Some(mean) = self.mean_duration else {
-            return 0;
-        };
-
-        let mean_micros = (mean / MEAN_SCALE).max(1);
-        if mean_micros > ruleset.prefetch_trial_time.0 {
-            return 0;
-        }
-        // Enough trials to keep the worker busy for the prefetch window.
-        let capacity = u64::from(worker_cpu_millis / self.cpu_millis());
-        let limit = capacity.saturating_mul(ruleset.prefetch_window.0) / mean_micros;
-        u32::try_from(limit)
-            .unwrap_or(u32::MAX)
-            .min(ruleset.prefetch_leases)
+        Some(Span((self.mean_duration? / MEAN_SCALE).max(1)))
     }
+}
+
+/// The number of leases that may queue on a worker which runs `slots` trials at once, given their
+/// [`SchedulingClass::prefetch_duration`].
+pub(super) fn prefetch_limit(duration: Option<Span>, slots: u64, ruleset: &Ruleset) -> u32 {
+    let Some(duration) = duration.filter(|mean| *mean <= ruleset.prefetch_trial_time) else {
+        return 0;
+    };
+    // Enough trials to keep the worker busy for the prefetch window.
+    let limit = slots.saturating_mul(ruleset.prefetch_window.0) / duration.0;
+    u32::try_from(limit)
+        .unwrap_or(u32::MAX)
+        .min(ruleset.prefetch_leases)
 }
 
 impl fmt::Display for ClassNo {

@@ -9,13 +9,12 @@
 //! them 50 at every moment. With a single slot, the second rule gives each half of the time.
 //! Changing the constants below needs a new rule level.
 
-use dagmar_common::graph::{GPUS, MEMORY, WHOLE_GPU, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
 
 use super::quota::{Allocation, QuotaResource};
-use super::{ClassNo, Scheduler, WaitingClasses};
+use super::{ClassNo, Scheduler};
 use crate::state::State;
 
 /// The share of a namespace of weight 1 that holds all of a resource.
@@ -95,7 +94,8 @@ impl Scheduler {
     }
 
     /// Opens and closes accounts, and adds the time since the last entry to their leads.
-    pub(super) fn update_accounts(&mut self, waiting: &WaitingClasses, now: LogTime) {
+    pub(super) fn update_accounts(&mut self, now: LogTime) {
+        let waiting = &self.waiting.by_namespace;
         let elapsed = u128::from(now.0 - self.accounted_until.0);
         self.accounted_until = now;
         for (namespace, account) in &mut self.accounts {
@@ -167,16 +167,9 @@ impl State {
             fair_share,
             ..ClusterCapacity::default()
         };
-        for worker in &self.workers.rows {
-            if !worker.is_ready(self.leader_epoch) {
-                continue;
-            }
-            capacity.leases += u64::from(self.ruleset.worker_leases);
-            capacity.resources = capacity.resources.plus(Allocation {
-                cpu_millis: worker.cpu_millis.into(),
-                gpu_millis: amount_of(&worker.resources, GPUS).saturating_mul(WHOLE_GPU),
-                memory: amount_of(&worker.resources, MEMORY),
-            });
+        if let Some(all) = self.scheduler.workers.by_size.summary() {
+            capacity.leases = all.connected * u64::from(self.ruleset.worker_leases);
+            capacity.resources = all.connected_resources;
         }
         capacity
     }
@@ -211,20 +204,17 @@ impl State {
     }
 
     /// Makes the lead of each namespace grow until the next entry if another one waits.
-    pub(super) fn set_lead_rates(&mut self, waiting: &WaitingClasses, capacity: ClusterCapacity) {
-        let has_worker = |class: ClassNo| {
-            let class = &self.scheduler.classes[class];
-            self.workers
-                .rows
-                .iter()
-                .any(|worker| self.is_usable(worker, class))
-        };
+    pub(super) fn set_lead_rates(&mut self, waiting: &[Namespace], capacity: ClusterCapacity) {
+        let mut blocked = Vec::new();
+        for namespace in waiting {
+            let first_startable =
+                |state: &State| state.best_startable(namespace, |_| Some(()), |_| true);
+            // With two blocked namespaces, every namespace has another one that waits.
+            if blocked.len() < 2 && self.find_with_worker(first_startable).is_some() {
+                blocked.push(namespace);
+            }
+        }
 
-        let blocked: Vec<&Namespace> = waiting
-            .iter()
-            .filter(|(_, classes)| self.startable(classes).any(has_worker))
-            .map(|(namespace, _)| namespace)
-            .collect();
         // The accounts are moved out only for the borrow checker; `share` does not read them.
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {

@@ -5,19 +5,21 @@
 //! requirements. Its work is limited, so that an entry stays short; `is_unfinished` asks for
 //! another entry in which to continue.
 
-use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::LogTime;
 
+use super::ClassNo;
 use super::anti_affinity::{AvoidedWorker, ReadyTrial};
 use super::claims::Claim;
+use super::class::WaitStatus;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
-use super::worker_selection::{ClassSearch, SearchPass};
-use super::{ClassNo, WaitingClasses, WaitingRun};
+use super::worker_index::LoadTree;
+use super::worker_selection::{GrantTarget, SearchPass};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
@@ -26,12 +28,9 @@ use crate::state::lease::LeaseRow;
 /// A namespace that may still place trials in this entry.
 struct Contender<'a> {
     namespace: &'a Namespace,
-    classes: &'a [ClassNo],
-    /// The searches of those classes that may still find a worker in this round.
-    open: Vec<ClassSearch>,
     /// The (class, worker) pairs that were examined in vain. The limit on them applies to each
     /// namespace separately, so that no namespace can use up the search time of another.
-    examined_pairs: u32,
+    examined_pairs: usize,
     standing: Standing,
     /// The namespace's oldest reservation, until its first turn. That class goes first, and claims
     /// the reserved worker if its trial does not fit.
@@ -42,90 +41,110 @@ struct Contender<'a> {
 }
 
 /// The scheduling of one entry.
-struct Round<'a> {
+struct Round {
     entry: EntryContext,
-    waiting: &'a WaitingClasses,
     /// None while only one namespace is active, which then needs no shares and no claims.
     shared: Option<ClusterCapacity>,
-    /// The sum of `grant_weight` over the leases of this round.
+    /// The sum of `grant_weight` over the leases of this round, plus one for each reservation.
     grants: u32,
     avoided: Vec<AvoidedWorker>,
-    /// Whether classes were left for the next entry.
-    has_deferred: bool,
-}
-
-/// A ready trial, and the worker that was chosen for it.
-struct GrantTarget {
-    first: ReadyTrial,
-    worker: WorkerNo,
-    /// The most trials that the worker may get, including `first`.
-    capacity: u32,
-    /// Whether the leases get CPUs now; otherwise they are prefetched.
-    is_charged: bool,
+    /// The classes that have searched all workers in vain in this round.
+    newly_blocked: Vec<ClassNo>,
+    /// Whether the round has reached a limit on its work.
+    is_cut_short: bool,
 }
 
 /// What a namespace has done with its turn.
 enum TurnResult {
     Granted,
-    Claimed,
+    /// It has claimed or reserved a worker.
+    KeptRoom,
     Finished,
 }
 
 impl State {
     /// Runs the round of an entry, after its commands have been applied.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
-        // Catch up with what this entry has changed.
-        self.requeue_touched(entry);
-        self.scheduler.expire_slots(entry.now);
+        self.catch_up();
         self.scheduler.is_unfinished = false;
-        let waiting = &self.scheduler.waiting_classes();
-        self.scheduler.update_accounts(waiting, entry.now);
-        let shared = (self.scheduler.accounts.len() > 1).then(|| self.cluster_capacity());
-        let previous_claims = std::mem::take(&mut self.scheduler.claims);
+        self.scheduler.update_accounts(entry.now);
+        let waiting: Vec<Namespace> = self
+            .scheduler
+            .waiting
+            .by_namespace
+            .keys()
+            .cloned()
+            .collect();
+        for namespace in &waiting {
+            self.enforce_reservation_limit(namespace);
+        }
+        self.index_candidates();
+
         let mut round = Round {
             entry,
-            waiting,
-            shared,
+            shared: (self.scheduler.accounts.len() > 1).then(|| self.cluster_capacity()),
             grants: 0,
             avoided: Vec::new(),
-            has_deferred: false,
+            newly_blocked: Vec::new(),
+            is_cut_short: false,
         };
-        self.take_turns(&mut round, out);
-        // A round that was cut short has not offered the candidate workers to every class yet.
-        if !self.scheduler.is_unfinished {
-            self.scheduler.candidates.clear();
-        }
+        self.take_turns(&waiting, &mut round, out);
 
-        self.scheduler.is_unfinished |= round.has_deferred;
-        self.release_claims(&previous_claims);
+        let mut offered = std::mem::take(&mut self.scheduler.candidates);
+        self.prevent_starvation(&waiting, &offered);
+        // A new candidate is a worker whose reservation has ended after the classes had their turn.
+        let has_new_candidates = !self.scheduler.candidates.is_empty();
+        self.scheduler.is_unfinished |=
+            round.is_cut_short || has_new_candidates || self.has_futile_claim();
         self.requeue_avoided(&round.avoided);
-        // Protect the classes that are still waiting from starvation.
-        self.reserve_workers(entry);
-        for (namespace, classes) in waiting {
-            self.reserve_quota(namespace, classes, entry.now);
-        }
 
-        if let Some(capacity) = shared {
-            self.set_lead_rates(waiting, capacity);
+        if let Some(capacity) = round.shared {
+            self.set_lead_rates(&waiting, capacity);
             self.recheck_windows(entry.now);
-            self.recall_contested(waiting, out);
+            self.recall_contested(&round.newly_blocked, &offered, out);
         }
+        self.scheduler.workers.candidates = LoadTree::default();
         self.rebalance(out);
+        self.review_changed_workers();
+
+        // A round that was cut short has not offered the candidates to every class yet.
+        if round.is_cut_short {
+            self.scheduler.candidates.append(&mut offered);
+        }
     }
 
-    fn take_turns(&mut self, round: &mut Round<'_>, out: &mut ApplyOutput) {
-        let mut contenders: Vec<Contender<'_>> = round
-            .waiting
+    fn index_candidates(&mut self) {
+        self.review_changed_workers();
+        let scheduler = &mut self.scheduler;
+        // Claims are made anew in each round, so the room of the previous ones is on offer again.
+        scheduler
+            .candidates
+            .extend(scheduler.claims.drain(..).map(|claim| claim.worker));
+        for worker in &scheduler.candidates {
+            scheduler.workers.add_candidate(*worker);
+        }
+    }
+
+    /// Updates the reservations of workers and quota for the classes that are still waiting.
+    fn prevent_starvation(&mut self, waiting: &[Namespace], offered: &BTreeSet<WorkerNo>) {
+        for worker in offered {
+            self.end_futile_reservations(*worker);
+        }
+        self.review_changed_workers();
+        for namespace in waiting {
+            self.protect_overdue(namespace, offered);
+            self.reserve_quota(namespace);
+        }
+    }
+
+    fn take_turns(&mut self, waiting: &[Namespace], round: &mut Round, out: &mut ApplyOutput) {
+        let mut contenders: Vec<Contender<'_>> = waiting
             .iter()
-            .map(|(namespace, classes)| self.contender(namespace, classes, round))
+            .map(|namespace| self.contender(namespace, round))
             .collect();
         while let Some(index) = self.next_contender(&contenders) {
-            // This entry is full. Remember where each search stood, for the next one.
             if round.grants >= self.ruleset.grants {
-                self.scheduler.is_unfinished = true;
-                for search in contenders.iter().flat_map(|contender| &contender.open) {
-                    self.scheduler.classes[search.class].cursor = search.worker;
-                }
+                round.is_cut_short = true;
                 return;
             }
 
@@ -136,12 +155,12 @@ impl State {
                         .rebase_leads(contenders.iter().map(|contender| contender.namespace));
                     self.restart_windows(&contenders[index], round);
                 }
-                TurnResult::Claimed => {}
+                TurnResult::KeptRoom => {}
                 TurnResult::Finished => {
                     let finished = contenders.remove(index);
                     // Keep the remaining namespaces from taking the room that this one waits for.
                     if !is_alone && let Some(capacity) = round.shared {
-                        self.claim_worker(finished.classes, capacity);
+                        self.claim_worker(finished.namespace, capacity);
                     }
                     continue;
                 }
@@ -164,10 +183,10 @@ impl State {
     /// Once the leases of a namespace exceed its fair share, its claims have served their purpose,
     /// and their windows (see `claims`) start again with the shortest. The windows keep growing,
     /// however, while a class of the namespace still waits for a reserved worker.
-    fn restart_windows(&mut self, contender: &Contender<'_>, round: &Round<'_>) {
+    fn restart_windows(&mut self, contender: &Contender<'_>, round: &Round) {
         if let Some(capacity) = round.shared
             && self.exceeds_fair_share(contender.namespace, Allocation::default(), capacity)
-            && self.oldest_reservation(contender.classes).is_none()
+            && self.oldest_reservation(contender.namespace).is_none()
         {
             self.scheduler
                 .account_mut(contender.namespace)
@@ -175,23 +194,13 @@ impl State {
         }
     }
 
-    fn contender<'a>(
-        &self,
-        namespace: &'a Namespace,
-        classes: &'a [ClassNo],
-        round: &Round<'_>,
-    ) -> Contender<'a> {
+    fn contender<'a>(&self, namespace: &'a Namespace, round: &Round) -> Contender<'a> {
         let mut contender = Contender {
             namespace,
-            classes,
-            open: classes
-                .iter()
-                .filter_map(|class| self.open_search(*class))
-                .collect(),
             examined_pairs: 0,
             standing: Standing::default(),
             overdue: match round.shared {
-                Some(_) => self.oldest_reservation(classes),
+                Some(_) => self.oldest_reservation(namespace),
                 None => None,
             },
             claimed: Allocation::default(),
@@ -200,11 +209,10 @@ impl State {
         contender
     }
 
-    fn update_standing(&self, contender: &mut Contender<'_>, round: &Round<'_>) {
+    fn update_standing(&self, contender: &mut Contender<'_>, round: &Round) {
         let Some(capacity) = round.shared else { return };
         let next = self
-            .startable(contender.classes)
-            .min_by_key(|class| self.serving_order(*class))
+            .best_startable(contender.namespace, |class| Some(class.order), |_| true)
             .map(|class| self.scheduler.classes[class].allocation());
         contender.standing = self.standing(
             contender.namespace,
@@ -219,45 +227,99 @@ impl State {
         &mut self,
         contender: &mut Contender<'_>,
         is_alone: bool,
-        round: &mut Round<'_>,
+        round: &mut Round,
         out: &mut ApplyOutput,
     ) -> TurnResult {
-        self.close_searches(&mut contender.open);
         if let Some(claim) = contender.overdue.take()
             && let Some(result) = self.serve_overdue(claim, contender, round, out)
         {
             return result;
         }
 
-        let Contender {
-            open,
-            examined_pairs,
-            ..
-        } = contender;
-        // Reversed, because `pop` takes from the end.
-        open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
-        while let Some(mut search) = open.pop() {
-            if let Some(mut target) = self.find_target(&mut search, examined_pairs, round) {
-                // Each grant can change whose turn it is, so a batch is only fair without rivals.
-                let has_rivals = !is_alone || !open.is_empty();
-                if has_rivals {
-                    target.capacity = 1;
+        while contender.examined_pairs < self.ruleset.schedule_pairs as usize {
+            let class = match self.next_class(contender.namespace) {
+                Ok(class) => class,
+                Err(avoided) => {
+                    round.avoided.extend(avoided);
+                    return TurnResult::Finished;
                 }
-                round.grants += self.grant_batch(search.class, target, round, out);
-                open.push(search);
-                return TurnResult::Granted;
+            };
+            if !self.may_lease(class) {
+                // It lacks quota, and so lets a free worker pass. It must find that worker later.
+                self.set_wait_status(class, WaitStatus::Unsearched);
+                continue;
             }
 
-            self.scheduler.classes[search.class].needs_full_scan = false;
-            if *examined_pairs >= self.ruleset.schedule_pairs {
-                // The next entry searches only the remaining classes, so all get their turn.
-                for search in open.drain(..) {
-                    self.scheduler.classes[search.class].needs_full_scan = true;
-                    round.has_deferred = true;
+            match self.find_target(class) {
+                Ok(mut target) => {
+                    // Each grant can change whose turn it is, so a batch is only fair without rivals.
+                    if !is_alone || self.scheduler.waiting.competing[contender.namespace].len() > 1
+                    {
+                        target.capacity = 1;
+                    }
+                    return self.serve(class, target, round, out);
+                }
+                Err(avoided) => {
+                    round.avoided.extend(avoided);
+                    contender.examined_pairs += self.set_aside(class, round);
                 }
             }
         }
+        round.is_cut_short = true;
         TurnResult::Finished
+    }
+
+    /// Records that a class has searched all workers in vain. Returns the pairs of class and worker
+    /// that this took, which is at least one.
+    fn set_aside(&mut self, class: ClassNo, round: &mut Round) -> usize {
+        if !self.has_usable_worker(class) {
+            return self.park(class);
+        }
+        self.set_wait_status(class, WaitStatus::Blocked);
+        round.newly_blocked.push(class);
+
+        let mut false_matches = 0;
+        self.any_free_worker(class, |_| {
+            false_matches += 1;
+            false
+        });
+        1 + false_matches
+    }
+
+    /// Grants leases to a class that has found room, unless a step ahead of it reserves a worker
+    /// first. A worker that has the trial's resident process or its inputs replaces the target's.
+    fn serve(
+        &mut self,
+        class: ClassNo,
+        mut target: GrantTarget,
+        round: &mut Round,
+        out: &mut ApplyOutput,
+    ) -> TurnResult {
+        let mut with_inputs = None;
+        if target.pass == SearchPass::FreeCpus {
+            let with_resident = self.best_by_resident(target.first, class);
+            if with_resident.is_none() {
+                with_inputs = self.best_by_locality(target.first, class);
+            }
+            if let Some(worker) = with_resident.or(with_inputs) {
+                target.worker = worker;
+                // The preference holds for this trial only.
+                target.capacity = 1;
+            }
+        }
+
+        // A protected class has waited long enough, and yields to nobody.
+        let is_protected = self.scheduler.classes[class].protected_worker().is_some();
+        if !is_protected && self.reserve_for_overtaken(class, target.worker) {
+            round.grants += 1;
+            return TurnResult::KeptRoom;
+        }
+
+        if let Some(worker) = with_inputs {
+            self.record_inputs(target.first, worker);
+        }
+        round.grants += self.grant_batch(class, target, round, out);
+        TurnResult::Granted
     }
 
     /// Grants one lease to the class that has reserved a worker, or else claims the worker. None if
@@ -266,22 +328,12 @@ impl State {
         &mut self,
         claim: Claim,
         contender: &mut Contender<'_>,
-        round: &mut Round<'_>,
+        round: &mut Round,
         out: &mut ApplyOutput,
     ) -> Option<TurnResult> {
-        // Advance a copy, so that the regular search of the class still visits all its workers.
-        let search = contender
-            .open
-            .iter()
-            .find(|search| search.class == claim.class)
-            .cloned();
-        if let Some(mut search) = search
-            && let Some(mut target) =
-                self.find_target(&mut search, &mut contender.examined_pairs, round)
-        {
+        if let Ok(mut target) = self.find_target(claim.class) {
             target.capacity = 1;
-            round.grants += self.grant_batch(claim.class, target, round, out);
-            return Some(TurnResult::Granted);
+            return Some(self.serve(claim.class, target, round, out));
         }
 
         let capacity = round.shared?;
@@ -290,103 +342,7 @@ impl State {
         }
         self.add_claim(claim, capacity);
         contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
-        Some(TurnResult::Claimed)
-    }
-
-    /// Advances a search to the next worker that has capacity and that a waiting trial accepts.
-    /// The caller must grant the target, because `preferred_worker` counts on that.
-    fn find_target(
-        &mut self,
-        search: &mut ClassSearch,
-        examined_pairs: &mut u32,
-        round: &mut Round<'_>,
-    ) -> Option<GrantTarget> {
-        let class = search.class;
-        let (trial, capacity) = loop {
-            if let Some(capacity) = self.capacity_at(class, search.worker, search.pass)
-                && (search.pass == SearchPass::FreeCpus
-                    || self.may_prefetch(class, search.worker, round.waiting))
-            {
-                match self.next_trial(class, search.worker) {
-                    Ok(trial) => break (trial, capacity),
-                    Err(avoided) => round.avoided.push(avoided),
-                }
-            }
-            *examined_pairs += 1;
-            if !self.next_worker(search) {
-                return None;
-            }
-        };
-
-        let is_charged = search.pass == SearchPass::FreeCpus;
-        if is_charged && let Some(worker) = self.preferred_worker(trial, class) {
-            return Some(GrantTarget {
-                first: trial,
-                worker,
-                // The preference holds for this trial only.
-                capacity: 1,
-                is_charged,
-            });
-        }
-
-        let quota_slots = self.quota_slots(class, Allocation::default());
-        let allowed = u32::try_from(quota_slots)
-            .unwrap_or(u32::MAX)
-            .min(self.ruleset.grants - round.grants);
-        Some(GrantTarget {
-            first: trial,
-            worker: search.worker,
-            capacity: capacity.min(allowed),
-            is_charged,
-        })
-    }
-
-    /// Re-sorts runs whose queues or leases changed within their classes.
-    fn requeue_touched(&mut self, entry: EntryContext) {
-        for index in 0..self.touched.len() {
-            let slot = self.touched[index];
-            self.requeue_run(slot, entry);
-        }
-        self.touched.clear();
-    }
-
-    /// Updates the place of a run among the waiting runs of each of its classes. The `key` of a
-    /// queue is the serving key under which the class lists the run, or None if it is not listed.
-    pub(crate) fn requeue_run(&mut self, slot: u32, entry: EntryContext) {
-        let run = self.runs.get_mut(slot);
-        run.is_touched = false;
-        let number = run.number;
-        let leases = run.serving_key();
-        let may_run = run.is_live() && run.may_start();
-        for queue in &mut run.queues {
-            let key = (may_run && queue.len > 0).then_some(leases);
-            if key == queue.key {
-                continue;
-            }
-            let class = &mut self.scheduler.classes[queue.class];
-            if let Some(leases) = queue.key {
-                class.waiting.remove(&WaitingRun {
-                    leases,
-                    run: number,
-                    slot,
-                });
-            }
-
-            if let Some(leases) = key {
-                let starts_waiting = queue.key.is_none();
-                if starts_waiting && class.waiting.is_empty() {
-                    class.blocked_since = entry.now;
-                }
-                // Workers that have been idle all along are not among the candidates.
-                class.needs_full_scan |= starts_waiting;
-                class.waiting.insert(WaitingRun {
-                    leases,
-                    run: number,
-                    slot,
-                });
-            }
-            queue.key = key;
-        }
+        Some(TurnResult::KeptRoom)
     }
 
     /// Whether processes must end before a trial of the class starts, however idle the workers are.
@@ -408,52 +364,35 @@ impl State {
         !self.scheduler.classes[class].waiting.is_empty() && self.may_lease(class)
     }
 
-    pub(super) fn startable(&self, classes: &[ClassNo]) -> impl Iterator<Item = ClassNo> {
-        classes
-            .iter()
-            .copied()
-            .filter(|class| self.is_startable(*class))
-    }
-
-    /// The place of a class among the waiting classes of its namespace; lower ones come first.
-    ///
-    /// A higher priority goes first. Otherwise the first waiting run of each class decides: the run
-    /// with fewer leases, then the older run, and within one run the step that became ready first.
-    pub(super) fn serving_order(&self, class_no: ClassNo) -> impl Ord + use<> {
-        let class = &self.scheduler.classes[class_no];
-        let head = class.waiting.first().map(|head| {
-            let run = self.runs.get(head.slot);
-            let first_row = run.ready_rows(class_no).next();
-            let ready_sequence = first_row.map(|row| run.nodes.get(row).ready_sequence());
-            (head.leases, head.run, ready_sequence)
-        });
-        (Reverse(class.placement.priority), head)
-    }
-
     /// Grants a lease for the target's trial and, up to the target's capacity, for further trials
     /// of the same run. Returns the sum of their `grant_weight`.
     fn grant_batch(
         &mut self,
         class_no: ClassNo,
         target: GrantTarget,
-        round: &Round<'_>,
+        round: &Round,
         out: &mut ApplyOutput,
     ) -> u32 {
         let GrantTarget {
             first,
             worker,
             capacity,
-            is_charged,
+            pass,
         } = target;
         let entry = round.entry;
+        let is_charged = pass == SearchPass::FreeCpus;
+        let allowed = self
+            .quota_slots(class_no, Allocation::default())
+            .min(capacity.into());
+        self.use_reservation(class_no, worker);
 
         let class = &mut self.scheduler.classes[class_no];
         // Runs take turns after each lease, and `capacity` ignores the slots of a pool. So several
         // leases are granted only if no other run waits and the class has no pool.
         let is_uncontended = class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
-        self.unreserve(class_no);
-        let count = if is_uncontended { capacity } else { 1 };
+        class.turns_lost = 0;
+        let count = if is_uncontended { allowed } else { 1 };
         self.grant(first, class_no, worker, is_charged, entry, out);
         let mut granted = 1;
         let mut weight = self.grant_weight(first);
@@ -465,7 +404,8 @@ impl State {
             granted += 1;
             weight += self.grant_weight(trial);
         }
-        self.requeue_run(first.slot, entry);
+        self.requeue_run(first.slot);
+        self.review_changes();
         weight
     }
 
@@ -487,10 +427,7 @@ impl State {
         out: &mut ApplyOutput,
     ) {
         let run = self.runs.get_mut(slot);
-        let Some(queue) = run.queues.iter().position(|queue| queue.class == class) else {
-            unreachable!("a ready trial waits in a queue of its class")
-        };
-        run.dequeue(queue, row);
+        run.dequeue(self.scheduler.classes[class].queue_in(slot), row);
         run.leases += 1;
         self.leases.last_fence += 1;
         let fence = Fence(self.leases.last_fence);

@@ -8,17 +8,26 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
-use super::{ClassNo, SchedulingClass};
+use super::{ClassNo, Scheduler, SchedulingClass, remove_from_group};
 use crate::exceeded::{LimitExceeded, NamespaceLimit};
 use crate::state::State;
 
-/// What distinguishes the classes of a namespace that are not isolated.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+/// Finds classes without a scan. It is derived from the classes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ClassDirectory {
+    numbers: BTreeMap<Namespace, BTreeMap<Requirements, ClassNo>>,
+    /// The classes in which no run has a queue.
+    unused: BTreeMap<Namespace, BTreeSet<ClassNo>>,
+}
+
+/// What distinguishes the classes of a namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Requirements {
     resources: Resources,
     guarantees: ExecutionGuarantees,
     pool: Option<PoolId>,
     placement: Placement,
+    is_isolated: bool,
 }
 
 impl Requirements {
@@ -28,6 +37,7 @@ impl Requirements {
             guarantees: task.guarantees,
             pool: PoolId::of(task),
             placement: task.requirements(),
+            is_isolated: false,
         }
     }
 
@@ -37,6 +47,7 @@ impl Requirements {
             guarantees: class.guarantees,
             pool: class.pool.clone(),
             placement: class.placement.clone(),
+            is_isolated: class.is_isolated,
         }
     }
 
@@ -44,8 +55,107 @@ impl Requirements {
         SchedulingClass {
             pool: self.pool,
             placement: self.placement,
+            is_isolated: self.is_isolated,
             ..SchedulingClass::new(namespace.clone(), self.resources, self.guarantees, now)
         }
+    }
+}
+
+impl ClassDirectory {
+    pub(super) fn build(classes: &[SchedulingClass]) -> Self {
+        let mut directory = ClassDirectory::default();
+        for (class_no, class) in (0..).map(ClassNo).zip(classes) {
+            directory.add(class_no, class);
+        }
+        directory
+    }
+
+    fn find(&self, namespace: &Namespace, requirements: &Requirements) -> Option<ClassNo> {
+        self.numbers.get(namespace)?.get(requirements).copied()
+    }
+
+    fn count(&self, namespace: &Namespace) -> usize {
+        self.numbers.get(namespace).map_or(0, BTreeMap::len)
+    }
+
+    fn add(&mut self, class_no: ClassNo, class: &SchedulingClass) {
+        let numbers = self.numbers.entry(class.namespace.clone()).or_default();
+        numbers.insert(Requirements::of_class(class), class_no);
+        self.update_use(class_no, class);
+    }
+
+    fn remove(&mut self, class: &SchedulingClass) {
+        if let Some(numbers) = self.numbers.get_mut(&class.namespace) {
+            numbers.remove(&Requirements::of_class(class));
+        }
+    }
+
+    /// Records whether any run has a queue in the class.
+    pub(super) fn update_use(&mut self, class_no: ClassNo, class: &SchedulingClass) {
+        if class.queues.is_empty() {
+            self.unused
+                .entry(class.namespace.clone())
+                .or_default()
+                .insert(class_no);
+        } else {
+            remove_from_group(&mut self.unused, &class.namespace, &class_no);
+        }
+    }
+}
+
+impl Scheduler {
+    /// The class with the same requirements whose trials run in isolation.
+    pub fn intern_isolated(&mut self, class: ClassNo, now: LogTime) -> ClassNo {
+        let mut isolated = self.new_class_like(class, now);
+        isolated.is_isolated = true;
+        self.intern_class(isolated)
+    }
+
+    /// The class with the same requirements, but more memory. It is never isolated.
+    pub fn intern_with_memory(&mut self, class: ClassNo, memory: u64, now: LogTime) -> ClassNo {
+        let mut larger = self.new_class_like(class, now);
+        larger.placement = larger.placement.with_memory(memory);
+        self.intern_class(larger)
+    }
+
+    /// A new class that is not isolated, and has the namespace and the requirements of `original`.
+    fn new_class_like(&self, original: ClassNo, now: LogTime) -> SchedulingClass {
+        let original = &self.classes[original];
+        let namespace = original.namespace.clone();
+        SchedulingClass {
+            pool: original.pool.clone(),
+            placement: original.placement.clone(),
+            ..SchedulingClass::new(namespace, original.resources, original.guarantees, now)
+        }
+    }
+
+    fn intern_class(&mut self, class: SchedulingClass) -> ClassNo {
+        let existing = self
+            .directory
+            .find(&class.namespace, &Requirements::of_class(&class));
+        existing.unwrap_or_else(|| self.store_class(class, None))
+    }
+
+    /// Stores a new class in the place of an evicted one, or else at the end of the list.
+    fn store_class(&mut self, class: SchedulingClass, evicted: Option<ClassNo>) -> ClassNo {
+        let class_no = evicted.unwrap_or(ClassNo(self.classes.len() as u32));
+        self.directory.add(class_no, &class);
+        if evicted.is_some() {
+            self.directory.remove(&self.classes[class_no]);
+            self.classes[class_no] = class;
+        } else {
+            self.classes.push(class);
+        }
+        class_no
+    }
+
+    /// The classes of a namespace to which nothing in the state refers.
+    fn unused_classes(&self, namespace: &Namespace) -> impl Iterator<Item = ClassNo> {
+        let holds_quota = self.account(namespace).quota_reserved_for;
+        let without_runs = self.directory.unused.get(namespace).into_iter().flatten();
+        without_runs.copied().filter(move |class| {
+            holds_quota != Some(*class) && self.claims.iter().all(|claim| claim.class != *class)
+        })
     }
 }
 
@@ -67,33 +177,30 @@ impl State {
         // Each placeholder is overwritten below, with either an existing class or a new one.
         let mut classes = vec![ClassNo(0); distinct.len()];
 
-        // Find the classes that exist already. The namespace's others are candidates for eviction.
-        let mut missing = distinct;
-        let mut others = BTreeSet::new();
-        for (class_no, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
-            if class.namespace != *namespace {
-                continue;
-            }
-            if !class.is_isolated
-                && let Some(position) = missing.remove(&Requirements::of_class(class))
-            {
-                classes[position] = class_no;
+        let directory = &self.scheduler.directory;
+        let mut existing = BTreeSet::new();
+        let mut missing = Vec::new();
+        for (requirements, position) in distinct {
+            if let Some(class) = directory.find(namespace, &requirements) {
+                classes[position] = class;
+                existing.insert(class);
             } else {
-                others.insert(class_no);
+                missing.push((requirements, position));
             }
         }
 
         // Check the limit before changing anything, so that a refusal has nothing to undo.
         let limit = self.ruleset.namespace_classes;
-        let excess = (classes.len() + others.len()).saturating_sub(limit as usize);
+        let excess = (directory.count(namespace) + missing.len()).saturating_sub(limit as usize);
         // A namespace may be over the limit already, since classes for isolation and for more
         // memory are added regardless. It then only has to make room for its new classes.
         let evictions_needed = excess.min(missing.len());
-        let mut evictable = if evictions_needed > 0 {
-            self.unused_classes(others)
-        } else {
-            BTreeSet::new()
-        };
+        let mut evictable: BTreeSet<ClassNo> = self
+            .scheduler
+            .unused_classes(namespace)
+            .filter(|class| !existing.contains(class))
+            .take(evictions_needed)
+            .collect();
         if evictable.len() < evictions_needed {
             return Err(LimitExceeded::new(
                 namespace,
@@ -101,46 +208,15 @@ impl State {
             ));
         }
 
-        let mut missing = Vec::from_iter(missing);
         missing.sort_by_key(|(_, position)| *position);
         for (requirements, position) in missing {
             let class = requirements.into_class(namespace, now);
-            classes[position] = self.store_class(class, evictable.pop_first());
+            classes[position] = self.scheduler.store_class(class, evictable.pop_first());
         }
 
         Ok(task_positions
             .into_iter()
             .map(|position| classes[position])
             .collect())
-    }
-
-    /// Stores a new class in the place of an evicted one, or else at the end of the list.
-    fn store_class(&mut self, class: SchedulingClass, evicted: Option<ClassNo>) -> ClassNo {
-        if let Some(class_no) = evicted {
-            self.scheduler.classes[class_no] = class;
-            return class_no;
-        }
-        self.scheduler.classes.push(class);
-        ClassNo(self.scheduler.classes.len() as u32 - 1)
-    }
-
-    /// Those of the classes to which nothing in the state refers.
-    fn unused_classes(&self, mut classes: BTreeSet<ClassNo>) -> BTreeSet<ClassNo> {
-        let scheduler = &self.scheduler;
-        let queues = self
-            .runs
-            .unarchived()
-            .flat_map(|(_, run)| &run.queues)
-            .map(|queue| queue.class);
-        let claims = scheduler.claims.iter().map(|claim| claim.class);
-        let quotas = scheduler
-            .accounts
-            .values()
-            .filter_map(|account| account.quota_reserved_for);
-        for class in queues.chain(claims).chain(quotas) {
-            classes.remove(&class);
-        }
-        classes.retain(|class| scheduler.classes[*class].reserved.is_none());
-        classes
     }
 }

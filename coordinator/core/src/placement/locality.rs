@@ -60,13 +60,7 @@ impl State {
 
     /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
     /// bytes of its inputs. None if no worker has any.
-    ///
-    /// The trial is assumed to go there, so the worker is recorded as a holder of all its inputs.
-    pub(super) fn best_by_locality(
-        &mut self,
-        trial: ReadyTrial,
-        class: ClassNo,
-    ) -> Option<WorkerNo> {
+    pub(super) fn best_by_locality(&self, trial: ReadyTrial, class: ClassNo) -> Option<WorkerNo> {
         if !self.has_several_workers() || self.file_holders.is_empty() {
             return None;
         }
@@ -78,10 +72,14 @@ impl State {
                 && self.avoided_until(run, trial.row, class, *worker).is_none()
         });
         let (best, _) = available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
-
-        // By the next entry the worker will have fetched the inputs that it lacks.
-        self.record_holder(best, &inputs, LogIndex(self.last_applied.0 + 1));
         Some(best)
+    }
+
+    /// Records a worker as a holder of all inputs of the trial that it is about to get.
+    pub(super) fn record_inputs(&mut self, trial: ReadyTrial, worker: WorkerNo) {
+        let inputs = large_inputs(self.runs.get(trial.slot), trial.row);
+        // By the next entry the worker will have fetched the inputs that it lacks.
+        self.record_holder(worker, &inputs, LogIndex(self.last_applied.0 + 1));
     }
 
     /// The bytes of a trial's inputs that its worker had when the trial was granted.
@@ -102,7 +100,7 @@ impl State {
 
     /// Whether there is a choice between workers.
     fn has_several_workers(&self) -> bool {
-        self.workers.rows.len() > 1
+        self.workers.len() > 1
     }
 
     /// How much of these files each worker had at an entry.

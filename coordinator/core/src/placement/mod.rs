@@ -4,33 +4,46 @@
 //! classes with workers instead of examining every ready trial. Start reading at `State::schedule`
 //! in `grant`. `fair_share` picks the namespace, and `worker_selection` the worker. Large steps are
 //! protected from starvation by `reservations` within a namespace, and by `claims` across them.
+//!
+//! A round scans neither the workers nor the classes. It searches `worker_index` and `class_index`,
+//! which `changes` keeps up to date (decision 0154).
 
 mod anti_affinity;
+mod changes;
 pub(crate) mod claims;
 pub(crate) mod class;
+mod class_index;
 pub(crate) mod fair_share;
 mod grant;
 mod interning;
 pub(crate) mod locality;
+mod parking;
 pub(crate) mod pool_slots;
 pub(crate) mod quota;
 mod recall;
 mod reservations;
 mod resident_affinity;
+mod room;
+mod summary_tree;
+mod worker_index;
 mod worker_selection;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use claims::Claim;
 pub(crate) use class::{ClassNo, SchedulingClass, WaitingRun};
+use class_index::ClassIndex;
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::time::LogTime;
+use dagmar_common::time::{LogTime, Span};
 use fair_share::Account;
+use interning::ClassDirectory;
 use pool_slots::Pools;
+use reservations::NamespaceReservations;
+use worker_index::WorkerIndex;
 
-/// The classes that have ready trials at the start of a round.
-type WaitingClasses = BTreeMap<Namespace, Vec<ClassNo>>;
+use crate::ruleset::Ruleset;
+use crate::state::per_namespace::PerNamespace;
 
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
@@ -52,53 +65,19 @@ pub(crate) struct Scheduler {
     pub accounted_until: LogTime,
     /// The claims of the latest round, in the order in which they were made.
     pub claims: Vec<Claim>,
+    /// Whether exclusive steps had to wait in the latest round, because of a restore.
+    pub withholds_exclusive: bool,
+    /// This and all further fields are derived.
+    pub workers: WorkerIndex,
+    pub waiting: ClassIndex,
+    pub directory: ClassDirectory,
+    pub reservations: PerNamespace<NamespaceReservations>,
+    /// The classes whose queues, pools or quotas have changed. It is empty between entries.
+    pub changed_classes: BTreeSet<ClassNo>,
 }
 
 impl Scheduler {
-    /// The class with the same requirements whose trials run in isolation.
-    pub fn intern_isolated(&mut self, class: ClassNo, now: LogTime) -> ClassNo {
-        let mut isolated = self.new_class_like(class, now);
-        isolated.is_isolated = true;
-        self.intern_class(isolated)
-    }
-
-    /// The class with the same requirements, but more memory. It is never isolated.
-    pub fn intern_with_memory(&mut self, class: ClassNo, memory: u64, now: LogTime) -> ClassNo {
-        let mut larger = self.new_class_like(class, now);
-        larger.placement = larger.placement.with_memory(memory);
-        self.intern_class(larger)
-    }
-
-    /// A new class that is not isolated, and has the namespace and the requirements of `original`.
-    fn new_class_like(&self, original: ClassNo, now: LogTime) -> SchedulingClass {
-        let original = &self.classes[original];
-        let namespace = original.namespace.clone();
-        SchedulingClass {
-            pool: original.pool.clone(),
-            placement: original.placement.clone(),
-            ..SchedulingClass::new(namespace, original.resources, original.guarantees, now)
-        }
-    }
-
-    fn intern_class(&mut self, new_class: SchedulingClass) -> ClassNo {
-        let is_same_class = |class: &SchedulingClass| {
-            class.resources == new_class.resources
-                && class.guarantees == new_class.guarantees
-                && class.is_isolated == new_class.is_isolated
-                && class.namespace == new_class.namespace
-                && class.placement == new_class.placement
-                && class.pool == new_class.pool
-        };
-
-        let existing = self.classes.iter().position(is_same_class);
-        let index = existing.unwrap_or_else(|| {
-            self.classes.push(new_class);
-            self.classes.len() - 1
-        });
-        ClassNo(index as u32)
-    }
-
-    /// Copies the classes without what is derived from the runs.
+    /// Returns a copy for a snapshot, without what is derived.
     pub fn freeze(&self) -> Self {
         Scheduler {
             classes: self.classes.iter().map(SchedulingClass::freeze).collect(),
@@ -109,20 +88,27 @@ impl Scheduler {
             accounts: self.accounts.clone(),
             accounted_until: self.accounted_until,
             claims: self.claims.clone(),
+            withholds_exclusive: self.withholds_exclusive,
+            ..Scheduler::default()
         }
     }
 
-    fn waiting_classes(&self) -> WaitingClasses {
-        let mut waiting = WaitingClasses::new();
-        for (number, class) in (0..).map(ClassNo).zip(&self.classes) {
-            if !class.waiting.is_empty() {
-                waiting
-                    .entry(class.namespace.clone())
-                    .or_default()
-                    .push(number);
-            }
-        }
-        waiting
+    /// The classes that have ready trials.
+    pub fn waiting_classes(&self) -> impl Iterator<Item = ClassNo> {
+        self.waiting.by_namespace.values().flatten().copied()
+    }
+
+    /// Records the run time of a trial.
+    pub fn add_sample(&mut self, class: ClassNo, duration: Span, ruleset: &Ruleset) {
+        self.classes[class].add_sample(duration, ruleset);
+        self.changed_classes.insert(class);
+    }
+
+    /// Makes the next round end the reservations that the namespace's new quota has no room for.
+    pub fn note_new_quota(&mut self, namespace: &Namespace) {
+        let reserved = &self.reservations[namespace].workers;
+        self.candidates
+            .extend(reserved.iter().map(|reserved| reserved.worker));
     }
 
     /// Requests another round of scheduling no later than `at`.
@@ -132,5 +118,16 @@ impl Scheduler {
 
     pub fn cpu_millis(&self, class: ClassNo) -> u32 {
         self.classes[class].cpu_millis()
+    }
+}
+
+/// Removes a member from the group with this key, and the group with its last member.
+fn remove_from_group<K: Ord, T: Ord>(groups: &mut BTreeMap<K, BTreeSet<T>>, key: &K, member: &T) {
+    let Some(group) = groups.get_mut(key) else {
+        return;
+    };
+    group.remove(member);
+    if group.is_empty() {
+        groups.remove(key);
     }
 }

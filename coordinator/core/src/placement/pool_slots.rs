@@ -21,6 +21,15 @@ pub(crate) struct Pools {
     pub usage: PerNamespace<BTreeMap<PoolId, PoolUsage>>,
     /// The worker enforces the pools, because other coordinators share them.
     pub are_external: bool,
+    /// When the slots of lost trials become free. Derived from `usage`.
+    pub releases: BTreeSet<SlotRelease>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SlotRelease {
+    at: LogTime,
+    namespace: Namespace,
+    pool: PoolId,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -66,12 +75,29 @@ impl Pools {
 
     /// When the next slot of a lost trial becomes free.
     pub fn next_release(&self) -> Option<LogTime> {
-        self.usage
-            .values()
-            .flat_map(BTreeMap::values)
-            .flat_map(|usage| &usage.lost_until)
-            .min()
-            .copied()
+        self.releases.first().map(|release| release.at)
+    }
+
+    /// Derives `releases`.
+    pub(super) fn list_releases(&self) -> BTreeSet<SlotRelease> {
+        let mut releases = BTreeSet::new();
+        for (namespace, pools) in self.usage.iter() {
+            for (pool, usage) in pools {
+                releases.extend(usage.lost_until.iter().map(|at| SlotRelease {
+                    at: *at,
+                    namespace: namespace.clone(),
+                    pool: pool.clone(),
+                }));
+            }
+        }
+        releases
+    }
+
+    pub fn remove_namespace(&mut self, namespace: &Namespace) {
+        self.sizes.remove(namespace);
+        self.usage.remove(namespace);
+        self.releases
+            .retain(|release| release.namespace != *namespace);
     }
 }
 
@@ -86,46 +112,55 @@ impl Scheduler {
     }
 
     pub fn take_slot(&mut self, class: ClassNo, fence: Fence) {
-        if let Some(usage) = self.usage_of(class) {
-            usage.leases.insert(fence);
-            usage.was_resized = false;
+        if let Some((namespace, pool)) = self.pool_of(class) {
+            self.change_usage(&namespace, &pool, |usage| {
+                usage.leases.insert(fence);
+                usage.was_resized = false;
+            });
         }
     }
 
     /// Keeps the slot of a lost exclusive trial until its process has certainly stopped.
     pub fn keep_slot_until(&mut self, class: ClassNo, until: LogTime) {
-        if let Some(usage) = self.usage_of(class) {
-            usage.lost_until.push(until);
+        if let Some((namespace, pool)) = self.pool_of(class) {
+            let limit = self.pools.limit(&namespace, &pool);
+            self.change_usage(&namespace, &pool, |usage| {
+                // If the lost lease was the last one, the record of a resize has gone with it.
+                usage.was_resized |= limit == 0;
+                usage.lost_until.push(until);
+            });
+            self.pools.releases.insert(SlotRelease {
+                at: until,
+                namespace,
+                pool,
+            });
         }
     }
 
     pub fn release_slot(&mut self, class: ClassNo, fence: Fence) {
-        let Some(pool) = self.classes[class].pool.clone() else {
-            return;
-        };
-        let namespace = &self.classes[class].namespace.clone();
-        if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
-            usage.leases.remove(&fence);
+        if let Some((namespace, pool)) = self.pool_of(class) {
+            self.change_usage(&namespace, &pool, |usage| {
+                usage.leases.remove(&fence);
+            });
         }
-        self.rescan(namespace, &pool);
     }
 
-    /// Frees the slots of lost trials whose time has passed, and forgets unused pools.
+    /// Frees the slots of lost trials whose time has passed.
     pub fn expire_slots(&mut self, now: LogTime) {
-        let mut freed = Vec::new();
-        for (namespace, pools) in self.pools.usage.iter_mut() {
-            for (pool, usage) in pools.iter_mut() {
-                let used_before = usage.used();
+        while self.pools.next_release().is_some_and(|at| at <= now)
+            && let Some(release) = self.pools.releases.pop_first()
+        {
+            self.change_usage(&release.namespace, &release.pool, |usage| {
                 usage.lost_until.retain(|until| *until > now);
-                if usage.used() < used_before {
-                    freed.push((namespace.clone(), pool.clone()));
-                }
-            }
-            pools.retain(|_, usage| usage.used() > 0);
+            });
         }
-        for (namespace, pool) in freed.iter() {
-            self.rescan(namespace, pool);
-        }
+    }
+
+    /// Leaves the pools that are not defined here to the worker.
+    pub fn make_pools_external(&mut self) {
+        self.pools.are_external = true;
+        self.changed_classes
+            .extend(self.waiting.by_pool.values().flatten());
     }
 
     /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
@@ -138,28 +173,43 @@ impl Scheduler {
         if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
             usage.was_resized = true;
         }
-        self.rescan(namespace, &pool);
+        self.note_pool_change(namespace, &pool);
     }
 
     pub fn has_pool(&self, namespace: &Namespace, name: &str) -> bool {
         self.pools.sizes[namespace].contains_key(name)
     }
 
-    fn usage_of(&mut self, class: ClassNo) -> Option<&mut PoolUsage> {
+    fn pool_of(&self, class: ClassNo) -> Option<(Namespace, PoolId)> {
         let class = &self.classes[class];
         let pool = class.pool.clone()?;
-        Some(self.pools.usage[&class.namespace].entry(pool).or_default())
+        Some((class.namespace.clone(), pool))
     }
 
-    /// Makes the classes of a pool search all workers again, because they have missed the workers
-    /// that became free while the pool was full.
-    fn rescan(&mut self, namespace: &Namespace, pool: &PoolId) {
-        let classes = self
-            .classes
-            .iter_mut()
-            .filter(|class| class.pool.as_ref() == Some(pool) && class.namespace == *namespace);
-        for class in classes {
-            class.needs_full_scan = true;
+    fn change_usage(
+        &mut self,
+        namespace: &Namespace,
+        pool: &PoolId,
+        change: impl FnOnce(&mut PoolUsage),
+    ) {
+        let was_full = self.pools.free_slots(namespace, pool) == 0;
+        let pools = &mut self.pools.usage[namespace];
+        let usage = pools.entry(pool.clone()).or_default();
+        change(usage);
+        if usage.used() == 0 {
+            pools.remove(pool);
+        }
+
+        let is_full = self.pools.free_slots(namespace, pool) == 0;
+        if is_full != was_full {
+            self.note_pool_change(namespace, pool);
+        }
+    }
+
+    /// Makes the scheduler check whether the classes that wait for a pool have a slot.
+    fn note_pool_change(&mut self, namespace: &Namespace, pool: &PoolId) {
+        if let Some(classes) = self.waiting.by_pool.get(&(namespace.clone(), pool.clone())) {
+            self.changed_classes.extend(classes);
         }
     }
 }

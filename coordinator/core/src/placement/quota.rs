@@ -2,7 +2,6 @@
 
 use dagmar_common::graph::WHOLE_GPU;
 use dagmar_common::namespace::{Namespace, Quota};
-use dagmar_common::time::LogTime;
 
 use super::ClassNo;
 use crate::state::State;
@@ -73,7 +72,15 @@ impl Allocation {
         }
     }
 
-    fn combine(self, other: Allocation, operation: impl Fn(u64, u64) -> u64) -> Allocation {
+    pub(super) fn covers(self, other: Allocation) -> bool {
+        other.minus(self) == Allocation::default()
+    }
+
+    pub(super) fn combine(
+        self,
+        other: Allocation,
+        operation: impl Fn(u64, u64) -> u64,
+    ) -> Allocation {
         Allocation {
             cpu_millis: operation(self.cpu_millis, other.cpu_millis),
             gpu_millis: operation(self.gpu_millis, other.gpu_millis),
@@ -142,50 +149,74 @@ impl State {
         })
     }
 
-    /// Sets quota aside for the class of a namespace that has waited longest for it, once that
-    /// class is overdue. Otherwise smaller steps would use up whatever becomes free.
-    pub(super) fn reserve_quota(
-        &mut self,
-        namespace: &Namespace,
-        waiting: &[ClassNo],
-        now: LogTime,
-    ) {
-        let previous = self.scheduler.account(namespace).quota_reserved_for;
-        if previous.is_some_and(|class| self.deserves_quota_reservation(class, previous, now)) {
-            return;
-        }
-
-        let next = waiting
-            .iter()
-            .copied()
-            .filter(|class| self.deserves_quota_reservation(*class, previous, now))
-            .min_by_key(|class| self.scheduler.classes[*class].blocked_since);
-        if next != previous {
-            self.scheduler.account_mut(namespace).quota_reserved_for = next;
-            self.scheduler.is_unfinished = true;
+    /// The quota of a namespace, less what is `taken`; `u64::MAX` for a resource without a quota.
+    fn quota_beside(&self, namespace: &Namespace, taken: Allocation) -> Allocation {
+        let quota = self.namespaces.quota(namespace);
+        let left = |resource: QuotaResource| {
+            let limit = resource.limit(&quota);
+            limit.map_or(u64::MAX, |limit| limit.saturating_sub(taken.of(resource)))
+        };
+        Allocation {
+            cpu_millis: left(QuotaResource::Cpus),
+            gpu_millis: left(QuotaResource::Gpus),
+            memory: left(QuotaResource::Memory),
         }
     }
 
-    /// Whether a class is overdue, and would start if quota were set aside for it. `holder` is the
-    /// class that has the reservation now.
-    fn deserves_quota_reservation(
-        &self,
-        class_no: ClassNo,
-        holder: Option<ClassNo>,
-        now: LogTime,
-    ) -> bool {
-        let class = &self.scheduler.classes[class_no];
-        if class.waiting.is_empty() || now < class.blocked_since + self.ruleset.reserve_after {
-            return false;
+    /// The quota of a namespace that is neither used nor set aside.
+    pub(super) fn free_quota(&self, namespace: &Namespace) -> Allocation {
+        let account = self.scheduler.account(namespace);
+        let reserved = account
+            .quota_reserved_for
+            .map(|class| self.scheduler.classes[class].allocation());
+        self.quota_beside(namespace, account.used.plus(reserved.unwrap_or_default()))
+    }
+
+    /// Sets quota aside for the class of a namespace that has waited longest for it, once that
+    /// class is overdue. Otherwise smaller steps would use up whatever becomes free.
+    pub(super) fn reserve_quota(&mut self, namespace: &Namespace) {
+        let previous = self.scheduler.account(namespace).quota_reserved_for;
+        if previous.is_some_and(|class| self.keeps_quota_reservation(class)) {
+            return;
+        }
+        let next = self.find_with_worker(|state| state.longest_without_quota(namespace));
+        if next == previous {
+            return;
         }
 
-        let needs_reservation = match self.exhausted_quota(class_no) {
-            // No reservation helps a step that exceeds the whole quota.
-            Some(quota) => !quota.is_too_small(),
-            // Enough quota is free. The holder keeps it while it waits for a worker.
-            None => holder == Some(class_no),
-        };
-        let mut workers = self.workers.rows.iter();
-        needs_reservation && workers.any(|worker| self.is_usable(worker, class))
+        self.scheduler.account_mut(namespace).quota_reserved_for = next;
+        for class in previous.into_iter().chain(next) {
+            self.index_class(class);
+        }
+        // Classes that have reserved workers may now lack quota, and must let the holder have them.
+        self.scheduler.note_new_quota(namespace);
+        self.scheduler.is_unfinished = true;
+    }
+
+    /// Among the overdue classes that lack quota, the one that has waited longest.
+    fn longest_without_quota(&self, namespace: &Namespace) -> Option<ClassNo> {
+        let classes = self.scheduler.waiting.competing.get(namespace)?;
+        let free = self.free_quota(namespace);
+        let whole = self.quota_beside(namespace, Allocation::default());
+        classes.best(
+            |class| {
+                let since = class.blocked_since()?;
+                // No reservation helps a step that exceeds the whole quota.
+                let would_help =
+                    !free.covers(class.allocation) && whole.covers(class.smallest_allocation());
+                (would_help && self.is_overdue(since)).then_some(since)
+            },
+            |_| true,
+        )
+    }
+
+    /// The holder keeps the quota until it gets a lease, also while it waits for a worker.
+    fn keeps_quota_reservation(&self, class_no: ClassNo) -> bool {
+        let class = &self.scheduler.classes[class_no];
+        !class.waiting.is_empty()
+            && self.is_overdue(class.blocked_since)
+            && !self.awaits_other_processes(class_no)
+            && !self.quotas_of(class_no).any(|quota| quota.is_too_small())
+            && self.has_usable_worker(class_no)
     }
 }

@@ -4,10 +4,15 @@
 //! asks for such a lease back. The lease stays live until the worker answers, because the trial may
 //! have started meanwhile.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 
-use super::{ClassNo, WaitingClasses};
+use super::ClassNo;
+use super::class_index::ClassSummary;
+use super::worker_index::WorkerLoad;
 use crate::effect::ApplyOutput;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
@@ -26,39 +31,51 @@ impl State {
         })
     }
 
-    /// Whether leases of the class may queue on the worker.
+    /// Whether leases of the namespace may queue on the worker.
     ///
     /// A prefetched lease takes the next free CPUs regardless of fair share, so no other namespace
     /// may be waiting for the worker. It also counts towards a CPU quota, where it would displace a
     /// trial that could run, so a namespace with such a quota never prefetches.
-    pub(super) fn may_prefetch(
-        &self,
-        class: ClassNo,
-        worker: WorkerNo,
-        waiting: &WaitingClasses,
-    ) -> bool {
-        let namespace = &self.scheduler.classes[class].namespace;
-        let worker = self.workers.get(worker);
+    pub(super) fn may_prefetch(&self, namespace: &Namespace, worker: WorkerNo) -> bool {
         self.namespaces.quota(namespace).cpu_millis.is_none()
             && self
-                .prefetching_namespace(worker)
+                .prefetching_namespace(self.workers.get(worker))
                 .is_none_or(|first| first == namespace)
-            && !self.has_rival(namespace, worker, waiting)
+            && !self.has_rival(namespace, worker)
     }
 
-    /// Recalls all prefetched leases of the workers for which another namespace waits.
-    pub(super) fn recall_contested(&mut self, waiting: &WaitingClasses, out: &mut ApplyOutput) {
-        let contested = self.workers.rows.iter().filter(|worker| {
-            self.prefetching_namespace(worker)
-                .is_some_and(|namespace| self.has_rival(namespace, worker, waiting))
-        });
-        let leases = contested.flat_map(|worker| self.prefetched(worker));
-        let fences = leases
-            .filter(|(_, lease)| !lease.is_recalled)
-            .map(|(fence, _)| fence);
-        for fence in fences.collect::<Vec<_>>() {
+    /// Recalls all prefetched leases of the workers for which another namespace waits. Only the
+    /// workers of `newly_blocked` classes, and those `offered` in this round, need a look.
+    pub(super) fn recall_contested(
+        &mut self,
+        newly_blocked: &[ClassNo],
+        offered: &BTreeSet<WorkerNo>,
+        out: &mut ApplyOutput,
+    ) {
+        let mut workers = offered.clone();
+        for class in newly_blocked {
+            let namespace = &self.scheduler.classes[*class].namespace;
+            let need = self.need_of(*class);
+            let is_wanted = |load: &WorkerLoad| {
+                load.prefetchers.has_other_than(namespace) && load.total.covers(&need)
+            };
+            workers.extend(self.scheduler.workers.by_load.matching(is_wanted));
+        }
+
+        let mut fences = Vec::new();
+        for worker in workers {
+            if let Some(row) = self.workers.find(worker)
+                && let Some(namespace) = self.prefetching_namespace(row)
+                && self.has_rival(namespace, worker)
+            {
+                let leases = self.prefetched(row).filter(|(_, lease)| !lease.is_recalled);
+                fences.extend(leases.map(|(fence, _)| fence));
+            }
+        }
+        for fence in fences {
             self.recall_lease(fence, out);
         }
+        self.review_changed_workers();
     }
 
     /// The namespace of a worker's prefetched leases. `may_prefetch` allows only one at a time.
@@ -68,28 +85,30 @@ impl State {
     }
 
     /// Whether another namespace has a ready trial that could run on the worker.
-    fn has_rival(
-        &self,
-        namespace: &Namespace,
-        worker: &WorkerRow,
-        waiting: &WaitingClasses,
-    ) -> bool {
-        let others = waiting.iter().filter(|(other, _)| *other != namespace);
-        let mut classes = others.flat_map(|(_, classes)| self.startable(classes));
-        classes.any(|class| self.is_usable(worker, &self.scheduler.classes[class]))
+    fn has_rival(&self, namespace: &Namespace, worker: WorkerNo) -> bool {
+        let Some(size) = self.scheduler.workers.by_size.get(worker) else {
+            return false;
+        };
+        let rank = |class: &ClassSummary| size.may_take(&class.need).then_some(());
+        let accept = |class: ClassNo| {
+            self.is_usable(self.workers.get(worker), &self.scheduler.classes[class])
+        };
+        let mut namespaces = self.scheduler.waiting.competing.keys();
+        namespaces
+            .any(|other| other != namespace && self.best_startable(other, rank, accept).is_some())
     }
 
     /// Recalls the latest leases that the most loaded worker has prefetched, as many as the idlest
     /// worker could run. The idle worker is not held for them: once they have been returned, they
     /// are scheduled like any other ready trial.
     pub(crate) fn rebalance(&mut self, out: &mut ApplyOutput) {
-        if self.workers.rows.len() < 2 {
+        if self.workers.len() < 2 {
             return;
         }
         let Some(from) = self.most_loaded_worker() else {
             return;
         };
-        let Some(to) = self.idlest_worker_besides(from) else {
+        let Some(to) = self.idlest_worker() else {
             return;
         };
 
@@ -124,34 +143,22 @@ impl State {
 
     /// The worker with the most prefetched leases, among the workers without a pending recall.
     fn most_loaded_worker(&self) -> Option<WorkerNo> {
-        let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        let overloaded = workers.filter(|(_, worker)| {
-            worker.has_prefetched() && worker.recalled == 0 && worker.is_ready(self.leader_epoch)
-        });
-        overloaded
-            .max_by_key(|(no, row)| (row.leases - row.charged, std::cmp::Reverse(*no)))
-            .map(|(no, _)| no)
+        let rank = |load: &WorkerLoad| (load.recallable > 0).then_some(Reverse(load.recallable));
+        self.scheduler.workers.by_load.best(rank, |_| true)
     }
 
     /// The worker with the most free CPUs. Reserved and claimed workers are left out, because the
     /// recalled trials could not go there and would only be prefetched again.
-    fn idlest_worker_besides(&self, from: WorkerNo) -> Option<WorkerNo> {
-        let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        let idle = workers.filter(|(no, row)| {
-            let is_open_to_all = row.reserved_for.is_empty()
-                && self
-                    .scheduler
-                    .claims
-                    .iter()
-                    .all(|claim| claim.worker != *no);
-            *no != from
-                && is_open_to_all
-                && !row.has_prefetched()
-                && row.is_schedulable(self.leader_epoch)
-                && row.free_cpu_millis() > 0
-                && !self.has_isolated(row)
-        });
-        idle.max_by_key(|(no, row)| (row.free_cpu_millis(), std::cmp::Reverse(*no)))
-            .map(|(no, _)| no)
+    fn idlest_worker(&self) -> Option<WorkerNo> {
+        let rank = |load: &WorkerLoad| {
+            (load.is_unreserved && load.free.cpu_millis > 0).then_some(load.idlest_first())
+        };
+        let is_unclaimed = |worker| {
+            self.scheduler
+                .claims
+                .iter()
+                .all(|claim| claim.worker != worker)
+        };
+        self.scheduler.workers.by_load.best(rank, is_unclaimed)
     }
 }

@@ -1,31 +1,28 @@
-//! Which worker gets a trial.
+//! Which class goes next, and which worker gets its trial.
 //!
-//! A class searches the workers in order, first for free CPUs and then for room to prefetch. The
-//! first worker with capacity gets the trial, unless another one has its resident process or its
-//! input files.
+//! A class is a set of trials with equal requirements. The first class in serving order that fits
+//! somewhere goes next. It gets the worker with the lowest number that has free CPUs for it or,
+//! failing that, room to prefetch.
 //!
-//! A class is a set of trials with equal requirements. Usually it examines only the *candidates*:
-//! the workers that may have gained capacity since the last search.
+//! A class that has found no room examines only the *candidates* from then on: the workers that may
+//! have gained capacity since the last round.
 
 use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::namespace::Namespace;
 
-use super::anti_affinity::ReadyTrial;
+use super::anti_affinity::{AvoidedWorker, ReadyTrial};
+use super::class::{WaitStatus, prefetch_limit};
+use super::class_index::ClassSummary;
+use super::worker_index::WorkerLoad;
 use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 use crate::state::worker::WorkerRow;
 
-/// A class that may still place trials in this entry.
-#[derive(Clone)]
-pub(super) struct ClassSearch {
-    pub class: ClassNo,
-    /// The next worker to examine: any worker during a full scan, and otherwise a candidate.
-    pub worker: WorkerNo,
-    /// Workers left to examine in this pass.
-    remaining: u32,
-    pub pass: SearchPass,
-}
+/// The number of workers besides the candidates on which a class tries to prefetch. The index does
+/// not know for which workers other namespaces wait. Changing this needs a new rule level.
+const PREFETCH_WORKERS_TRIED_MAX: usize = 8;
 
-/// What a search looks for. It visits its workers once for each of these, in this order.
+/// What a search looks for, in this order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SearchPass {
     /// Room for trials that start at once.
@@ -34,81 +31,182 @@ pub(super) enum SearchPass {
     Prefetch,
 }
 
+/// A ready trial, and a worker that can take it.
+#[derive(Clone, Copy)]
+pub(super) struct GrantTarget {
+    pub first: ReadyTrial,
+    pub worker: WorkerNo,
+    /// The most trials that the worker may get, including `first`.
+    pub capacity: u32,
+    pub pass: SearchPass,
+}
+
+/// The result of a search. If it fails, it has the workers with room that the trials avoid.
+type SearchResult<T> = Result<T, Vec<AvoidedWorker>>;
+
 impl State {
-    /// Starts the search of a class; None if there is no worker to examine.
-    pub(super) fn open_search(&self, class_no: ClassNo) -> Option<ClassSearch> {
-        let remaining = self.workers_per_pass(class_no);
-        if remaining == 0 {
+    /// The first class of a namespace, in serving order, that fits on a candidate or has yet to
+    /// search all workers.
+    pub(super) fn next_class(&self, namespace: &Namespace) -> SearchResult<ClassNo> {
+        let mut avoided = Vec::new();
+        let Some(classes) = self.scheduler.waiting.competing.get(namespace) else {
+            return Err(avoided);
+        };
+
+        let quota = self.free_quota(namespace);
+        let rank = |summary: &ClassSummary| {
+            let may_search = summary.is_unsearched && summary.may_fit_quota(quota);
+            let may_go =
+                may_search || (summary.is_blocked && self.may_fit_candidate(namespace, summary));
+            may_go.then_some(summary.order)
+        };
+        let found = classes.best(rank, |class| {
+            if self.scheduler.classes[class].status == WaitStatus::Unsearched {
+                return self.may_lease(class);
+            }
+            match self.find_target(class) {
+                Ok(_) => true,
+                Err(workers) => {
+                    avoided.extend(workers);
+                    false
+                }
+            }
+        });
+        found.ok_or(avoided)
+    }
+
+    /// False if none of the summarised classes fits on any candidate.
+    fn may_fit_candidate(&self, namespace: &Namespace, classes: &ClassSummary) -> bool {
+        let candidates = &self.scheduler.workers.candidates;
+        let fits_beside_claims = |worker| {
+            let mut room = candidates
+                .get(worker)
+                .map(|load| load.free)
+                .unwrap_or_default();
+            for claimant in self.claimants(namespace, worker) {
+                room = room.beside(claimant);
+            }
+            room.covers(&classes.need)
+        };
+        candidates.any(
+            |load| self.may_start_on(load, namespace, classes),
+            fits_beside_claims,
+        ) || candidates.any(
+            |load| self.may_queue_on(load, namespace, classes),
+            |worker| self.may_prefetch(namespace, worker),
+        )
+    }
+
+    /// False if none of the summarised workers has free room for any of the summarised classes.
+    fn may_start_on(
+        &self,
+        load: &WorkerLoad,
+        namespace: &Namespace,
+        classes: &ClassSummary,
+    ) -> bool {
+        let room = load.room_for(namespace, classes.order.priority());
+        room.covers(&classes.need.starting_at(self.log_time()))
+    }
+
+    /// Like `may_start_on`, for prefetched leases. These would take the next free CPUs, so they
+    /// stay off reserved workers.
+    fn may_queue_on(
+        &self,
+        load: &WorkerLoad,
+        namespace: &Namespace,
+        classes: &ClassSummary,
+    ) -> bool {
+        let slots = load.total.cpu_millis / classes.need.cpu_millis;
+        load.prefetched < prefetch_limit(classes.prefetch_duration, slots, &self.ruleset)
+            && load
+                .total
+                .covers(&classes.need.starting_at(self.log_time()))
+            && !load.is_reserved_against(namespace, classes.order.priority())
+    }
+
+    /// The first worker that has capacity for the class, and that one of its trials accepts.
+    pub(super) fn find_target(&self, class: ClassNo) -> SearchResult<GrantTarget> {
+        let mut avoided = Vec::new();
+        let found = self
+            .search(class, SearchPass::FreeCpus, &mut avoided)
+            .or_else(|| self.search(class, SearchPass::Prefetch, &mut avoided));
+        found.ok_or(avoided)
+    }
+
+    fn search(
+        &self,
+        class: ClassNo,
+        pass: SearchPass,
+        avoided: &mut Vec<AvoidedWorker>,
+    ) -> Option<GrantTarget> {
+        let namespace = &self.scheduler.classes[class].namespace;
+        let summary = self
+            .scheduler
+            .waiting
+            .competing
+            .get(namespace)?
+            .get(class)?;
+        let rank = |load: &WorkerLoad| match pass {
+            SearchPass::FreeCpus => self.may_start_on(load, namespace, summary).then_some(()),
+            SearchPass::Prefetch => self.may_queue_on(load, namespace, summary).then_some(()),
+        };
+        let mut accept = |worker| self.target_at(class, worker, pass, avoided).is_some();
+
+        let workers = &self.scheduler.workers;
+        let worker = match pass {
+            _ if summary.is_blocked => workers.candidates.best(rank, accept),
+            SearchPass::FreeCpus => workers.by_load.best(rank, accept),
+            SearchPass::Prefetch => {
+                let mut tried = workers
+                    .by_load
+                    .ranked(rank, |_| true)
+                    .take(PREFETCH_WORKERS_TRIED_MAX);
+                let found = tried.find(|worker| accept(*worker));
+                found.or_else(|| workers.candidates.best(rank, accept))
+            }
+        }?;
+        self.target_at(class, worker, pass, avoided)
+    }
+
+    fn target_at(
+        &self,
+        class: ClassNo,
+        worker: WorkerNo,
+        pass: SearchPass,
+        avoided: &mut Vec<AvoidedWorker>,
+    ) -> Option<GrantTarget> {
+        let capacity = self.capacity_at(class, worker, pass)?;
+        let namespace = &self.scheduler.classes[class].namespace;
+        if pass == SearchPass::Prefetch && !self.may_prefetch(namespace, worker) {
             return None;
         }
-
-        let class = &self.scheduler.classes[class_no];
-        let worker = if class.needs_full_scan {
-            WorkerNo(class.cursor.0 % self.workers.rows.len() as u32)
-        } else {
-            *self.scheduler.candidates.first()?
-        };
-        Some(ClassSearch {
-            class: class_no,
-            worker,
-            remaining,
-            pass: SearchPass::FreeCpus,
-        })
-    }
-
-    fn workers_per_pass(&self, class: ClassNo) -> u32 {
-        if self.scheduler.classes[class].needs_full_scan {
-            self.workers.rows.len() as u32
-        } else {
-            self.scheduler.candidates.len() as u32
-        }
-    }
-
-    /// Ends the searches of classes that cannot start a trial. A class that waits for its pool or
-    /// quota misses the workers that become free meanwhile, so its next search is a full scan.
-    pub(super) fn close_searches(&mut self, open: &mut Vec<ClassSearch>) {
-        let closed: Vec<ClassSearch> = open
-            .extract_if(.., |search| !self.is_startable(search.class))
-            .collect();
-        for search in closed {
-            let class = &mut self.scheduler.classes[search.class];
-            class.needs_full_scan = !class.waiting.is_empty();
-        }
-    }
-
-    /// Moves to the next worker; after the last one, to the second pass. False when both are done.
-    pub(super) fn next_worker(&self, search: &mut ClassSearch) -> bool {
-        search.remaining -= 1;
-        if search.remaining == 0 {
-            if search.pass == SearchPass::Prefetch {
-                return false;
+        match self.next_trial(class, worker) {
+            Ok(first) => Some(GrantTarget {
+                first,
+                worker,
+                capacity,
+                pass,
+            }),
+            Err(worker) => {
+                avoided.push(worker);
+                None
             }
-            search.pass = SearchPass::Prefetch;
-            search.remaining = self.workers_per_pass(search.class);
         }
-
-        // The search wraps around after the last worker.
-        search.worker = if self.scheduler.classes[search.class].needs_full_scan {
-            WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
-        } else {
-            let candidates = &self.scheduler.candidates;
-            let next = candidates
-                .range(WorkerNo(search.worker.0 + 1)..)
-                .next()
-                .or(candidates.first());
-            next.copied().unwrap_or(search.worker)
-        };
-        true
     }
 
-    /// A worker with capacity that has the trial's resident process or, failing that, its inputs.
-    pub(super) fn preferred_worker(
-        &mut self,
-        trial: ReadyTrial,
+    /// Whether a worker that the index takes to have free room for the class is accepted.
+    pub(super) fn any_free_worker(
+        &self,
         class: ClassNo,
-    ) -> Option<WorkerNo> {
-        self.best_by_resident(trial, class)
-            .or_else(|| self.best_by_locality(trial, class))
+        accept: impl FnMut(WorkerNo) -> bool,
+    ) -> bool {
+        let need = self.need_of(class);
+        let class = &self.scheduler.classes[class];
+        let has_room = |load: &WorkerLoad| {
+            load.room_for(&class.namespace, class.placement.priority)
+                .covers(&need)
+        };
+        self.scheduler.workers.by_load.any(has_room, accept)
     }
 
     /// Whether the worker takes trials of the class once it has capacity.
@@ -125,30 +223,26 @@ impl State {
     }
 
     /// The number of trials of the class that a worker can take; None instead of 0.
-    pub(super) fn capacity_at(
-        &self,
-        class_no: ClassNo,
-        worker: WorkerNo,
-        pass: SearchPass,
-    ) -> Option<u32> {
+    fn capacity_at(&self, class_no: ClassNo, worker_no: WorkerNo, pass: SearchPass) -> Option<u32> {
         let class = &self.scheduler.classes[class_no];
-        let unclaimed = self.unclaimed_slots(class, worker);
-        let worker = self.workers.get(worker);
-        if !self.is_usable(worker, class)
-            || !self.is_compatible(worker, class)
-            || worker.is_reserved_against(class_no, class)
-        {
+        // A worker that is remembered for its files or processes may have been removed.
+        let worker = self.workers.find(worker_no)?;
+        if !self.is_usable(worker, class) || !self.is_compatible(worker, class) {
             return None;
         }
 
         let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
         let capacity = if pass == SearchPass::Prefetch {
             let prefetched = worker.leases - worker.charged;
-            class
-                .prefetch_limit(worker.cpu_millis, &self.ruleset)
+            let slots = u64::from(worker.cpu_millis / class.cpu_millis());
+            prefetch_limit(class.prefetch_duration(), slots, &self.ruleset)
                 .saturating_sub(prefetched)
         } else if !worker.has_prefetched() {
-            u32::try_from(class.free_slots(worker).min(unclaimed)).unwrap_or(u32::MAX)
+            let slots = class
+                .free_slots(worker)
+                .min(self.unclaimed_slots(class, worker_no))
+                .min(self.unreserved_slots(class_no, worker_no));
+            u32::try_from(slots).unwrap_or(u32::MAX)
         } else {
             // Leases prefetched earlier get free CPUs first.
             0

@@ -3,10 +3,11 @@
 //! The scheduler does not record why it passed a step over. This file repeats its checks on demand,
 //! in a form that names the obstacle, so a new condition in `placement` needs a counterpart here.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, Placement, amount_of};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunStatus};
@@ -24,6 +25,9 @@ use crate::state::worker::WorkerRow;
 /// The maximum number of steps listed for a whole run; the rest are only counted.
 const STEPS_LISTED_MAX: usize = 10;
 const RUNS_LISTED_MAX: usize = 10;
+const WORKERS_LISTED_MAX: usize = 10;
+/// The steps or runs that are ahead in a queue are counted up to this number.
+pub const AHEAD_COUNTED_MAX: u32 = 100;
 
 /// One reason why a run or a step is not progressing, or what it is doing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +84,10 @@ pub enum WaitReason {
     Upstream {
         step: Arc<str>,
         status: NodeStatus,
+    },
+    /// The step also waits for this many steps that are not listed.
+    MoreUpstream {
+        count: usize,
     },
     /// The step's item of the map has no frame yet.
     ItemPending {
@@ -155,7 +163,10 @@ pub enum WaitReason {
     Unschedulable {
         cpu_millis: u32,
         placement: Placement,
+        /// If there are many workers, those that come closest to taking the step.
         workers: Vec<(Arc<str>, UnschedulableReason)>,
+        /// The number of the other workers.
+        omitted: usize,
     },
     /// Steps of the same run that became ready earlier.
     BehindSteps {
@@ -222,7 +233,7 @@ pub enum UnschedulableReason {
     Terminating {
         remaining: Span,
     },
-    /// The worker is reserved for a trial that has waited too long.
+    /// The worker keeps its free room for a trial that goes first.
     Reserved,
     /// The worker lacks nothing: the next entry grants the lease.
     Schedulable,
@@ -433,7 +444,7 @@ fn add_node_reasons(
         && let Some(avoidance) = run.avoidances.get(&row)
         && let Some((worker, reason)) = &avoidance.last_staging_failure
     {
-        let worker = state.workers.get(*worker).name.clone();
+        let worker = state.workers.name(*worker).clone();
         reasons.push(WaitReason::StagingFailed {
             worker,
             reason: reason.clone(),
@@ -551,23 +562,26 @@ fn add_upstream_reasons(
             || (waits_for_all && is_step && run.finalizer(frame.row(*from)).is_none())
     };
 
-    for from in section.nodes().filter(is_upstream) {
-        if waits_for_all && reasons.len() - count_before == STEPS_LISTED_MAX {
-            break;
-        }
+    let mut unfinished = section
+        .nodes()
+        .filter(is_upstream)
+        .filter(|from| !run.nodes.get(frame.row(*from)).status.has_ended());
+    for from in unfinished.by_ref().take(STEPS_LISTED_MAX) {
         let node = run.nodes.get(frame.row(from));
-        if !node.status.has_ended() {
-            // A task that is ready, or leased but not started, is shown to users as waiting.
-            let is_idle =
-                run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
-            let status = if is_idle {
-                NodeStatus::Waiting
-            } else {
-                node.status
-            };
-            let step = run.path(frame.row(from)).into();
-            reasons.push(WaitReason::Upstream { step, status });
-        }
+        // A task that is ready, or leased but not started, is shown to users as waiting.
+        let is_idle =
+            run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
+        let status = if is_idle {
+            NodeStatus::Waiting
+        } else {
+            node.status
+        };
+        let step = run.path(frame.row(from)).into();
+        reasons.push(WaitReason::Upstream { step, status });
+    }
+    let count = unfinished.count();
+    if count > 0 {
+        reasons.push(WaitReason::MoreUpstream { count });
     }
 
     // All predecessors have ended, but the engine has yet to move the step on.
@@ -585,8 +599,17 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     }
 
     let class = &state.scheduler.classes[class_no];
-    reasons.push(workers_reason(state, run, row, class_no));
-    if shares_workers(state, &run.namespace, class) {
+    reasons.push(workers_reason(
+        state,
+        class_no,
+        |worker| match unschedulable_reason(state, worker, class_no) {
+            UnschedulableReason::Schedulable => {
+                idle_worker_reason(state, run, row, class_no, worker)
+            }
+            reason => reason,
+        },
+    ));
+    if shares_workers(state, &run.namespace, class_no) {
         reasons.push(WaitReason::FairShare {
             namespace: run.namespace.clone(),
             weight: state.namespaces.weight(&run.namespace),
@@ -602,6 +625,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         .waiting
         .iter()
         .take_while(|head| head.run != run.number)
+        .take(AHEAD_COUNTED_MAX as usize)
         .count() as u32;
     if runs > 0 {
         reasons.push(WaitReason::BehindRuns { runs });
@@ -627,46 +651,64 @@ fn withheld_reason(state: &State, run: &RunRow, row: u32, class: ClassNo) -> Opt
     state.exhausted_quota(class).map(WaitReason::Quota)
 }
 
-/// Why each worker does not take a ready step of this class.
-fn workers_reason(state: &State, run: &RunRow, row: u32, class_no: ClassNo) -> WaitReason {
+/// The requirements of a class, with the obstacle on each of the most relevant workers.
+fn workers_reason(
+    state: &State,
+    class_no: ClassNo,
+    obstacle: impl Fn(WorkerNo) -> UnschedulableReason,
+) -> WaitReason {
     let class = &state.scheduler.classes[class_no];
-    let mut workers = Vec::new();
-    for (no, worker) in state.workers.serving(&run.namespace) {
-        let reason = unschedulable_reason(state, worker, class_no);
-        let reason = match (reason, state.avoided_until(run, row, class_no, no)) {
-            (UnschedulableReason::Schedulable, Some(until)) => {
-                UnschedulableReason::Avoided { until }
-            }
-            (UnschedulableReason::Schedulable, _) if state.unclaimed_slots(class, no) == 0 => {
-                UnschedulableReason::Reserved
-            }
-            (reason, _) => reason,
-        };
-        workers.push((worker.name.clone(), reason));
+    // Suitable workers come first, so a list without one means that none exists.
+    let mut by_relevance = state
+        .usable_workers(class_no, &class.namespace)
+        .chain(state.fitting_workers(class_no))
+        .chain(state.serving_workers(&class.namespace));
+    let mut listed = BTreeSet::new();
+    while listed.len() < WORKERS_LISTED_MAX
+        && let Some(worker) = by_relevance.next()
+    {
+        listed.insert(worker);
     }
 
+    let describe = |worker: &WorkerNo| (state.workers.name(*worker).clone(), obstacle(*worker));
     WaitReason::Unschedulable {
         cpu_millis: class.cpu_millis(),
         placement: class.placement.clone(),
-        workers,
+        workers: listed.iter().map(describe).collect(),
+        omitted: state.scheduler.workers.count(&class.namespace).all - listed.len(),
+    }
+}
+
+/// Why the step at `row` does not start on a worker that has room for it.
+fn idle_worker_reason(
+    state: &State,
+    run: &RunRow,
+    row: u32,
+    class: ClassNo,
+    worker: WorkerNo,
+) -> UnschedulableReason {
+    if let Some(until) = state.avoided_until(run, row, class, worker) {
+        UnschedulableReason::Avoided { until }
+    } else if state.unclaimed_slots(&state.scheduler.classes[class], worker) == 0 {
+        UnschedulableReason::Reserved
+    } else {
+        UnschedulableReason::Schedulable
     }
 }
 
 /// Whether another namespace that has leases or ready steps may use a worker of this class.
-fn shares_workers(state: &State, namespace: &Namespace, class: &SchedulingClass) -> bool {
-    let serves_other = |worker: &WorkerRow| {
-        let mut namespaces = state.scheduler.accounts.keys();
-        namespaces.any(|other| other != namespace && worker.namespaces.contains(other))
-    };
-    let mut workers = state.workers.rows.iter();
-    workers.any(|worker| state.is_usable(worker, class) && serves_other(worker))
+fn shares_workers(state: &State, namespace: &Namespace, class: ClassNo) -> bool {
+    let mut active = state.scheduler.accounts.keys();
+    active.any(|other| other != namespace && state.usable_workers(class, other).next().is_some())
 }
 
 /// The number of steps before this one in its ready queue.
 fn steps_ahead(run: &RunRow, row: u32) -> u32 {
     let mut count = 0;
     let mut previous = run.nodes.get(row).previous_in_queue();
-    while let Some(ahead) = previous {
+    while let Some(ahead) = previous
+        && count < AHEAD_COUNTED_MAX
+    {
         count += 1;
         previous = run.nodes.get(ahead).previous_in_queue();
     }
@@ -675,9 +717,10 @@ fn steps_ahead(run: &RunRow, row: u32) -> u32 {
 
 pub(super) fn unschedulable_reason(
     state: &State,
-    worker: &WorkerRow,
+    worker_no: WorkerNo,
     class_no: ClassNo,
 ) -> UnschedulableReason {
+    let worker = state.workers.get(worker_no);
     let class = &state.scheduler.classes[class_no];
     let now = state.log_time();
     if let Some(since) = worker.suspended_since(state.leader_epoch) {
@@ -700,7 +743,7 @@ pub(super) fn unschedulable_reason(
         }
     } else if !state.is_compatible(worker, class) {
         UnschedulableReason::Isolation
-    } else if worker.is_reserved_against(class_no, class) {
+    } else if state.unreserved_slots(class_no, worker_no) == 0 {
         UnschedulableReason::Reserved
     } else if let Some((name, _)) = class
         .placement
@@ -778,28 +821,18 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
             continue;
         }
 
-        let workers = state
-            .workers
-            .serving(&run.namespace)
-            .map(|(_, worker)| worker);
-        let worker_reasons =
-            workers.map(|worker| Some((worker.name.clone(), permanent_reason(class, worker)?)));
-        // A single worker without a permanent obstacle makes the step schedulable.
-        let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else {
-            continue;
-        };
-
-        let cpu_millis = class.cpu_millis();
-        let placement = class.placement.clone();
-        let step = first_step(run, index as u32).into();
-        steps.push((
-            step,
-            WaitReason::Unschedulable {
-                cpu_millis,
-                placement,
-                workers,
-            },
-        ));
+        // The first test is the cheaper one, and settles the usual case.
+        if !state.has_usable_worker(queue.class)
+            && state.fitting_workers(queue.class).next().is_none()
+        {
+            let reason = WaitReason::Unschedulable {
+                cpu_millis: class.cpu_millis(),
+                placement: class.placement.clone(),
+                workers: Vec::new(),
+                omitted: state.scheduler.workers.count(&run.namespace).all,
+            };
+            steps.push((first_step(run, index as u32).into(), reason));
+        }
     }
     steps
 }

@@ -57,6 +57,15 @@ impl GpuShares {
             .fold(on_free_devices, u64::saturating_add)
     }
 
+    /// The most thousandths that are left on one shared device, for the namespace that has it.
+    pub fn largest_free_share(&self) -> u64 {
+        let devices = self.devices.values();
+        devices
+            .map(|device| device.room_for(&device.namespace))
+            .max()
+            .unwrap_or(0)
+    }
+
     pub fn device_of(&self, fence: Fence) -> Option<u32> {
         self.devices
             .iter()

@@ -189,11 +189,13 @@ pub(crate) struct ReadyQueue {
     pub head: u32,
     pub tail: u32,
     pub len: u32,
-    /// The [`RunRow::serving_key`] under which the class lists this run as waiting; None if it does
+    /// The [`RunRow::listing_key`] under which the class lists this run as waiting; None if it does
     /// not list it. While an entry is applied, the run's current key may differ.
     pub key: Option<u32>,
     /// The queue for this class's isolated trials, once one was needed.
     pub isolated: Option<u32>,
+    /// Whether trials have joined or left since the scheduler last saw the queue. It is not stored.
+    pub is_changed: bool,
 }
 
 /// One item on a run's agenda; cursors keep each turn short.
@@ -281,7 +283,13 @@ impl ReadyQueue {
             len: 0,
             key: None,
             isolated: None,
+            is_changed: false,
         }
+    }
+
+    /// The number of trials with which the queue waits in its class.
+    pub fn listed_len(&self) -> u32 {
+        if self.key.is_some() { self.len } else { 0 }
     }
 
     pub fn first_row(&self) -> Option<u32> {
@@ -386,10 +394,9 @@ impl RunRow {
         }
     }
 
-    /// The ready nodes of a class, in the order of their queue.
-    pub fn ready_rows(&self, class: ClassNo) -> impl Iterator<Item = u32> {
-        let queue = self.queues.iter().find(|queue| queue.class == class);
-        let first = queue.and_then(ReadyQueue::first_row);
+    /// The ready nodes in a queue, in order.
+    pub fn ready_rows(&self, queue: usize) -> impl Iterator<Item = u32> {
+        let first = self.queues[queue].first_row();
         std::iter::successors(first, move |row| self.nodes.get(*row).next_in_queue())
     }
 
@@ -406,6 +413,7 @@ impl RunRow {
         let queue = &mut self.queues[queue];
         queue.tail = row;
         queue.len += 1;
+        queue.is_changed = true;
     }
 
     /// Removes a ready node from its queue, at any position.
@@ -425,6 +433,7 @@ impl RunRow {
             Some(next) => self.nodes.get_mut(next).set_previous_in_queue(previous),
         }
         self.queues[queue].len -= 1;
+        self.queues[queue].is_changed = true;
     }
 
     /// Drops this many rows of each column; false once all are empty.

@@ -6,9 +6,9 @@ use dagmar_common::limits::{RESERVE_AFTER, SCHEDULE_PAIRS_MAX};
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::Span;
 
-use super::builder::{Step, task};
+use super::builder::{Step, graph, task};
 use super::harness::{Harness, WORKER, hello, nth_incarnation, outcome};
-use super::quotas::{many, named, with_large_worker};
+use super::quotas::{context_in, many, named, with_large_worker};
 use super::random::{Rng, seeds};
 use crate::command::{Command, WorkerHello};
 use crate::namespaces::NamespaceSetting::{CpuMillis, Gpus, LiveRuns, Weight};
@@ -100,7 +100,16 @@ fn a_reservation_does_not_bind_a_namespace_that_is_behind() {
     harness.submit_to("etl", &many(2, |step| step));
     harness.submit_to("etl", &[task("large").cpus(2_000)]);
     finish_oldest(&mut harness, RESERVE_AFTER.as_std().as_secs());
-    assert!(!harness.state.workers.rows[0].reserved_for.is_empty());
+    assert!(
+        !harness
+            .state
+            .workers
+            .values()
+            .next()
+            .unwrap()
+            .reserved_for
+            .is_empty()
+    );
     harness.submit_to("ml", &[task("first")]);
     assert_eq!(harness.running_paths(), ["s1", "first"]);
 }
@@ -130,13 +139,19 @@ fn many_classes_use_up_only_the_search_of_their_own_namespace() {
     let mut harness = Harness::new(1);
     harness.submit_to("ml", &many(2, |step| step));
     let unplaceable = |step: Step| task(&step.name).requires("host", &step.name).priority(9);
-    harness.submit_to("etl", &many(2 * SCHEDULE_PAIRS_MAX, unplaceable));
+    harness.configure("etl", &[]);
+    let steps = many(2 * SCHEDULE_PAIRS_MAX, unplaceable);
+    let mut submit = harness.submission("shapes", &graph(&steps), &[]);
+    submit.context = context_in("etl");
     let (fence, _) = harness.running.pop_first().unwrap();
     let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes {
-        worker: WORKER,
-        outcomes,
-    }]);
+    harness.apply(vec![
+        Command::Submit(submit),
+        Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        },
+    ]);
     assert!(harness.state.has_agenda());
     assert_eq!(harness.running_paths(), ["s1"]);
 }
@@ -251,6 +266,11 @@ fn random_teams_stay_within_their_quotas_and_finish() {
                 namespaces,
                 ..base
             })]);
+        }
+
+        // With eight workers, a namespace may reserve two.
+        for id in 10..10 + seed % 2 * 6 {
+            harness.apply(vec![Command::Hello(hello(WorkerId(id.into()), 1, 1))]);
         }
 
         for _ in 0..120 {

@@ -76,6 +76,7 @@ fn steps_run_where_their_resources_and_labels_are() {
             ..Placement::default()
         },
         workers: vec![("w7".into(), none), ("w8".into(), in_use)],
+        omitted: 0,
     };
     assert_eq!(harness.wait_reasons(run, Some("c"))[0], expected);
 
@@ -260,14 +261,17 @@ fn waiting_steps_are_counted_by_requirement() {
     let demand = &harness.state.demand()[0];
     assert_eq!(demand.placement.amounts, [("gpus".to_owned(), 3)]);
     assert_eq!(
-        demand.workers,
+        harness.state.workers_for(demand).unwrap(),
         UnavailableWorkers {
             undersized: 2,
             ..UnavailableWorkers::default()
         }
     );
     assert_eq!(
-        harness.state.demand()[1].workers,
+        harness
+            .state
+            .workers_for(&harness.state.demand()[1])
+            .unwrap(),
         UnavailableWorkers {
             busy: 2,
             ..UnavailableWorkers::default()
@@ -278,7 +282,10 @@ fn waiting_steps_are_counted_by_requirement() {
         worker: WorkerId(8),
         enabled: true,
     }]);
-    let workers = harness.state.demand()[1].workers;
+    let workers = harness
+        .state
+        .workers_for(&harness.state.demand()[1])
+        .unwrap();
     assert_eq!(
         workers,
         UnavailableWorkers {

@@ -1,0 +1,212 @@
+//! Brings the scheduler up to date with the runs, workers and pools that have changed.
+//!
+//! Commands only note what they have touched. The scheduler visits those things before a round and
+//! after each grant, so its work depends on what has changed, and not on the size of the cluster.
+
+use std::collections::btree_map::Entry;
+
+use super::class::{ListedQueue, WaitStatus};
+use super::class_index::ClassIndex;
+use super::interning::ClassDirectory;
+use super::worker_index::WorkerIndex;
+use super::{ClassNo, WaitingRun};
+use crate::state::State;
+use crate::state::run::RunRow;
+
+/// A run with at most this many classes is always listed under its exact number of leases.
+/// Changing this or the next constant needs a new rule level.
+const EXACTLY_LISTED_CLASSES_MAX: usize = 16;
+/// For other runs, the listed number may be off by one part in this many.
+const LISTING_TOLERANCE: u32 = 8;
+
+impl RunRow {
+    /// The serving key under which the classes of this run list it.
+    ///
+    /// A new key has to be entered in every class in which the run waits. A run with many classes
+    /// therefore keeps its key while that is nearly right.
+    pub(crate) fn listing_key(&self) -> u32 {
+        let exact = self.serving_key();
+        if self.queues.len() <= EXACTLY_LISTED_CLASSES_MAX {
+            return exact;
+        }
+        match self.queues.iter().find_map(|queue| queue.key) {
+            Some(listed) if listed.abs_diff(exact) <= self.leases / LISTING_TOLERANCE => listed,
+            _ => exact,
+        }
+    }
+}
+
+impl State {
+    /// Takes in all that the commands and the agendas of this entry have changed.
+    pub(super) fn catch_up(&mut self) {
+        for index in 0..self.touched.len() {
+            self.requeue_run(self.touched[index]);
+        }
+        self.touched.clear();
+        self.scheduler.expire_slots(self.time);
+
+        // After a restore, exclusive steps wait for the processes of the old cluster.
+        let withholds_exclusive = self.lost_processes.unknown_until.is_some();
+        if self.scheduler.withholds_exclusive != withholds_exclusive {
+            self.scheduler.withholds_exclusive = withholds_exclusive;
+            let waiting: Vec<ClassNo> = self.scheduler.waiting_classes().collect();
+            self.scheduler.changed_classes.extend(waiting);
+        }
+        self.review_changes();
+    }
+
+    pub(super) fn review_changes(&mut self) {
+        while let Some(class) = self.scheduler.changed_classes.pop_first() {
+            self.review_class(class);
+        }
+        self.review_changed_workers();
+    }
+
+    fn review_class(&mut self, class_no: ClassNo) {
+        let is_withheld = self.awaits_other_processes(class_no);
+        let class = &mut self.scheduler.classes[class_no];
+        if is_withheld {
+            class.status = WaitStatus::Withheld;
+        } else if class.status == WaitStatus::Withheld {
+            class.status = WaitStatus::Unsearched;
+            // Waiting for a pool or an exclusive process is not starvation, so that time does not
+            // count towards a reservation.
+            class.blocked_since = self.time;
+        }
+        self.end_surplus_reservations(class_no);
+        self.index_class(class_no);
+    }
+
+    /// Updates the index of workers. A command must call this before it searches that index.
+    pub(crate) fn review_changed_workers(&mut self) {
+        while let Some(worker) = self.workers.changed_for_scheduler.pop_first() {
+            // The index is moved out only for the borrow checker.
+            let mut index = std::mem::take(&mut self.scheduler.workers);
+            let has_new_profile = index.update(self, worker);
+            self.scheduler.workers = index;
+            if has_new_profile {
+                self.unreserve_worker(worker);
+                self.unpark_for(worker);
+            }
+        }
+    }
+
+    /// Updates the place of a run among the waiting runs of each of its classes. The `key` of a
+    /// queue is the serving key under which the class lists the run, or None if it is not listed.
+    pub(super) fn requeue_run(&mut self, slot: u32) {
+        let run = self.runs.get_mut(slot);
+        run.is_touched = false;
+        let number = run.number;
+        let leases = run.listing_key();
+        let may_run = run.is_live() && run.may_start();
+        let listing = |leases| WaitingRun {
+            leases,
+            run: number,
+            slot,
+        };
+
+        for queue in &mut run.queues {
+            let key = (may_run && queue.len > 0).then_some(leases);
+            let has_new_trials = std::mem::take(&mut queue.is_changed) && key.is_some();
+            if key == queue.key && !has_new_trials {
+                continue;
+            }
+
+            let class = &mut self.scheduler.classes[queue.class];
+            match queue.key {
+                Some(leases) => {
+                    class.waiting.remove(&listing(leases));
+                }
+                None => class.note_new_run(self.time),
+            }
+            class.waiting.extend(key.map(listing));
+            queue.key = key;
+            class.set_ready(slot, queue.listed_len());
+            self.scheduler.changed_classes.insert(queue.class);
+        }
+    }
+
+    /// Makes the queues of a run known to their classes. Call it whenever a run gets new queues.
+    pub(crate) fn add_to_classes(&mut self, slot: u32) {
+        let run = self.runs.get(slot);
+        for (index, queue) in run.queues.iter().enumerate() {
+            let class = &mut self.scheduler.classes[queue.class];
+            let Entry::Vacant(entry) = class.queues.entry(slot) else {
+                continue;
+            };
+            entry.insert(ListedQueue { index, ready: 0 });
+            self.scheduler.directory.update_use(queue.class, class);
+
+            // Only a queue from a snapshot is listed already.
+            if let Some(leases) = queue.key {
+                class.waiting.insert(WaitingRun {
+                    leases,
+                    run: run.number,
+                    slot,
+                });
+                class.set_ready(slot, queue.len);
+            }
+        }
+    }
+
+    /// Removes the run from every scheduling class.
+    pub(crate) fn remove_from_classes(&mut self, slot: u32) {
+        let run = self.runs.get_mut(slot);
+        let mut left = Vec::new();
+        for queue in &mut run.queues {
+            let class = &mut self.scheduler.classes[queue.class];
+            if let Some(leases) = queue.key.take() {
+                class.waiting.remove(&WaitingRun {
+                    leases,
+                    run: run.number,
+                    slot,
+                });
+                left.push(queue.class);
+            }
+            class.set_ready(slot, 0);
+            class.queues.remove(&slot);
+            self.scheduler.directory.update_use(queue.class, class);
+        }
+
+        // This cannot wait for the round, because a later command may replace an unused class.
+        for class in left {
+            self.review_class(class);
+        }
+    }
+
+    /// Derives all that a snapshot leaves out of the scheduler.
+    pub(crate) fn rebuild_placement(&mut self) {
+        let slots: Vec<u32> = self.runs.unarchived().map(|(slot, _)| slot).collect();
+        for slot in slots {
+            self.add_to_classes(slot);
+        }
+        for (worker, row) in self.workers.iter() {
+            for reservation in row.reserved_for.values() {
+                self.scheduler.list_reservation(worker, *reservation);
+            }
+        }
+
+        self.scheduler.pools.releases = self.scheduler.pools.list_releases();
+        self.scheduler.directory = ClassDirectory::build(&self.scheduler.classes);
+        self.scheduler.waiting = ClassIndex::build(self);
+        self.scheduler.workers = WorkerIndex::build(self);
+        self.workers.changed_for_scheduler.clear();
+    }
+
+    /// The name of an index that differs from what a restore would derive.
+    #[cfg(any(test, debug_assertions))]
+    pub(crate) fn stale_placement_index(&self) -> Option<&'static str> {
+        let scheduler = &self.scheduler;
+        if scheduler.workers != WorkerIndex::build(self) {
+            Some("workers")
+        } else if scheduler.waiting != ClassIndex::build(self) {
+            Some("waiting classes")
+        } else if scheduler.directory != ClassDirectory::build(&scheduler.classes) {
+            Some("classes by requirements")
+        } else if scheduler.pools.releases != scheduler.pools.list_releases() {
+            Some("slots of lost trials")
+        } else {
+            None
+        }
+    }
+}
