@@ -2,10 +2,12 @@
 
 pub mod backups;
 pub mod basics;
+mod connections;
 pub mod daemon_config;
 pub mod errors;
 pub mod high_availability;
 pub mod history;
+mod load_test;
 pub mod monitoring;
 mod pins;
 pub mod quarantine;

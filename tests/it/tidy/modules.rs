@@ -20,13 +20,13 @@ const LAYERS: &[(&str, &[&str])] = &[
             "backend pipelines submit_yaml background live_runs",
             "history worker_logs blobs",
             "raft",
-            "allowance disk_budget free_space quarantine refusals run_records",
+            "allowance connection_limits disk_budget free_space quarantine refusals run_records",
         ],
     ),
     (
         "worker",
         &[
-            "reexec daemon driver",
+            "reexec load_test daemon driver",
             "preemption container_broker executor stages",
             "attached container path_locks logs host_environment task virtual_environment",
             "python_bytecode python_packages",

@@ -35,6 +35,8 @@ const WORKERS_PER_TOKEN: u32 = 1_000;
 
 pub struct Fleet {
     test: Arc<TestContext>,
+    /// Holds the directories of all workers.
+    directory: TempDir,
     next_number: AtomicUsize,
     tokens: tokio::sync::Mutex<Vec<JoinToken>>,
     /// A sender for each serving worker, oldest first, that tells it to retire.
@@ -51,15 +53,18 @@ struct JoinedWorker {
 }
 
 impl Fleet {
-    pub fn new(test: Arc<TestContext>) -> Fleet {
-        Fleet {
+    pub fn new(test: Arc<TestContext>) -> Result<Fleet, Error> {
+        let directory = TempDir::with_prefix(format!("dagmar-{}-", test.scope.name))
+            .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
+        Ok(Fleet {
             test,
+            directory,
             next_number: AtomicUsize::new(0),
             tokens: Default::default(),
             serving: Mutex::default(),
             tasks: Mutex::default(),
             fault: watch::Sender::default(),
-        }
+        })
     }
 
     /// Adds a worker, and returns once the leader has accepted it.
@@ -110,8 +115,8 @@ impl Fleet {
 
     async fn join(&self) -> Result<JoinedWorker, Error> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let directory = TempDir::with_prefix(format!("dagmar-{}-", self.test.scope.name))
-            .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
+        let directory = TempDir::new_in(&self.directory)
+            .map_err(|error| Error::storage("write to", self.directory.path(), &error))?;
         let config = self.enrol(number, directory.path()).await?;
         let id = config.worker;
 

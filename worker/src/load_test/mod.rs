@@ -115,7 +115,7 @@ async fn measure_and_clean_up(
 ) -> Result<LoadOutcome, Error> {
     refuse_other_work(&test.admin).await?;
     let mut signals = StopSignals::listen()?;
-    let fleet = Arc::new(Fleet::new(test.clone()));
+    let fleet = Arc::new(Fleet::new(test.clone())?);
 
     let mut is_interrupted = false;
     let ended = tokio::select! {
