@@ -17,7 +17,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{CHALLENGE_HEADER, LocalToken, PROOF_HEADER};
+use dagmar_client::connection::{CHALLENGE_HEADER, LocalToken, PROOF_HEADER, WORKER_HEADER};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::Role;
 use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
@@ -39,8 +39,9 @@ use crate::auth::identify::{holder_of, identify};
 use crate::auth::members::Members;
 use crate::auth::rules;
 use crate::auth::signed_url::is_signed_url;
+use crate::connection_limits::ConnectionKind;
 use crate::grpc::connections::ConnectionInfo;
-use crate::grpc::forward::{forwarded_address, forwarded_credential};
+use crate::grpc::forward::{BLOB_SERVICE, forwarded_address, forwarded_credential};
 use crate::grpc::handlers::is_grpc;
 use crate::grpc::memory::{RequestMemory, allowance_of, count_response, read_body};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
@@ -96,7 +97,13 @@ async fn auth_middleware(
         Err(error) => return refuse(&audit, request, error).await,
     };
     let caller = Caller::of(request.extensions());
-    authorizer.mark_authenticated(&request, &caller);
+    // Health checks and metrics are served regardless, because they show which limit is reached.
+    if let Err(error) = authorizer.admit_connection(&request, &caller)
+        && access.rule.scope != Scope::Public
+        && !paths::is_diagnostic(access.rule)
+    {
+        return refuse(&audit, request, error).await;
+    }
     let allowance = authorizer
         .memory
         .open(Some(access.rule), request.extensions());
@@ -128,7 +135,8 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     // Some clients treat a response as broken if it arrives before their request ends.
     let body = timeout(DRAIN_TIMEOUT, to_bytes(body, ANONYMOUS_REQUEST_BYTES_MAX)).await;
     let path = head.uri.path();
-    // Without a leader the credential could not be checked, so there is no denial to audit.
+    // There is no leader to check the credential, or no room for the connection. Neither is a
+    // denial of access, so there is nothing to audit.
     if error.code == Code::Unreachable {
         tracing::debug!(path, "request temporarily rejected: {error}");
         return response;
@@ -381,25 +389,34 @@ impl Authorizer {
         }
     }
 
-    /// Marks the connection as authenticated, unless the member is over its connection quota.
-    fn mark_authenticated(&self, request: &Request, caller: &Caller) {
+    /// Counts a connection against the limits of its first authenticated caller. Fails if the
+    /// coordinator has no room for another connection of that kind.
+    fn admit_connection(&self, request: &Request, caller: &Caller) -> Result<(), Error> {
         let connection = request.extensions().get::<ConnectionInfo>();
         let Some(connection) = connection.filter(|connection| connection.slot.is_unauthenticated())
         else {
-            return;
+            return Ok(());
         };
 
-        match caller {
-            Caller::Anonymous => {}
-            Caller::Member(member) if !connection.is_peer() => {
-                if let Ok(permit) = self.quotas.acquire(member, QuotaKind::Connection) {
-                    connection.slot.mark_authenticated(Some(permit));
-                }
+        let permit = match caller {
+            Caller::Anonymous => return Ok(()),
+            // A peer's connection carries the calls of many members, so it counts against none.
+            _ if connection.is_peer() => {
+                connection.slot.admit_peer();
+                return Ok(());
             }
-            // The local user has no quota. A peer's connection carries the calls of many members,
-            // so it counts against none of them.
-            Caller::Local | Caller::Member(_) => connection.slot.mark_authenticated(None),
+            Caller::Local => None,
+            Caller::Member(member) => match self.quotas.acquire(member, QuotaKind::Connection) {
+                Ok(permit) => Some(permit),
+                // The connection stays unauthenticated, so it is closed soon.
+                Err(_) => return Ok(()),
+            },
+        };
+        connection.slot.admit(connection_kind(request, caller))?;
+        if let Some(permit) = permit {
+            connection.permit.get_or_init(|| permit);
         }
+        Ok(())
     }
 
     /// The watchdog checks the credentials of this call, not those of its connection: one
@@ -417,6 +434,27 @@ impl Authorizer {
                 .map(|connection| connection.calls.clone())
                 .unwrap_or_default(),
         }
+    }
+}
+
+/// The kind of a connection, judged by its first authenticated call.
+fn connection_kind(request: &Request, caller: &Caller) -> ConnectionKind {
+    let is_transfer = request.uri().path().starts_with(BLOB_SERVICE);
+    let is_worker = match caller {
+        Caller::Member(member) => member.role == Role::Worker,
+        // The workers and the user of this machine share one token.
+        Caller::Local => is_transfer || request.headers().contains_key(WORKER_HEADER),
+        Caller::Anonymous => false,
+    };
+
+    if is_worker && is_transfer {
+        ConnectionKind::Transfer
+    } else if is_worker {
+        ConnectionKind::Worker
+    } else if caller.cluster_role() == Some(Role::Admin) {
+        ConnectionKind::Admin
+    } else {
+        ConnectionKind::Client
     }
 }
 
@@ -501,6 +539,7 @@ fn error_response(request: &Request, error: &Error) -> Response {
     let status = match error.code {
         // An unknown path has this code, because a newer version may know it.
         Code::Newer => StatusCode::NOT_FOUND,
+        Code::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::FORBIDDEN,
     };
     (status, error.report() + "\n").into_response()

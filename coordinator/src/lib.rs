@@ -11,7 +11,7 @@
 //! | services of a namespace | `backend`, `pipelines`, `submit_yaml`, `background`, `live_runs` |
 //! | storage | `history`, `worker_logs`, `blobs` |
 //! | consensus | `raft` |
-//! | shared | `allowance`, `disk_budget`, `free_space`, `quarantine`, `refusals`, `run_records` |
+//! | shared | `allowance`, `connection_limits`, `disk_budget`, `free_space`, `quarantine`, `refusals`, `run_records` |
 //!
 //! A module that must call upwards takes a closure, or defines a trait, as `raft::leader_queues` does.
 
@@ -22,6 +22,7 @@ mod authorize;
 mod backend;
 pub mod background;
 pub mod blobs;
+mod connection_limits;
 mod coordinator;
 pub mod daemon;
 pub mod disk_budget;

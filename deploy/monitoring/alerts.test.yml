@@ -303,6 +303,20 @@ tests:
           - labels: '{alertname="DagmarFileDescriptorsLow", severity="warning", job="dagmar-worker", instance="w1"}'
             value: 1
 
+  - name: DagmarConnectionsLow
+    interval: 1m
+    input_series:
+      - series: 'dagmar_connections{kind="worker", instance="c1"}'
+        values: 11000x6
+      - series: 'dagmar_connections_limit{kind="worker", instance="c1"}'
+        values: 11178x6
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{alertname="DagmarConnectionsLow", severity="warning", kind="worker", instance="c1"}'
+            value: 1
+
   - name: DagmarStoreUnavailable
     interval: 1m
     input_series:

@@ -176,6 +176,14 @@ groups:
           summary: "{{ $labels.instance }} is running out of file descriptors"
           runbook: docs/operations/runbook.md#dagmarfiledescriptorslow
 
+      - alert: DagmarConnectionsLow
+        expr: dagmar_connections / dagmar_connections_limit > 0.9
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running out of {{ $labels.kind }} connections"
+          runbook: docs/operations/runbook.md#dagmarconnectionslow
+
   - name: dagmar-store-and-backups
     rules:
       - alert: DagmarStoreUnavailable

@@ -47,6 +47,7 @@ use crate::authorize::leased_namespaces::restrict_workers;
 use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::background::spawn_error;
 use crate::blobs::NamedStore;
+use crate::connection_limits::ConnectionLimiter;
 use crate::disk_budget::DiskBudget;
 use crate::free_space::DiskSpace;
 use crate::grpc::access::AccessGrpc;
@@ -207,7 +208,7 @@ fn run_daemon(
     let cluster_member = daemon.cluster_member.as_ref();
     report_ready(address, data_dir, cluster_member.is_none());
     let served = runtime.block_on(async {
-        let accepted = connections::accept(listeners, &tls, driver.access())
+        let accepted = connections::accept(listeners, &tls, driver.access(), &daemon.connections)
             .map_err(|error| listen_error(address, &error))?;
         tokio::select! {
             served = serve(routes, accepted, &coordinator, cluster_member) => served,
@@ -233,6 +234,7 @@ struct Daemon<'a> {
     store: Option<NamedStore>,
     /// None for a coordinator without peers.
     cluster_member: Option<ClusterMember>,
+    connections: ConnectionLimiter,
     disk: DiskBudget,
     recorder: Recorder,
     output: Arc<WorkerLogs>,
@@ -303,6 +305,7 @@ impl<'a> Daemon<'a> {
             runtime,
             store,
             cluster_member,
+            connections: ConnectionLimiter::for_this_process(),
             disk,
             recorder,
             output,
@@ -377,6 +380,7 @@ impl<'a> Daemon<'a> {
 
     fn start_monitor(&self, namespaces: Arc<NamespaceRegistry>) -> Result<Arc<Monitor>, Error> {
         let subjects = Subjects {
+            connections: self.connections.clone(),
             driver: self.driver.clone(),
             data_dir: self.data_dir.to_owned(),
             roster: self.roster(),
@@ -423,6 +427,7 @@ impl<'a> Daemon<'a> {
                 leases,
                 self.output.clone(),
                 audit.clone(),
+                namespaces.clone(),
             ))
             .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
             .add_service(WorkerAdminGrpc::server(live))

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,20 +17,21 @@ use dagmar_common::member::Role;
 use dagmar_daemon::clock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
+use super::quotas::Permit;
 use super::watchdog::OpenCalls;
-use crate::grpc::connection_limits::{ConnectionLimiter, ConnectionSlot};
+use crate::connection_limits::{ConnectionKind, ConnectionLimiter, ConnectionSlot};
 use crate::raft::access_view::PublishedAccess;
 
 /// Connections that wait for the server.
 const ACCEPT_BACKLOG: usize = 64;
-/// Concurrent connections, over all callers.
-const CONNECTIONS_MAX: usize = 10_000;
+/// Connections that wait in the kernel. A client that finds no room there loses a second or more.
+const LISTEN_BACKLOG: i32 = 4_096;
 /// Concurrent calls per connection.
 pub(crate) const STREAMS_MAX: u32 = 256;
 /// The deadline for the first byte and the whole handshake.
@@ -57,8 +58,10 @@ pub struct ConnectionInfo {
     pub is_local: bool,
     /// The client certificate. Its signature is verified, its validity period is not.
     pub certificate: Option<Arc<CertificateClaims>>,
-    /// The slot that the connection occupies until it is authenticated.
+    /// Counts the connection against the limit of its kind.
     pub slot: Arc<ConnectionSlot>,
+    /// Counts the connection against the quota of its member, once that is known.
+    pub permit: Arc<OnceLock<Permit>>,
     pub calls: OpenCalls,
 }
 
@@ -84,8 +87,6 @@ pub struct AcceptedConnection {
     opened_at: Instant,
     /// The timer for the next `may_stay_open` check.
     check_timer: Pin<Box<Sleep>>,
-    /// Counts the connection against `CONNECTIONS_MAX`.
-    _permit: OwnedSemaphorePermit,
 }
 
 /// Accepts new connections and performs their handshakes.
@@ -94,7 +95,6 @@ struct ConnectionAcceptor {
     tls: TlsAcceptor,
     limiter: ConnectionLimiter,
     access: PublishedAccess,
-    permits: Arc<Semaphore>,
     accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
 }
 
@@ -103,20 +103,17 @@ pub fn accept(
     listeners: Vec<std::net::TcpListener>,
     tls: &TlsAcceptor,
     access: &PublishedAccess,
+    limiter: &ConnectionLimiter,
 ) -> io::Result<ReceiverStream<io::Result<AcceptedConnection>>> {
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let tls = tls.clone();
-    let limiter = ConnectionLimiter::default();
-    let access = access.clone();
     let acceptor = ConnectionAcceptor {
-        tls,
-        limiter,
-        access,
-        permits,
+        tls: tls.clone(),
+        limiter: limiter.clone(),
+        access: access.clone(),
         accepted,
     };
     for listener in listeners {
+        rustix::net::listen(&listener, LISTEN_BACKLOG)?;
         listener.set_nonblocking(true)?;
         tokio::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
     }
@@ -126,6 +123,10 @@ pub fn accept(
 impl ConnectionAcceptor {
     async fn serve(self, listener: TcpListener) {
         while !self.accepted.is_closed() {
+            // Let handshakes make progress, and evicted connections release their descriptors.
+            if self.limiter.is_full(ConnectionKind::Unauthenticated) {
+                tokio::task::yield_now().await;
+            }
             let (stream, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -135,18 +136,18 @@ impl ConnectionAcceptor {
                 }
             };
 
-            let permit = self.permits.clone().try_acquire_owned();
             // The limiter needs its own descriptor to shut down a connection that it evicts.
-            let (Ok(permit), Ok(socket)) = (permit, stream.as_fd().try_clone_to_owned()) else {
+            let socket = stream.as_fd().try_clone_to_owned().ok();
+            let slot = socket.and_then(|socket| self.limiter.acquire(address.ip(), socket));
+            let Some(slot) = slot else {
                 // Dropping the stream closes it.
-                tracing::debug!(%address, "connection rejected: too many connections");
+                tracing::debug!(%address, "connection rejected: too many unauthenticated ones");
                 continue;
             };
 
-            let slot = self.limiter.acquire(address.ip(), socket);
             let acceptor = self.clone();
             tokio::spawn(async move {
-                let handshake = acceptor.handshake(stream, address, permit, slot);
+                let handshake = acceptor.handshake(stream, address, slot);
                 match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     // The server may have stopped.
                     Ok(Ok(connection)) => drop(acceptor.accepted.send(Ok(connection)).await),
@@ -161,7 +162,6 @@ impl ConnectionAcceptor {
         &self,
         mut stream: TcpStream,
         address: SocketAddr,
-        permit: OwnedSemaphorePermit,
         slot: ConnectionSlot,
     ) -> io::Result<AcceptedConnection> {
         // Otherwise each small message waits for the previous one to be acknowledged.
@@ -174,6 +174,7 @@ impl ConnectionAcceptor {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
+        slot.protect();
         let slot = Arc::new(slot);
         let calls = OpenCalls::default();
         let mut info = ConnectionInfo {
@@ -182,6 +183,7 @@ impl ConnectionAcceptor {
             is_local,
             certificate: None,
             slot,
+            permit: Arc::default(),
             calls,
         };
         if first[0] == TLS_HANDSHAKE_BYTE {
@@ -191,11 +193,11 @@ impl ConnectionAcceptor {
             info.certificate = certificate
                 .and_then(|certificate| CertificateClaims::from_der(certificate))
                 .map(Arc::new);
-            return Ok(AcceptedConnection::new(self, stream, info, permit));
+            return Ok(AcceptedConnection::new(self, stream, info));
         }
 
         if is_local {
-            return Ok(AcceptedConnection::new(self, stream, info, permit));
+            return Ok(AcceptedConnection::new(self, stream, info));
         }
         stream.write_all(PLAINTEXT_REJECTION).await?;
         stream.shutdown().await?;
@@ -211,7 +213,6 @@ impl AcceptedConnection {
         acceptor: &ConnectionAcceptor,
         stream: impl Stream + 'static,
         info: ConnectionInfo,
-        permit: OwnedSemaphorePermit,
     ) -> Self {
         let check_timer = Box::pin(tokio::time::sleep(CHECK_INTERVAL));
         let access = acceptor.access.clone();
@@ -222,7 +223,6 @@ impl AcceptedConnection {
             access,
             opened_at,
             check_timer,
-            _permit: permit,
         }
     }
 

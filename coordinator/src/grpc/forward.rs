@@ -33,7 +33,7 @@ const CALLER_HEADER: &str = "dagmar-caller";
 const ADDRESS_HEADER: &str = "dagmar-caller-address";
 const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 /// The methods that need the shared store.
-const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
+pub(crate) const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 /// How many times a call has been forwarded.
 const HOPS_HEADER: &str = "dagmar-hops";
 /// Allows one detour: a coordinator that cannot reach the leader forwards to a peer that can.
@@ -88,7 +88,8 @@ impl Forwarder {
                 }
                 LeaderLocation::Unknown => {}
             }
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            // Slow down over time, because thousands of workers may wait here during an outage.
+            tokio::time::sleep(LEADER_POLL_INTERVAL.max(started_at.elapsed() / 10)).await;
         }
         Err(last_error)
     }

@@ -15,8 +15,8 @@ const CLIENT_STREAMS_MAX: usize = 200;
 const CLIENT_CALLS_MAX: usize = STREAMS_MAX as usize;
 /// Connections per client; more are soon closed, like unauthenticated ones.
 const CLIENT_CONNECTIONS_MAX: usize = 512;
-/// Replaces each of the three limits above for a worker, which has a connection for every step that
-/// transfers files.
+/// Replaces each of the three limits above for a worker, which transfers the files of many steps
+/// and namespaces at once.
 const WORKER_QUOTA: usize = 2_048;
 /// A worker needs two streams. The rest is room for broken streams that have not timed out yet.
 const PERMANENT_STREAMS_MAX: usize = 16;

@@ -15,8 +15,8 @@ use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
 use tokio::sync::mpsc;
-use tokio_stream::{Stream, StreamExt as _};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{blocking, malformed_status};
@@ -90,7 +90,9 @@ impl WorkerService for WorkerGrpc {
             response
         }));
         let mut response = Response::new(responses);
-        response.metadata_mut().insert(RECONNECT_DELAY_HEADER, delay_millis.into());
+        response
+            .metadata_mut()
+            .insert(RECONNECT_DELAY_HEADER, delay_millis.into());
         Ok(response)
     }
 
@@ -124,7 +126,7 @@ impl WorkerService for WorkerGrpc {
         let worker = authorized_worker_id(&caller, &worker_id)?;
         let next = blocking(&self.logs, move |logs| {
             let skipped = data_age_micros.and_then(|age| logs.last_removal_before(Span(age)));
-logs.next_removal(worker, after_sequence.max(skipped.unwrap_or(0)))
+            logs.next_removal(worker, after_sequence.max(skipped.unwrap_or(0)))
         })
         .await?;
         let removal = match next {

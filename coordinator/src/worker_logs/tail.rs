@@ -100,6 +100,10 @@ pub struct OutputTail {
 struct TailState {
     /// Workers are kept apart, because one could otherwise forge output with the fence of another.
     workers: BTreeMap<ShortWorkerId, WorkerTail>,
+    /// The workers that have chunks here. With this and `leaving`, periodic checks skip idle workers.
+    by_oldest_arrival: BTreeSet<(Instant, ShortWorkerId)>,
+    /// The workers that are disconnected, or about to exit.
+    leaving: BTreeSet<ShortWorkerId>,
     bytes: usize,
     store_version: u64,
     store_error: Option<Error>,
@@ -141,6 +145,14 @@ impl OutputTail {
         WorkerConnection { tail: self, worker }
     }
 
+    pub fn is_connected(&self, worker: ShortWorkerId) -> bool {
+        let state = self.lock();
+        state
+            .workers
+            .get(&worker)
+            .is_some_and(|tail| tail.streams > 0)
+    }
+
     /// The first chunks of an attempt within `range`, until they exceed `bytes_max`.
     pub fn chunks_of(
         &self,
@@ -166,7 +178,11 @@ impl OutputTail {
 
     pub fn all_chunks(&self) -> Vec<OutputChunk> {
         let state = self.lock();
-        let held = state.workers.values().flat_map(|tail| tail.chunks.values());
+        let with_chunks =
+            BTreeSet::from_iter(state.by_oldest_arrival.iter().map(|(_, worker)| worker));
+        let held = with_chunks
+            .into_iter()
+            .flat_map(|worker| state.workers[worker].chunks.values());
         held.map(|held| held.chunk.clone()).collect()
     }
 
@@ -244,13 +260,9 @@ impl OutputTail {
     /// the worker that causes it.
     pub fn is_due(&self, now: Instant) -> bool {
         let mut state = self.lock();
-        let is_due = |tail: &WorkerTail| {
-            tail.oldest_arrival
-                .is_some_and(|arrived_at| now >= arrived_at + STORE_AT_AGE)
-        };
-        state.bytes >= STORE_AT_BYTES
-            || state.workers.values().any(is_due)
-            || state.take_early_write(now)
+        let oldest = state.by_oldest_arrival.first();
+        let is_old = oldest.is_some_and(|(arrived_at, _)| now >= *arrived_at + STORE_AT_AGE);
+        state.bytes >= STORE_AT_BYTES || is_old || state.take_early_write(now)
     }
 
     /// Held while chunks are written to the store, so that [`discard`](Self::discard) can wait.
@@ -285,16 +297,15 @@ impl OutputTail {
     /// Forgets the workers that have gone. One that returns sends again what is not stored.
     pub fn forget_disconnected(&self, now: Instant, is_leader: bool) {
         let mut state = self.lock();
-        let count = state.workers.len();
-        state.workers.retain(|_, tail| {
+        for worker in state.leaving.clone() {
+            let tail = &state.workers[&worker];
             let has_needed_output = tail
                 .oldest_arrival
                 .is_some_and(|arrived_at| is_leader || now < arrived_at + ABANDON_AFTER);
-            tail.streams > 0 || has_needed_output
-        });
-        if state.workers.len() < count {
-            state.bytes = state.workers.values().map(|tail| tail.bytes).sum();
-            state.store_version += 1;
+            if tail.streams == 0 && !has_needed_output {
+                state.remove(worker);
+                state.store_version += 1;
+            }
         }
     }
 
@@ -352,13 +363,30 @@ impl Drop for WorkerConnection<'_> {
 }
 
 impl TailState {
-    /// Changes the tail of one worker, and keeps the total size in step.
+    /// Changes the tail of one worker, and keeps the total size and the indexes in step.
     fn change<T>(&mut self, worker: ShortWorkerId, change: impl FnOnce(&mut WorkerTail) -> T) -> T {
-        let tail = self.workers.entry(worker).or_default();
-        self.bytes -= tail.bytes;
-        let result = change(tail);
+        let mut tail = self.remove(worker).unwrap_or_default();
+        let result = change(&mut tail);
+
         self.bytes += tail.bytes;
+        if let Some(arrived_at) = tail.oldest_arrival {
+            self.by_oldest_arrival.insert((arrived_at, worker));
+        }
+        if tail.streams == 0 || tail.is_exiting {
+            self.leaving.insert(worker);
+        }
+        self.workers.insert(worker, tail);
         result
+    }
+
+    fn remove(&mut self, worker: ShortWorkerId) -> Option<WorkerTail> {
+        let tail = self.workers.remove(&worker)?;
+        self.bytes -= tail.bytes;
+        if let Some(arrived_at) = tail.oldest_arrival {
+            self.by_oldest_arrival.remove(&(arrived_at, worker));
+        }
+        self.leaving.remove(&worker);
+        Some(tail)
     }
 
     fn take_early_write(&mut self, now: Instant) -> bool {
@@ -366,10 +394,9 @@ impl TailState {
             self.early_writes.clear();
             self.early_writes_reset_at = Some(now + EARLY_WRITES_PERIOD);
         }
-        for (worker, tail) in &self.workers {
-            // If the worker has gone, the coordinators may have the only copies.
-            let is_urgent = tail.streams == 0 || tail.is_exiting;
-            if !is_urgent || tail.chunks.is_empty() {
+        // If a worker has gone, the coordinators may have the only copies.
+        for worker in &self.leaving {
+            if self.workers[worker].chunks.is_empty() {
                 continue;
             }
             let count = self.early_writes.entry(*worker).or_default();

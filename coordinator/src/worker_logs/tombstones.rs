@@ -4,15 +4,16 @@
 //! A tombstone is a text file with the lines `namespace NAME` and `since TIME`, and then any number
 //! of `attempt FENCE` and `blob HASH`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{BootTime, WallTime};
 use dagmar_daemon::clock;
 use dagmar_storage::files;
 use tokio::sync::watch;
@@ -37,6 +38,9 @@ pub struct Tombstone {
 #[derive(Debug)]
 pub struct Tombstones {
     directory: PathBuf,
+    /// The names of the files, so that no request of a worker has to list the directory. With
+    /// each is the time since which this process knows it.
+    numbers: Mutex<BTreeMap<u64, BootTime>>,
     /// Wakes the tasks that notify workers of new tombstones.
     changed: watch::Sender<()>,
 }
@@ -46,6 +50,7 @@ impl Tombstones {
         files::create_dir_all(directory)?;
         Ok(Tombstones {
             directory: directory.to_owned(),
+            numbers: Mutex::new(list_numbers(directory)?),
             changed: watch::Sender::new(()),
         })
     }
@@ -54,17 +59,21 @@ impl Tombstones {
     /// of its creation in microseconds, so numbers increase even if the data directory is replaced.
     pub fn add(&self, tombstone: &Tombstone) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
-        let numbers = self.numbers()?;
+        let mut numbers = self.numbers();
         let cutoff = now.saturating_sub(RETENTION.as_micros() as u64);
-        for expired in numbers.range(..cutoff) {
-            let path = self.path(*expired);
+        while let Some((&expired, _)) = numbers.first_key_value()
+            && expired < cutoff
+        {
+            numbers.remove(&expired);
+            let path = self.path(expired);
             fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
         // Workers ask for what follows their last number, so it must grow even if the clock goes
         // back.
-        let number = now.max(numbers.last().map_or(0, |last| last + 1));
+        let number = now.max(numbers.last_key_value().map_or(0, |(last, _)| last + 1));
         let path = self.path(number);
         files::replace_durably(&path, tombstone.encode().as_bytes())?;
+        numbers.insert(number, clock::boot());
         self.changed.send_replace(());
         Ok(())
     }
@@ -73,14 +82,21 @@ impl Tombstones {
         self.changed.subscribe()
     }
 
+    /// The number of the last tombstone that certainly existed before this time.
+    pub fn last_before(&self, time: BootTime) -> Option<u64> {
+        let numbers = self.numbers();
+        let (number, _) = numbers.iter().rfind(|(_, known_at)| **known_at < time)?;
+        Some(*number)
+    }
+
     /// The first tombstone after `number`, with its own number.
     pub fn next_after(&self, number: u64) -> Result<Option<(u64, Tombstone)>, Error> {
-        let Some(next) = self
-            .numbers()?
+        let next = self
+            .numbers()
             .range(number.saturating_add(1)..)
             .next()
-            .copied()
-        else {
+            .map(|(next, _)| *next);
+        let Some(next) = next else {
             return Ok(None);
         };
 
@@ -94,21 +110,25 @@ impl Tombstones {
         Ok(Some((next, tombstone)))
     }
 
-    fn numbers(&self) -> Result<BTreeSet<u64>, Error> {
-        let to_error = |error| Error::storage("read", &self.directory, &error);
-        let mut numbers = BTreeSet::new();
-        for entry in fs::read_dir(&self.directory).map_err(to_error)? {
-            let name = entry.map_err(to_error)?.file_name();
-            if let Some(number) = name.to_str().and_then(|name| name.parse().ok()) {
-                numbers.insert(number);
-            }
-        }
-        Ok(numbers)
+    fn numbers(&self) -> MutexGuard<'_, BTreeMap<u64, BootTime>> {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn path(&self, number: u64) -> PathBuf {
         self.directory.join(number.to_string())
     }
+}
+
+fn list_numbers(directory: &Path) -> Result<BTreeMap<u64, BootTime>, Error> {
+    let to_error = |error| Error::storage("read", directory, &error);
+    let mut numbers = BTreeMap::new();
+    for entry in fs::read_dir(directory).map_err(to_error)? {
+        let name = entry.map_err(to_error)?.file_name();
+        if let Some(number) = name.to_str().and_then(|name| name.parse().ok()) {
+            numbers.insert(number, clock::boot());
+        }
+    }
+    Ok(numbers)
 }
 
 impl Tombstone {
@@ -169,5 +189,8 @@ mod tests {
         let (second, found) = tombstones.next_after(first).unwrap().unwrap();
         assert_eq!(found, tombstone(2));
         assert_eq!(tombstones.next_after(second), Ok(None));
+
+        assert_eq!(tombstones.last_before(BootTime(0)), None);
+        assert_eq!(tombstones.last_before(BootTime(u64::MAX)), Some(second));
     }
 }
