@@ -371,6 +371,10 @@ impl WorkerDriver {
         self.agent.has_session()
     }
 
+    pub fn has_exclusive_trials(&self) -> bool {
+        self.agent.has_exclusive_trials()
+    }
+
     /// Purges the local data of removed runs, except their log output. It is all gone once every
     /// reply is true.
     pub fn purge(

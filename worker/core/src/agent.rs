@@ -109,6 +109,7 @@ impl Agent {
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
             lease.tenant = record.tenant.clone();
+            lease.may_be_exclusive = true;
             lease.is_recorded = true;
             let is_running = lease.is_running();
             if self.fences.insert(record.fence, lease) && is_running {
@@ -161,6 +162,13 @@ impl Agent {
     /// Whether every outcome was answered and no trial waits or runs.
     pub fn is_idle(&self) -> bool {
         self.fences.is_empty()
+    }
+
+    /// Whether a trial may have to be stopped if this worker stays without a leader.
+    pub fn has_exclusive_trials(&self) -> bool {
+        self.fences
+            .iter()
+            .any(|(_, lease)| lease.may_be_exclusive && !lease.phase.has_ended())
     }
 
     /// Whether the leader has answered the last hello.
@@ -424,6 +432,7 @@ impl Agent {
         let has_process = self.fences.running_fence(&trial).is_some();
         let mut lease = Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued);
         lease.tenant = start.tenant();
+        lease.may_be_exclusive = start.task.guarantees.exclusive;
         lease.resident = ResidentFunction::of(&start);
         if let Some(function) = &lease.resident {
             self.residents.touch(function.clone(), self.now.boot);

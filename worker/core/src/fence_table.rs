@@ -94,6 +94,8 @@ pub(crate) struct Lease {
     pub start_reported: bool,
     /// The executor was asked to run the trial, so the disk may hold records of it.
     pub is_recorded: bool,
+    /// The trial is exclusive, or was adopted from an earlier daemon, whose records do not say.
+    pub may_be_exclusive: bool,
     /// The function, if a resident process serves it.
     pub resident: Option<ResidentFunction>,
     pub phase: LeasePhase,
@@ -107,6 +109,7 @@ impl Lease {
             cpu_millis,
             start_reported: false,
             is_recorded: false,
+            may_be_exclusive: false,
             resident: None,
             phase,
         }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
+use dagmar_client::connection::{AddressList, Connection, Credentials};
 use dagmar_client::{RemoteBlobs, StoreLink};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
@@ -25,6 +25,7 @@ use dagmar_supervisor::sync::lock;
 use tokio::runtime::Runtime;
 use tonic::{Response, Status};
 
+use super::transfer_connection::{OpenConnection, TransferConnection};
 use crate::run_as::{self, StepRights};
 use crate::stages::{RemoteStore, is_transient};
 
@@ -36,14 +37,10 @@ const BATCH_BLOBS_MAX: usize = 1_024;
 
 type Service = BlobServiceClient<Connection>;
 
-/// Has a connection of its own, so that transfers do not delay lease messages.
 pub struct ClusterStore {
-    endpoints: AddressList,
-    credentials: Credentials,
     namespace: Namespace,
     runtime: Runtime,
-    /// The open connection, and the address of the coordinator that was preferred at that time.
-    connection: Mutex<Option<(Address, Service)>>,
+    connection: TransferConnection,
     known: Mutex<Option<KnownStore>>,
     /// Held while a thread tests this host's own access to the store.
     choosing: tokio::sync::Mutex<()>,
@@ -99,11 +96,9 @@ impl ClusterStore {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
         Ok(ClusterStore {
-            endpoints: endpoints.clone(),
-            credentials: credentials.clone(),
             namespace,
             runtime,
-            connection: Mutex::default(),
+            connection: TransferConnection::new(endpoints.clone(), credentials.clone()),
             known: Mutex::default(),
             choosing: tokio::sync::Mutex::default(),
             link: Arc::default(),
@@ -112,12 +107,9 @@ impl ClusterStore {
 
     /// Runs `work`, which must be idempotent, and blocks until it has ended.
     fn with_service<T>(&self, work: impl AsyncFn(Service) -> Result<T, Error>) -> Result<T, Error> {
-        // The lease stream makes the leader the preferred address. Reconnect if that has changed.
-        let open = lock(&self.connection)
-            .clone()
-            .filter(|(to, _)| *to == self.endpoints.first());
         self.runtime.block_on(async {
-            if let Some((_, mut service)) = open {
+            if let Some(open) = self.connection.reuse() {
+                let mut service = self.service(&open);
                 let result = work(service.clone()).await;
                 // A transient error may come from the store. Reconnect only if a trivial call shows
                 // that the coordinator itself does not answer.
@@ -126,14 +118,16 @@ impl ClusterStore {
                 if !is_disconnected {
                     return result;
                 }
+                self.connection.discard(&open);
             }
 
-            *lock(&self.connection) = None;
-            let connection = connection::connect(&self.endpoints, &self.credentials).await?;
-            let service = BlobServiceClient::new(connection.in_namespace(&self.namespace));
-            *lock(&self.connection) = Some((self.endpoints.first(), service.clone()));
-            work(service).await
+            let open = self.connection.connect().await?;
+            work(self.service(&open)).await
         })
+    }
+
+    fn service(&self, open: &OpenConnection) -> Service {
+        BlobServiceClient::new(open.connection.clone().in_namespace(&self.namespace))
     }
 
     /// Makes one unary call.

@@ -23,6 +23,11 @@ const EPOCH_FILE: &str = "records.row";
 const VERSION: u16 = 1;
 const ID_BYTES: usize = 16;
 
+/// Whether no daemon has run steps in this directory.
+pub fn is_unused(data_dir: &Path) -> bool {
+    !data_dir.join(FILE).exists() && !data_dir.join(trial_records::FILE).exists()
+}
+
 /// Persists the next incarnation, and the worker id on first start. The id in a certificate takes
 /// precedence.
 pub fn next_incarnation(

@@ -8,57 +8,46 @@
 //! back in sync about its leases.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crossbeam_channel::Sender;
-use dagmar_client::connection::{self, AddressList, Connection, Credentials, FORWARDED_HEADER};
+use dagmar_client::connection::{
+    self, Connection, CoordinatorConnection, Credentials, FORWARDED_HEADER, LeaderRoute,
+    RECONNECT_DELAY_HEADER,
+};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{StreamNo, WorkerId};
+use dagmar_common::ids::StreamNo;
 use dagmar_common::lease::{FromWorker, Sequenced};
+use dagmar_common::limits::WORKER_HEARTBEAT_TIMEOUT;
 use dagmar_daemon::systemd;
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
-use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
+use tonic::metadata::MetadataMap;
 
-use super::known_coordinators::KnownCoordinators;
-use super::log_upload::LogBacklog;
-use super::{DaemonEvent, log_upload, send_event};
+use super::cluster_link::{ClusterLink, JoinConfig, MESSAGE_BYTES_MAX, REFUSAL_DELAY};
+use super::{DaemonEvent, log_upload};
 use crate::error_text::single_line;
-use crate::preemption::Preemption;
 
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// The delay after a coordinator has refused this worker. The worker does not exit, because the
-/// cause may be a wrong clock, and a restart would only repeat the attempt sooner.
-pub const REFUSAL_DELAY: Duration = Duration::from_secs(15);
+/// How long a worker that has lost the leader looks for a direct route, before it lets another
+/// coordinator forward its stream. If a new leader is merely slow, forwarding adds to its load.
+const DIRECT_SEARCH_PERIOD: Duration = Duration::from_secs(10);
+/// The same for a worker with exclusive steps. An election takes up to two seconds by default.
+const EXCLUSIVE_DIRECT_SEARCH_PERIOD: Duration = Duration::from_millis(2_500);
+/// Exclusive steps are stopped unless their worker is back soon, so such a worker divides its delay
+/// by this.
+const EXCLUSIVE_DELAY_DIVISOR: u32 = 10;
+/// How often a worker whose stream is forwarded tries to reach the leader itself.
+const DIRECT_ROUTE_INTERVAL: Duration = Duration::from_secs(15);
 /// How often a connected worker checks whether its certificate needs renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
-
-/// The size limit of one message, which can start many trials or report many outcomes.
-pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
-
-/// Everything that the worker's connections need to join a cluster.
-#[derive(Clone)]
-pub struct JoinConfig {
-    /// The addresses of the coordinators.
-    pub endpoints: AddressList,
-    /// The list of coordinators that is saved on disk for the worker's next start.
-    pub coordinators: KnownCoordinators,
-    pub credentials: Credentials,
-    pub worker: WorkerId,
-    pub name: String,
-    /// The output of steps that is kept on this host until the cluster has stored it.
-    pub logs: Arc<LogBacklog>,
-    /// Why this host cannot start steps or store their files; empty if it can.
-    pub fault: watch::Receiver<String>,
-}
 
 /// The sending end of an open lease stream. Dropping it closes the stream.
 pub struct LeaseSender {
@@ -75,58 +64,29 @@ impl LeaseSender {
     }
 }
 
-/// Starts the worker's async tasks: the lease stream, the upload and cleanup of step logs, and the
-/// signal handler. They run until the returned runtime is dropped.
-pub fn start(
-    join: JoinConfig,
-    preemption: Arc<Preemption>,
-    events: Sender<DaemonEvent>,
-) -> Result<Runtime, Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .map_err(|error| {
-            Error::new(
-                Code::Internal,
-                format!("cannot start the network threads: {error}"),
-            )
-        })?;
-    runtime.spawn(forward_signals(preemption, events.clone()));
-    runtime.spawn(log_upload::upload_to_all(join.clone(), events.clone()));
-    runtime.spawn(log_upload::delete_stored(join.logs.clone(), events.clone()));
-    runtime.spawn(stay_connected(join, events));
-    Ok(runtime)
+/// Why a stream has ended without an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamEnd {
+    /// The worker wants a new stream, for example to report a change of its health.
+    Replaced,
+    /// The leader has closed the stream, or stopped answering. All workers may have seen the same.
+    Lost,
 }
 
-async fn forward_signals(preemption: Arc<Preemption>, events: Sender<DaemonEvent>) {
-    let (Ok(mut terminate), Ok(mut interrupt)) = (
-        signal(SignalKind::terminate()),
-        signal(SignalKind::interrupt()),
-    ) else {
-        return;
-    };
-    loop {
-        let event = tokio::select! {
-            _ = terminate.recv() => DaemonEvent::Terminate,
-            _ = interrupt.recv() => DaemonEvent::Interrupt,
-        };
-        // A scheduler such as Slurm signals all processes of a job at once. We record that we were
-        // signalled, so that steps that die now are not blamed for it.
-        preemption.start();
-        if send_event(&events, event).is_err() {
-            return;
-        }
-    }
-}
-
-async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
+/// Opens one stream after the other, until the daemon's loop has ended.
+pub async fn stay_connected(link: &Arc<ClusterLink>) {
     let mut backoff = BACKOFF_MIN;
     let mut last_error = String::new();
+    let mut route = link.connections.find_leader().await;
     for stream in (1..).map(StreamNo) {
-        match run_stream(&join, stream, &events).await {
-            Ok(()) => {
-                tracing::info!(coordinator = %join.endpoints, "disconnected");
+        let was_direct = route.as_ref().is_ok_and(|route| route.is_direct);
+        let result = match route {
+            Ok(route) => use_route(link, &route, stream).await,
+            Err(error) => Err(error),
+        };
+        match &result {
+            Ok(_) => {
+                tracing::info!(coordinator = %link.join.endpoints, "disconnected");
                 backoff = BACKOFF_MIN;
                 last_error = String::new();
             }
@@ -135,7 +95,7 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
                     backoff = REFUSAL_DELAY;
                 }
                 // Log a repeated error only once.
-                let description = single_line(&error);
+                let description = single_line(error);
                 if description != last_error {
                     tracing::warn!("{description}; retrying");
                     systemd::status(format_args!("{description}; retrying"));
@@ -144,30 +104,90 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
             }
         }
 
-        if has_daemon_loop_ended(&events, stream) {
+        let Some(timing) = reconnect_timing(link).await else {
             return;
+        };
+        if result != Ok(StreamEnd::Replaced) {
+            sleep(timing.delay).await;
         }
-        tokio::time::sleep(backoff).await;
+        sleep(link.with_jitter(backoff)).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
+        route = if was_direct {
+            find_direct_route(link, &timing).await
+        } else {
+            link.connections.find_leader().await
+        };
     }
 }
 
-/// Whether the daemon's loop has dropped its receiver.
-///
-/// The only way to find out is to send something, so we send `Closed` for a stream that has already
-/// ended, which is harmless. We skip the test while other events are waiting in the channel.
-fn has_daemon_loop_ended(events: &Sender<DaemonEvent>, ended_stream: StreamNo) -> bool {
-    events.is_empty() && send_event(events, DaemonEvent::Closed(ended_stream)).is_err()
+/// How quickly a worker returns to the leader.
+struct ReconnectTiming {
+    /// The wait before each attempt, in addition to the backoff.
+    delay: Duration,
+    direct_search_period: Duration,
+}
+
+/// None if the daemon's loop has ended.
+async fn reconnect_timing(link: &ClusterLink) -> Option<ReconnectTiming> {
+    let (reply, has_exclusive_trials) = oneshot::channel();
+    if !link.events.send(DaemonEvent::HasExclusiveTrials(reply)) {
+        return None;
+    }
+    Some(match has_exclusive_trials.await {
+        Ok(true) => ReconnectTiming {
+            delay: link.delay() / EXCLUSIVE_DELAY_DIVISOR,
+            direct_search_period: EXCLUSIVE_DIRECT_SEARCH_PERIOD,
+        },
+        Ok(false) | Err(_) => ReconnectTiming {
+            delay: link.delay(),
+            direct_search_period: DIRECT_SEARCH_PERIOD,
+        },
+    })
+}
+
+/// Looks for a direct route to the leader for a while, and then returns whatever there is.
+async fn find_direct_route(
+    link: &ClusterLink,
+    timing: &ReconnectTiming,
+) -> Result<LeaderRoute, Error> {
+    let started_at = Instant::now();
+    loop {
+        let route = link.connections.find_leader().await;
+        let elapsed = started_at.elapsed();
+        let is_direct = route.as_ref().is_ok_and(|route| route.is_direct);
+        if is_direct || elapsed >= timing.direct_search_period {
+            return route;
+        }
+        // The pause grows slowly, so that a quick election is noticed quickly.
+        sleep(timing.delay + link.with_jitter(BACKOFF_MIN.max(elapsed / 3))).await;
+    }
+}
+
+/// Runs one stream, and replaces its connection if that may be why the stream was refused.
+async fn use_route(
+    link: &Arc<ClusterLink>,
+    route: &LeaderRoute,
+    stream: StreamNo,
+) -> Result<StreamEnd, Error> {
+    let connections = &link.connections;
+    let result = run_stream(link, &route.via, stream).await;
+    // A new connection presents a renewed certificate. And if the address is that of a load
+    // balancer, a new connection may reach a coordinator that works.
+    if let Err(error) = &result
+        && (error.code == Code::Forbidden || !connections.is_advertised(&route.via.address))
+    {
+        connections.replace(&route.via.address);
+    }
+    result
 }
 
 /// Runs one stream until it ends. An error means that it could not be opened or was rejected.
 async fn run_stream(
-    join: &JoinConfig,
+    link: &Arc<ClusterLink>,
+    via: &CoordinatorConnection,
     stream: StreamNo,
-    events: &Sender<DaemonEvent>,
-) -> Result<(), Error> {
-    let connection = connection::connect_to_leader(&join.endpoints, &join.credentials).await?;
-    let mut service = WorkerServiceClient::new(connection.clone())
+) -> Result<StreamEnd, Error> {
+    let mut service = WorkerServiceClient::new(via.connection.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (messages, requests) = mpsc::unbounded_channel();
@@ -183,33 +203,62 @@ async fn run_stream(
         messages,
         _open: open,
     };
-    let _ = send_event(events, DaemonEvent::Opened(stream, sender));
+    link.events.send(DaemonEvent::Opened(stream, sender));
+    let delay = assigned_delay(responses.metadata()).unwrap_or_default();
+    link.assigned_delay.send_replace(delay);
+
     let is_forwarded = responses.metadata().contains_key(FORWARDED_HEADER);
-    let mut background = spawn_background_tasks(join, connection, is_forwarded, events);
+    let _background = spawn_background_tasks(link, via.connection.clone(), is_forwarded);
+    let mut last_heard_at = Instant::now();
+    let reading = read_responses(link, responses.into_inner(), stream, &mut last_heard_at);
     let result = tokio::select! {
-        result = read_responses(join, responses.into_inner(), stream, events) => result,
-        _ = sender_dropped => Ok(()),
+        // Dropping the sender also makes the leader end the responses, which is no loss.
+        biased;
+        _ = sender_dropped => Ok(StreamEnd::Replaced),
+        result = reading => result.and(Ok(StreamEnd::Lost)),
+        () = wait_for_direct_route(link), if is_forwarded => Ok(StreamEnd::Replaced),
     };
-    background.abort_all();
-    let _ = send_event(events, DaemonEvent::Closed(stream));
+    link.events.send(DaemonEvent::Closed(stream));
+
+    // The leader may be alive although it is silent, if a firewall has forgotten the connection.
+    if last_heard_at.elapsed() >= WORKER_HEARTBEAT_TIMEOUT.as_std() {
+        link.connections.replace(&via.address);
+        return result.and(Ok(StreamEnd::Lost));
+    }
     result
 }
 
-/// Starts the tasks that share the connection of a lease stream for as long as the stream is open.
+fn assigned_delay(headers: &MetadataMap) -> Option<Duration> {
+    let millis = headers.get(RECONNECT_DELAY_HEADER)?.to_str().ok()?;
+    millis.parse().ok().map(Duration::from_millis)
+}
+
+/// Returns once the leader can be reached directly. A forwarded stream costs two coordinators their
+/// time, and breaks when either of them fails.
+async fn wait_for_direct_route(link: &ClusterLink) {
+    loop {
+        sleep(DIRECT_ROUTE_INTERVAL + link.delay()).await;
+        let route = link.connections.find_leader().await;
+        if route.is_ok_and(|route| route.is_direct) {
+            return;
+        }
+    }
+}
+
+/// Starts the tasks that accompany a lease stream. They end when the result is dropped.
 fn spawn_background_tasks(
-    join: &JoinConfig,
+    link: &Arc<ClusterLink>,
     connection: Connection,
     is_forwarded: bool,
-    events: &Sender<DaemonEvent>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     // Step logs normally go to each coordinator directly. If a follower had to forward our stream,
     // we may be unable to reach the leader, so we send its logs through that follower too.
     if is_forwarded {
-        let upload = log_upload::upload_through(connection.clone(), join.clone(), events.clone());
-        tasks.spawn(upload);
+        tasks.spawn(log_upload::upload(link.clone(), connection.clone(), None));
     }
 
+    let join = &link.join;
     let coordinators = join.coordinators.clone();
     tasks.spawn(coordinators.refresh(join.credentials.clone(), connection.clone()));
     tasks.spawn(keep_certificate_renewed(join.clone(), connection));
@@ -227,18 +276,19 @@ async fn keep_certificate_renewed(join: JoinConfig, connection: Connection) {
         {
             tracing::warn!("cannot renew the certificate: {error}; retrying");
         }
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        sleep(RENEWAL_INTERVAL).await;
     }
 }
 
 /// Passes the coordinator's messages to the daemon's loop until the stream ends. Only an error that
 /// the coordinator has sent counts as a failure.
 async fn read_responses(
-    join: &JoinConfig,
+    link: &ClusterLink,
     mut responses: Streaming<v1::LeaseResponse>,
     stream: StreamNo,
-    events: &Sender<DaemonEvent>,
+    last_heard_at: &mut Instant,
 ) -> Result<(), Error> {
+    let join = &link.join;
     // A message that starts a trial can refer to tasks and parameters that were sent earlier on the
     // same stream. The decoder remembers them.
     let mut decoder = StartDecoder::default();
@@ -255,6 +305,7 @@ async fn read_responses(
                 return Ok(());
             }
         };
+        *last_heard_at = Instant::now();
 
         // Until the coordinator answers the hello, it may still refuse this worker.
         if !is_accepted {
@@ -263,14 +314,16 @@ async fn read_responses(
             systemd::status(format_args!("connected to {}", join.endpoints));
         }
         let message = match to_worker(response, &mut decoder) {
-            Ok(message) => message,
+            Ok(Some(message)) => message,
+            // The rest of this message is in the next responses.
+            Ok(None) => continue,
             Err(malformed) => {
                 tracing::warn!(%malformed, "received a malformed message from the coordinator");
                 return Ok(());
             }
         };
 
-        if send_event(events, DaemonEvent::Received(stream, message)).is_err() {
+        if !link.events.send(DaemonEvent::Received(stream, message)) {
             return Ok(());
         }
     }

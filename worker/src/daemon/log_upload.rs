@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 
 use backlog::DeletableSegments;
 pub use backlog::LogBacklog;
-use crossbeam_channel::Sender;
-use dagmar_client::connection::{self, Address, Connection, FORWARDED_HEADER};
+use dagmar_client::connection::{Address, Connection, CoordinatorConnection, FORWARDED_HEADER};
 use dagmar_common::ids::Fence;
 use dagmar_common::limits::{LOG_UPLOAD_BYTES_MAX, LOG_UPLOAD_SEGMENTS_MAX};
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::lease_stream::{JoinConfig, REFUSAL_DELAY};
+use super::cluster_link::{ClusterLink, JoinConfig, REFUSAL_DELAY};
 use super::removals::Removals;
-use super::{DaemonEvent, send_event};
+use super::{DaemonEvent, EventSender};
 
 /// How often to check for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Deletes segments once they are stored, for as long as the daemon runs.
-pub async fn delete_stored(logs: Arc<LogBacklog>, events: Sender<DaemonEvent>) {
+pub async fn delete_stored(logs: Arc<LogBacklog>, events: EventSender) {
     let mut waiting = DeletableSegments::new();
     loop {
         tokio::time::sleep(DELETION_INTERVAL).await;
@@ -62,9 +62,9 @@ pub async fn delete_stored(logs: Arc<LogBacklog>, events: Sender<DaemonEvent>) {
 }
 
 /// None if the daemon is exiting.
-fn held_attempts(events: &Sender<DaemonEvent>) -> Option<BTreeSet<Fence>> {
+fn held_attempts(events: &EventSender) -> Option<BTreeSet<Fence>> {
     let (reply, answer) = oneshot::channel();
-    send_event(events, DaemonEvent::ListHeld(reply)).ok()?;
+    events.send(DaemonEvent::ListHeld(reply));
     answer.blocking_recv().ok()
 }
 
@@ -77,66 +77,83 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(move || work(&logs)).await?
 }
 
+/// Wakes the uploads whenever steps have written output, for as long as the daemon runs.
+pub async fn announce_output(logs: Arc<LogBacklog>) {
+    let mut announced = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let written = Some(logs.segments().written());
+        if written != announced || logs.is_exiting() {
+            announced = written;
+            logs.announce_change();
+        }
+    }
+}
+
 /// Uploads to every coordinator, since any of them may become the leader.
-pub async fn upload_to_all(join: JoinConfig, events: Sender<DaemonEvent>) {
-    let mut uploading = BTreeSet::new();
+pub async fn upload_to_all(link: &Arc<ClusterLink>) {
+    // The keys are the numbers of connections. Dropping a `JoinSet` ends its task.
+    let mut uploads = BTreeMap::<u64, JoinSet<()>>::new();
     loop {
-        for address in join.endpoints.all() {
-            if uploading.insert(address.clone()) {
-                tokio::spawn(upload_to(join.clone(), address, events.clone()));
+        let coordinators = link.connections.refresh();
+        uploads.retain(|number, _| coordinators.iter().any(|open| open.number == *number));
+        for coordinator in coordinators {
+            let task = uploads.entry(coordinator.number).or_default();
+            if task.is_empty() {
+                task.spawn(upload_after_delay(link.clone(), coordinator));
             }
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        link.connections.changed().await;
     }
 }
 
-async fn upload_to(join: JoinConfig, address: Address, events: Sender<DaemonEvent>) {
-    let mut has_warned = false;
-    loop {
-        match connection::connect(&address.clone().into(), &join.credentials).await {
-            Ok(connection) => {
-                let removals = Removals::new(&connection, &join, events);
-                return upload(connection, &join, Some(&address), removals).await;
-            }
-            // With a single coordinator, the lease stream already logs the failure.
-            Err(error) if !has_warned && join.endpoints.all().len() > 1 => {
-                tracing::warn!("cannot reach the coordinator at {address}: {error}; retrying");
-                has_warned = true;
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+/// All workers replace their connections when a leader stalls, so they must not connect at once.
+async fn upload_after_delay(link: Arc<ClusterLink>, coordinator: CoordinatorConnection) {
+    let mut lease_opened = link.assigned_delay.subscribe();
+    if !link.delay().is_zero() {
+        let _ = timeout(link.delay(), lease_opened.changed()).await;
     }
+    upload(link, coordinator.connection, Some(coordinator.address)).await;
 }
 
-/// Uploads to a leader that this worker reaches only through another coordinator.
-pub async fn upload_through(connection: Connection, join: JoinConfig, events: Sender<DaemonEvent>) {
-    let removals = Removals::new(&connection, &join, events);
-    upload(connection, &join, None, removals).await;
-}
-
-/// Uploads to the coordinator at `target`, or to the leader if that is None. Restarts after errors.
-async fn upload(
-    connection: Connection,
-    join: &JoinConfig,
-    target: Option<&Address>,
-    mut removals: Removals,
-) {
-    let address = target.map_or_else(|| "the leader".to_owned(), Address::to_string);
+/// Uploads to the coordinator at `target`. If that is None, the coordinator at the other end of
+/// `connection` forwards the stream to the leader. Restarts after errors.
+pub async fn upload(link: Arc<ClusterLink>, connection: Connection, target: Option<Address>) {
+    let join = &link.join;
+    let address = target
+        .as_ref()
+        .map_or_else(|| "the leader".to_owned(), Address::to_string);
+    let mut removals = Removals::new(&connection, join, link.events.clone());
+    let mut is_first_attempt = true;
     loop {
+        let mut lease_opened = link.assigned_delay.subscribe();
+        let mut backoff = RETRY_DELAY;
         match Upload::open(&connection, join, target.is_none()).await {
             Ok(upload) => {
-                if let Err(error) = upload.run(join, &mut removals).await {
+                if let Some(target) = &target {
+                    link.connections.mark_reached(target);
+                }
+                if let Err(error) = upload.run(&link, &mut removals).await {
                     tracing::warn!(%error, "cannot upload step logs to {address}; retrying");
                 }
+                lease_opened.mark_unchanged();
             }
             // The lease stream reports the reason.
             Err(status) if status.code() == tonic::Code::PermissionDenied => {
-                tokio::time::sleep(REFUSAL_DELAY).await;
+                backoff = REFUSAL_DELAY;
+            }
+            // With a single coordinator, the lease stream already logs the failure.
+            Err(status) if is_first_attempt && join.endpoints.all().len() > 1 => {
+                let reason = status.message();
+                tracing::warn!("cannot reach the coordinator at {address}: {reason}; retrying");
             }
             Err(status) => tracing::debug!(%status, "cannot start uploading step logs"),
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        is_first_attempt = false;
+
+        // A new lease stream ends the wait, because it may mean that this coordinator is back.
+        let wait = link.with_jitter(backoff) + link.delay();
+        let _ = timeout(wait, lease_opened.changed()).await;
     }
 }
 
@@ -151,7 +168,7 @@ struct Upload {
     /// Whether the coordinator has no room for output.
     is_full: bool,
     last_request_at: Instant,
-    /// Whether removals may be pending: initially, and when the coordinator announces some.
+    /// Whether the coordinator has announced removals that are not scheduled yet.
     has_removals: bool,
 }
 
@@ -186,7 +203,7 @@ impl Upload {
             unsent: Vec::new(),
             is_full: false,
             last_request_at: Instant::now(),
-            has_removals: true,
+            has_removals: false,
         };
         upload
             .await_ack()
@@ -195,15 +212,22 @@ impl Upload {
         Ok(upload)
     }
 
-    async fn run(mut self, join: &JoinConfig, removals: &mut Removals) -> io::Result<()> {
+    async fn run(mut self, link: &ClusterLink, removals: &mut Removals) -> io::Result<()> {
+        let mut log_changes = self.logs.subscribe();
+        let mut faults = link.join.fault.clone();
         let mut written_at_last_upload = None;
         let mut reported_fault: Option<String> = None;
+        // Runs may have been removed while there was no stream.
+        removals.sync().await;
         loop {
-            // Apply removals first, so that no output of a removed run is sent.
-            if std::mem::take(&mut self.has_removals) || removals.is_retry_due() {
+            // All workers get the notice of a removal at once, so each waits for its own delay.
+            if std::mem::take(&mut self.has_removals) {
+                removals.schedule(link.delay());
+            }
+            if removals.due_at().is_some_and(|at| at <= Instant::now()) {
                 removals.sync().await;
             }
-            let fault = join.fault.borrow().clone();
+            let fault = faults.borrow_and_update().clone();
             if reported_fault.as_ref() != Some(&fault) {
                 self.report_fault(fault.clone()).await?;
                 reported_fault = Some(fault);
@@ -211,24 +235,43 @@ impl Upload {
 
             let written = self.logs.segments().written();
             if written_at_last_upload != Some(written) || !self.unsent.is_empty() {
+                // Apply removals first, so that no output of a removed run is sent.
+                removals.sync_if_announced().await;
                 written_at_last_upload = Some(written);
                 let is_behind = self.send_output().await?;
                 if is_behind {
                     continue;
                 }
             }
-            if self.is_progress_due() {
+            if self
+                .progress_due_at(link)
+                .is_some_and(|at| at <= Instant::now())
+            {
                 self.exchange(v1::StoreLogsRequest::default()).await?;
             }
 
-            // Wait for the next poll, or for a notice of removals.
-            match timeout(POLL_INTERVAL, self.responses.message()).await {
-                Ok(Ok(Some(notice))) => self.has_removals |= notice.has_removals,
-                // The stream has ended or broken. The caller opens a new one.
-                Ok(Ok(None) | Err(_)) => return Ok(()),
-                Err(_elapsed) => {}
+            let wakes_at = self.next_wakeup(link, removals);
+            tokio::select! {
+                message = self.responses.message() => match message {
+                    Ok(Some(notice)) => self.has_removals |= notice.has_removals,
+                    // The stream has ended or broken. The caller opens a new one.
+                    Ok(None) | Err(_) => return Ok(()),
+                },
+                Ok(()) = log_changes.changed() => {}
+                Ok(()) = faults.changed() => {}
+                () = sleep_until(wakes_at) => {}
             }
         }
+    }
+
+    /// When the upload has more to do, even if nothing else happens. None if it is idle.
+    fn next_wakeup(&self, link: &ClusterLink, removals: &Removals) -> Option<Instant> {
+        let next_poll = Instant::now() + POLL_INTERVAL;
+        if self.has_removals || !self.unsent.is_empty() {
+            return Some(next_poll);
+        }
+        let progress = self.progress_due_at(link).map(|at| at.max(next_poll));
+        progress.into_iter().chain(removals.due_at()).min()
     }
 
     /// An empty `fault` tells the coordinator that the host has none.
@@ -272,12 +315,22 @@ impl Upload {
         Ok(is_behind)
     }
 
-    /// Whether to send a request without output, to learn and pass on what is stored.
-    fn is_progress_due(&self) -> bool {
-        let is_due = self.logs.is_exiting() || self.last_request_at.elapsed() >= PROGRESS_INTERVAL;
+    /// When to send a request without output, to learn and pass on what is stored.
+    fn progress_due_at(&self, link: &ClusterLink) -> Option<Instant> {
         let waits_for_room = self.is_full && !self.unsent.is_empty();
-        let waits_for_store = is_due && !self.received.is_empty();
-        waits_for_room || waits_for_store
+        if !waits_for_room && self.received.is_empty() {
+            return None;
+        }
+
+        // Delays grow with the cluster, so the workers of a large one ask less often.
+        let interval = if self.logs.is_exiting() {
+            Duration::ZERO
+        } else if waits_for_room {
+            link.delay()
+        } else {
+            PROGRESS_INTERVAL + link.delay()
+        };
+        Some(self.last_request_at + interval)
     }
 
     /// Adds the progress of this worker to a request, sends it, and applies the response.
@@ -330,4 +383,12 @@ impl Upload {
 fn next_offset(logs: &LogBacklog, received: &BTreeMap<u32, u64>, segment: u32) -> u64 {
     let received = received.get(&segment).copied().unwrap_or(0);
     received.max(logs.stored_length(segment))
+}
+
+/// Never returns if there is no deadline.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
+    }
 }

@@ -1,10 +1,11 @@
 //! The worker daemon: joins a coordinator, runs leased trials, and reports their outcomes.
 //!
-//! One synchronous loop receives network events and signals from `lease_stream`, passes them to the
+//! One synchronous loop receives network events and signals from `network`, passes them to the
 //! `WorkerDriver`, and sends the driver's messages back. An *ephemeral* worker is one with
 //! `--exit-when-idle` or `--max-lifetime`, such as those of the autoscaler.
 
 mod arguments;
+mod cluster_link;
 mod cluster_store;
 mod credentials;
 mod eviction;
@@ -14,20 +15,23 @@ mod known_coordinators;
 mod lease_stream;
 mod log_upload;
 mod monitoring;
+mod network;
 mod removals;
 mod retirement;
 mod tenants;
+mod transfer_connection;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use arguments::WorkerArguments;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+pub(crate) use cluster_link::JoinConfig;
+pub(crate) use credentials::certified_worker_id;
+use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
@@ -41,10 +45,12 @@ use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
 use eviction::{Eviction, EvictionAction};
 use health::HealthCheck;
-use lease_stream::LeaseSender;
-use log_upload::LogBacklog;
+pub(crate) use known_coordinators::KnownCoordinators;
+pub(crate) use lease_stream::LeaseSender;
+pub(crate) use log_upload::LogBacklog;
 use metrics::counter;
 use monitoring::{Monitor, Observation};
+pub(crate) use network::run_connections;
 use retirement::{Retirement, RetirementAction};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tenants::Tenants;
@@ -63,7 +69,7 @@ const LAST_LOGS_TIMEOUT: Span = Span::from_secs(5);
 const LAST_LOGS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An event that the daemon's loop handles.
-enum DaemonEvent {
+pub(crate) enum DaemonEvent {
     Opened(StreamNo, LeaseSender),
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
@@ -76,12 +82,29 @@ enum DaemonEvent {
     ),
     /// Asks for the attempts whose outcomes the leader has not confirmed yet.
     ListHeld(oneshot::Sender<BTreeSet<Fence>>),
+    /// Asks whether the worker has steps that are stopped if it stays disconnected.
+    HasExclusiveTrials(oneshot::Sender<bool>),
     /// Something happened in the executor.
     Wake,
     /// SIGTERM has arrived.
     Terminate,
     /// SIGINT has arrived.
     Interrupt,
+}
+
+/// Passes events from the async tasks to whatever drives the worker's core.
+#[derive(Clone)]
+pub(crate) struct EventSender(Arc<dyn Fn(DaemonEvent) -> bool + Send + Sync>);
+
+impl EventSender {
+    pub fn new(send: impl Fn(DaemonEvent) -> bool + Send + Sync + 'static) -> EventSender {
+        EventSender(Arc::new(send))
+    }
+
+    /// Returns false if the receiver has ended.
+    fn send(&self, event: DaemonEvent) -> bool {
+        (self.0)(event)
+    }
 }
 
 /// Runs until SIGTERM, which leaves tasks to the next daemon, or SIGINT, which stops them too. An
@@ -96,6 +119,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
+    let first_started_at = identity::is_unused(&data_dir).then(clock::boot);
     let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
     set_up_process()?;
 
@@ -103,7 +127,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let namespaces = users.served_namespaces(&arguments.namespaces, arguments.mix_namespaces)?;
     let credentials =
         credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
-    let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);
+    let coordinators = KnownCoordinators::load(&data_dir, &join, &endpoints);
     let certified = credentials::certified_worker_id(&credentials)?;
     let (worker, incarnation) = identity::next_incarnation(&data_dir, &lock, certified)?;
 
@@ -130,16 +154,18 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
 
     let (fault_sender, fault) = watch::channel(String::new());
     let logs = Arc::new(LogBacklog::new(driver.logs().clone()));
-    let join_config = lease_stream::JoinConfig {
+    let join_config = JoinConfig {
         endpoints,
         coordinators,
         credentials,
         worker,
         name: identity.name,
+        first_started_at,
         logs: logs.clone(),
         fault,
     };
-    let runtime = lease_stream::start(join_config, preemption, events)?;
+    let events = EventSender::new(move |event| events.send(event).is_ok());
+    let runtime = network::start(join_config, preemption, events)?;
 
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
@@ -317,6 +343,10 @@ impl Daemon {
                 let held = self.driver.held_fences();
                 // This fails only if the daemon is exiting.
                 let _ = reply.send(held.iter().map(|lease| lease.fence).collect());
+            }
+            DaemonEvent::HasExclusiveTrials(reply) => {
+                // This fails only if the daemon is exiting.
+                let _ = reply.send(self.driver.has_exclusive_trials());
             }
             DaemonEvent::Wake => {}
             DaemonEvent::Terminate => return self.on_terminate(now),
@@ -568,11 +598,4 @@ fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
 
 fn cpu_count() -> u32 {
     std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(1))
-}
-
-/// Fails only if the daemon's loop has ended.
-fn send_event(events: &Sender<DaemonEvent>, event: DaemonEvent) -> io::Result<()> {
-    events
-        .send(event)
-        .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }

@@ -7,19 +7,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::Sender;
 use dagmar_client::connection::Connection;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, WorkerId};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::time::BootTime;
+use dagmar_daemon::clock;
 use dagmar_proto::convert::{digests, from_status, system_time, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::oneshot;
 
-use super::lease_stream::{JoinConfig, MESSAGE_BYTES_MAX};
+use super::cluster_link::{JoinConfig, MESSAGE_BYTES_MAX};
 use super::log_upload::LogBacklog;
-use super::{DaemonEvent, send_event};
+use super::{DaemonEvent, EventSender};
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -31,10 +32,14 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Removals {
     service: WorkerServiceClient<Connection>,
     worker: WorkerId,
+    /// Lets a new worker skip earlier removals. It is sent only with the first request.
+    first_started_at: Option<BootTime>,
     logs: Arc<LogBacklog>,
-    events: Sender<DaemonEvent>,
+    events: EventSender,
     /// The number of the last removal that this process has applied.
     last_applied: u64,
+    /// When to apply the removals that the coordinator has announced.
+    scheduled_at: Option<Instant>,
     /// The time of the last attempt, if it was incomplete.
     failed_at: Option<Instant>,
     /// The purge that a tenant did not answer within [`PURGE_TIMEOUT`].
@@ -49,30 +54,43 @@ struct Purge {
 }
 
 impl Removals {
-    pub fn new(
-        connection: &Connection,
-        join: &JoinConfig,
-        events: Sender<DaemonEvent>,
-    ) -> Removals {
+    pub fn new(connection: &Connection, join: &JoinConfig, events: EventSender) -> Removals {
         let service = WorkerServiceClient::new(connection.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         Removals {
             service,
             worker: join.worker,
+            first_started_at: join.first_started_at,
             logs: join.logs.clone(),
             events,
             last_applied: 0,
+            scheduled_at: None,
             failed_at: None,
             unfinished: None,
         }
     }
 
-    pub fn is_retry_due(&self) -> bool {
-        self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_DELAY)
+    /// Takes note that the coordinator has announced removals, which are due after `delay`.
+    pub fn schedule(&mut self, delay: Duration) {
+        self.scheduled_at.get_or_insert(Instant::now() + delay);
+    }
+
+    /// When [`sync`](Self::sync) should be called next.
+    pub fn due_at(&self) -> Option<Instant> {
+        let retry_at = self.failed_at.map(|at| at + RETRY_DELAY);
+        self.scheduled_at.or(retry_at)
+    }
+
+    /// Applies announced removals before they are due.
+    pub async fn sync_if_announced(&mut self) {
+        if self.scheduled_at.is_some() {
+            self.sync().await;
+        }
     }
 
     /// Applies all removals that are new to this worker.
     pub async fn sync(&mut self) {
+        self.scheduled_at = None;
         let is_done = self.apply_pending().await.unwrap_or_else(|error| {
             tracing::debug!("cannot delete the data of removed runs: {error}; retrying");
             false
@@ -83,9 +101,11 @@ impl Removals {
     /// Returns false if some data could not be removed yet.
     async fn apply_pending(&mut self) -> Result<bool, Error> {
         loop {
+            let started_at = self.first_started_at.take();
             let request = v1::GetNextRemovalRequest {
                 worker_id: worker_id_bytes(self.worker),
                 after_sequence: self.last_applied,
+                data_age_micros: started_at.map(|at| clock::boot().0.saturating_sub(at.0)),
             };
             let removal = self
                 .service
@@ -120,10 +140,8 @@ impl Removals {
             _ => {
                 let (reply, answers) = oneshot::channel();
                 // This fails only if the daemon is exiting. The next daemon repeats the removal.
-                let _ = send_event(
-                    &self.events,
-                    DaemonEvent::RunsRemoved(namespace, blobs, reply),
-                );
+                self.events
+                    .send(DaemonEvent::RunsRemoved(namespace, blobs, reply));
                 let Ok(answers) = answers.await else {
                     return false;
                 };

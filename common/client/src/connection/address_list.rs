@@ -1,6 +1,7 @@
 //! The addresses of a cluster's coordinators, for failover.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::error::Error;
@@ -10,14 +11,43 @@ use super::address::HTTPS_PREFIX;
 
 /// The addresses of one cluster, in the order in which to try them. Clones share the list.
 #[derive(Clone, Debug)]
-pub struct AddressList(Arc<Mutex<Vec<Address>>>);
+pub struct AddressList {
+    addresses: Arc<Mutex<Vec<Address>>>,
+    source: Option<IpAddr>,
+}
 
 impl AddressList {
+    fn new(addresses: Vec<Address>) -> AddressList {
+        AddressList {
+            addresses: Arc::new(Mutex::new(addresses)),
+            source: None,
+        }
+    }
+
+    /// Makes TLS connections to the coordinators start from this address of the local machine.
+    pub fn with_source(self, source: IpAddr) -> AddressList {
+        AddressList {
+            source: Some(source),
+            ..self
+        }
+    }
+
+    pub(super) fn source(&self) -> Option<IpAddr> {
+        self.source
+    }
+
+    /// A separate list with one address, and the same source.
+    pub(super) fn only(&self, address: &Address) -> AddressList {
+        AddressList {
+            source: self.source,
+            ..address.clone().into()
+        }
+    }
+
     /// Parses a comma-separated list of addresses.
     pub fn parse(text: &str) -> Result<AddressList, Error> {
         let list = text.split(',').map(|part| Address::parse(part.trim()));
-        list.collect::<Result<_, _>>()
-            .map(|list| AddressList(Arc::new(Mutex::new(list))))
+        list.collect::<Result<_, _>>().map(AddressList::new)
     }
 
     /// Parses what a client can connect to: a list of addresses, or one `https://` URL.
@@ -62,13 +92,15 @@ impl AddressList {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Address>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl From<Address> for AddressList {
     fn from(address: Address) -> Self {
-        AddressList(Arc::new(Mutex::new(vec![address])))
+        AddressList::new(vec![address])
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response, header};
 use tonic::transport::{self, Channel};
 use tower::Service;
 
-use super::{Address, ApiToken, LocalToken, Scheme, https};
+use super::{Address, ApiToken, LocalToken, Scheme, WORKER_HEADER, https};
 
 /// A channel whose every call carries the token, if there is one.
 #[derive(Clone)]
@@ -23,6 +23,7 @@ pub struct Connection {
     url: Option<Address>,
     /// None for `default`.
     namespace: Option<HeaderValue>,
+    is_for_worker: bool,
 }
 
 /// Authorizes the calls over `channel`. A local run's socket needs no token.
@@ -32,6 +33,7 @@ pub fn authorized(channel: Channel, token: Option<LocalToken>) -> Connection {
         authorization: token.map(|token| token.as_header()),
         url: None,
         namespace: None,
+        is_for_worker: false,
     }
 }
 
@@ -46,6 +48,15 @@ impl Connection {
             authorization: token.map(ApiToken::as_header),
             url: (address.scheme == Scheme::Https).then_some(address),
             namespace: None,
+            is_for_worker: false,
+        }
+    }
+
+    /// Marks this as the connection that a worker keeps open.
+    pub(super) fn for_worker(self) -> Connection {
+        Connection {
+            is_for_worker: true,
+            ..self
         }
     }
 
@@ -80,6 +91,12 @@ impl Service<Request<Body>> for Connection {
                 .headers_mut()
                 .entry(NAMESPACE_HEADER)
                 .or_insert_with(|| namespace.clone());
+        }
+
+        if self.is_for_worker {
+            request
+                .headers_mut()
+                .insert(WORKER_HEADER, HeaderValue::from_static("1"));
         }
 
         let response = self.channel.call(request);

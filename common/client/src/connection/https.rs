@@ -20,7 +20,7 @@ use super::tls::{self, HTTP2};
 pub async fn open(address: &Address) -> Result<TlsStream<TcpStream>, Error> {
     let name = ServerName::try_from(address.host.clone())
         .map_err(|_| Error::new(Code::Usage, format!("invalid host name in {address}")))?;
-    let stream = tls::handshake(address, name, config()?, handshake_error).await?;
+    let stream = tls::handshake(address, None, name, config()?, handshake_error).await?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(HTTP2) {
         return Err(no_http2_error(address));

@@ -61,7 +61,7 @@ async fn connect_at(
     addresses: &AddressList,
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
-    let candidates = AddressList::from(address.clone());
+    let candidates = addresses.only(address);
     let connection = connect(&candidates, credentials).await?;
     // The connection keeps this list for reconnecting. `connect` tries every address in the list, so
     // the others can only be added afterwards.
@@ -96,7 +96,10 @@ pub async fn discover_members(
 }
 
 /// None if the credentials must not be sent to the member: a local token travels in plain text.
-fn usable_address(member: &v1::Coordinator, credentials: &Credentials) -> Option<Address> {
+pub(super) fn usable_address(
+    member: &v1::Coordinator,
+    credentials: &Credentials,
+) -> Option<Address> {
     let address = Address::parse(&member.address).ok()?;
     if matches!(credentials, Credentials::Token(_)) && !address.is_loopback() {
         return None;

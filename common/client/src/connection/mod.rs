@@ -17,9 +17,11 @@ mod leader_discovery;
 mod local_token;
 mod runtime_directory;
 mod tls;
+mod worker_connections;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,10 +50,17 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::ClientConfig;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tower::util::BoxService;
+pub use worker_connections::{CoordinatorConnection, LeaderRoute, WorkerConnections};
 
 /// A header on responses that were forwarded from the leader, and on output uploads that ask to be
 /// forwarded.
 pub const FORWARDED_HEADER: &str = "dagmar-forwarded";
+/// A header on the calls over the connection that a worker keeps open. The local token does not
+/// tell a coordinator whether its holder is a worker.
+pub const WORKER_HEADER: &str = "dagmar-worker";
+/// A response header of a lease stream: how long the worker should wait if it loses the stream.
+pub const RECONNECT_DELAY_HEADER: &str = "dagmar-reconnect-delay-ms";
 
 const USER_AGENT: &str = concat!("dagmar/", env!("CARGO_PKG_VERSION"));
 
@@ -112,13 +121,28 @@ pub async fn connect(
     credentials: &Credentials,
 ) -> Result<Connection, Error> {
     let channel = open_channel(addresses, credentials.transport()).await?;
-    Ok(match credentials {
+    Ok(with_credentials(channel, addresses, credentials))
+}
+
+/// Like [`connect`], but the connection is opened by its first call.
+fn connect_lazily(addresses: &AddressList, credentials: &Credentials) -> Result<Connection, Error> {
+    let connector = connector(addresses.clone(), credentials.transport());
+    let channel = endpoint(&addresses.first())?.connect_with_connector_lazy(connector);
+    Ok(with_credentials(channel, addresses, credentials))
+}
+
+fn with_credentials(
+    channel: Channel,
+    addresses: &AddressList,
+    credentials: &Credentials,
+) -> Connection {
+    match credentials {
         Credentials::Token(token) => authorized(channel, Some(token.clone())),
         Credentials::Certificate(_) => authorized(channel, None),
         Credentials::ApiToken(token) | Credentials::PinnedToken { token, .. } => {
             Connection::with_api_token(channel, addresses.first(), Some(token))
         }
-    })
+    }
 }
 
 /// Connects without credentials: to coordinators whose CA has the hash `authority`, or else to a URL.
@@ -135,14 +159,21 @@ pub(crate) async fn connect_anonymously(
 
 async fn open_channel(addresses: &AddressList, transport: Transport) -> Result<Channel, Error> {
     let first = addresses.first();
-    let target = addresses.clone();
-    let connector = tower::service_fn(move |_| {
-        let addresses = target.clone();
-        let transport = transport.clone();
-        async move { open_any(&addresses, &transport).await.map(TokioIo::new) }
-    });
+    let connector = connector(addresses.clone(), transport);
     let channel = endpoint(&first)?.connect_with_connector(connector).await;
     channel.map_err(|error| transport_error(&first, &error))
+}
+
+/// What a channel calls whenever it needs a new connection.
+fn connector(
+    addresses: AddressList,
+    transport: Transport,
+) -> BoxService<Uri, TokioIo<Box<dyn Stream>>, Error> {
+    BoxService::new(tower::service_fn(move |_| {
+        let addresses = addresses.clone();
+        let transport = transport.clone();
+        async move { open_any(&addresses, &transport).await.map(TokioIo::new) }
+    }))
 }
 
 /// Races the addresses with staggered starts, so that one that hangs does not block the others.
@@ -150,12 +181,13 @@ async fn open_any(
     addresses: &AddressList,
     transport: &Transport,
 ) -> Result<Box<dyn Stream>, Error> {
+    let source = addresses.source();
     let mut attempts = JoinSet::new();
     for (rank, address) in (0..).zip(addresses.all()) {
         let transport = transport.clone();
         attempts.spawn(async move {
             tokio::time::sleep(CONNECT_STAGGER * rank).await;
-            let opened = open(&address, &transport).await;
+            let opened = open(&address, source, &transport).await;
             (rank, address, opened)
         });
     }
@@ -178,7 +210,11 @@ async fn open_any(
     Err(first.unwrap_or_else(|| unresponsive_error(&addresses.first())))
 }
 
-async fn open(address: &Address, transport: &Transport) -> Result<Box<dyn Stream>, Error> {
+async fn open(
+    address: &Address,
+    source: Option<IpAddr>,
+    transport: &Transport,
+) -> Result<Box<dyn Stream>, Error> {
     match transport {
         Transport::Loopback(token) => {
             let resolved = challenge::verify_server(address, token).await?;
@@ -191,12 +227,12 @@ async fn open(address: &Address, transport: &Transport) -> Result<Box<dyn Stream
             let certificate = MemberCertificate::read(path)?;
             certificate.claims.check_expiry(clock::wall())?;
             Ok(Box::new(
-                tls::open(address, member_tls_config(address, certificate)?).await?,
+                tls::open(address, source, member_tls_config(address, certificate)?).await?,
             ))
         }
         Transport::PinnedTls(authority) => {
             let config = tls::config(tls::Trust::Hash(authority.clone()), address, None)?;
-            Ok(Box::new(tls::open(address, config).await?))
+            Ok(Box::new(tls::open(address, source, config).await?))
         }
         Transport::Https => Ok(Box::new(https::open(address).await?)),
     }
@@ -228,7 +264,7 @@ pub fn peer_channel(
         let identity = identity.clone();
         async move {
             let config = member_tls_config(&address, identity()?)?;
-            tls::open(&address, config).await.map(TokioIo::new)
+            tls::open(&address, None, config).await.map(TokioIo::new)
         }
     });
     Ok(endpoint(address)?.connect_with_connector_lazy(connector))
@@ -266,7 +302,10 @@ fn transport_error(address: &Address, error: &(dyn std::error::Error + 'static))
     }
     match causes().find_map(|cause| cause.downcast_ref::<io::Error>()) {
         Some(error) => connect_error(address, error),
-        None => connect_error(address, &io::Error::other(error.to_string())),
+        None => {
+            let root_cause = causes().last().unwrap_or(error);
+            connect_error(address, &io::Error::other(root_cause.to_string()))
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! the matching certificate from the chain that the server presents.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -107,22 +108,26 @@ pub fn config(
 }
 
 /// Connects to a coordinator by the name that its cluster's CA certifies.
-pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
+pub async fn open(
+    address: &Address,
+    source: Option<IpAddr>,
+    config: ClientConfig,
+) -> Result<TlsStream<TcpStream>, Error> {
     let Ok(name) = ServerName::try_from(SERVER_NAME) else {
         unreachable!("a plain name")
     };
-    handshake(address, name, config, handshake_error).await
+    handshake(address, source, name, config, handshake_error).await
 }
 
 /// Connects, or fails within five seconds.
 pub async fn handshake(
     address: &Address,
+    source: Option<IpAddr>,
     name: ServerName<'static>,
     config: ClientConfig,
     explain: fn(&Address, &io::Error) -> Error,
 ) -> Result<TlsStream<TcpStream>, Error> {
-    let connecting = TcpStream::connect((&*address.host, address.port));
-    let stream = timeout(CONNECT_TIMEOUT, connecting)
+    let stream = timeout(CONNECT_TIMEOUT, connect_tcp(address, source))
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
         .map_err(|error| connect_error(address, &error))?;
@@ -139,6 +144,25 @@ pub async fn handshake(
         Ok(handshake) => handshake.map_err(|error| explain(address, &error)),
         Err(_) => Err(unresponsive_error(address)),
     }
+}
+
+/// Connects from the local address `source`, or else from the one that the kernel chooses.
+async fn connect_tcp(address: &Address, source: Option<IpAddr>) -> io::Result<TcpStream> {
+    let target = (&*address.host, address.port);
+    let Some(source) = source else {
+        return TcpStream::connect(target).await;
+    };
+
+    let resolved = lookup_host(target)
+        .await?
+        .find(|resolved| resolved.is_ipv4() == source.is_ipv4())
+        .ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let socket = match source {
+        IpAddr::V4(_) => TcpSocket::new_v4()?,
+        IpAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.bind(SocketAddr::new(source, 0))?;
+    socket.connect(resolved).await
 }
 
 /// Explains a failed handshake.

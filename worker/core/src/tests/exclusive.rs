@@ -42,7 +42,9 @@ fn an_exclusive_trial_starts_only_before_its_deadline() {
     harness.seconds = 4;
     harness.message_count(ToWorker::HeartbeatAck { number: 1 });
     harness.assert_actions("until 22.7, runs 1");
+    assert!(harness.agent.has_exclusive_trials());
     harness.end_process(1, TrialStatus::Succeeded);
+    assert!(!harness.agent.has_exclusive_trials());
     harness.seconds = 22;
     harness.feed(AgentInput::Disconnected {
         stream: StreamNo(1),

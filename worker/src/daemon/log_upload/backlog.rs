@@ -19,6 +19,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::limits::LOG_UPLOAD_BYTES_MAX;
 use dagmar_storage::log_segments::{chunk, chunks_in, segment_path, segments_in};
 use dagmar_supervisor::sync::lock;
+use tokio::sync::watch;
 
 use crate::logs::segments::LogStore;
 
@@ -40,6 +41,7 @@ pub struct LogBacklog {
     /// Held while files are read, redacted or deleted, so that a reader never sees half a change.
     files: Mutex<()>,
     is_exiting: AtomicBool,
+    changed: watch::Sender<()>,
 }
 
 /// A segment of which the store has everything.
@@ -60,7 +62,17 @@ impl LogBacklog {
             with_gaps: Mutex::default(),
             files: Mutex::default(),
             is_exiting: AtomicBool::new(false),
+            changed: watch::Sender::new(()),
         }
+    }
+
+    /// Makes the uploads look for new output.
+    pub fn announce_change(&self) {
+        self.changed.send_replace(());
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     pub fn segments(&self) -> &LogStore {
