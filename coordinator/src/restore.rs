@@ -309,9 +309,7 @@ fn apply(state: &mut State, commands: Vec<Command>) -> LogPosition {
 
 /// The draining workers, under the ids that they have on their own disks.
 fn draining_workers(state: &State) -> Vec<WorkerHello> {
-    let workers = state
-        .workers()
-        .filter(|worker| worker.is_draining && !worker.is_removed);
+    let workers = state.workers().filter(|worker| worker.is_draining);
     let hellos = workers.map(|worker| WorkerHello {
         // `scoped_worker_id` is its own inverse, so applying it again gives the original id.
         worker: state.scoped_worker_id(worker.id),

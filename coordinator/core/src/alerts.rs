@@ -113,8 +113,9 @@ impl Alerts {
     ) {
         let queues = self
             .outbox
-            .iter()
-            .filter(|((owner, _), _)| *owner == alert.namespace)
+            // The operator sorts before all other recipients.
+            .range((alert.namespace.clone(), Recipient::Operator)..)
+            .take_while(|((owner, _), _)| *owner == alert.namespace)
             .map(|(_, rows)| rows);
         if queues.clone().map(BTreeMap::len).sum::<usize>() >= capacity as usize
             && let Some(longest) = queues.max_by_key(|rows| rows.len())

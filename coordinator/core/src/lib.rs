@@ -9,6 +9,8 @@ pub mod alerts;
 mod apply;
 pub mod audit;
 pub mod command;
+pub mod cow_map;
+mod deadlines;
 pub mod deployment;
 pub mod effect;
 pub mod exceeded;

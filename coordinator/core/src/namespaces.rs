@@ -73,6 +73,11 @@ impl NamespaceTable {
         self.settings.keys()
     }
 
+    /// How many times a namespace has been created or removed.
+    pub fn name_changes(&self) -> usize {
+        self.settings.len() + 2 * self.removed.len()
+    }
+
     pub fn has_only_default(&self) -> bool {
         self.settings.len() == 1
     }

@@ -13,6 +13,8 @@ use dagmar_coordinator_core::members::{MemberRefusal, MemberTable};
 pub struct AccessView {
     pub members: Arc<MemberTable>,
     pub(crate) namespaces: BTreeSet<Namespace>,
+    /// Tells whether `namespaces` is still current, without a comparison of all names.
+    pub(crate) name_changes: usize,
 }
 
 /// The view as of the last entry that this coordinator has applied.
@@ -30,12 +32,13 @@ impl PublishedAccess {
     /// The driver calls this after each entry, before it sends the entry's replies.
     pub fn update(&self, state: &State) {
         let current = self.get();
-        let names = || state.namespaces().names();
+        let name_changes = state.namespaces().name_changes();
         // The table is copy-on-write, so comparing pointers is enough to detect a change.
-        if !Arc::ptr_eq(&current.members, state.members()) || !names().eq(&current.namespaces) {
+        if !Arc::ptr_eq(&current.members, state.members()) || current.name_changes != name_changes {
             self.set(AccessView {
                 members: state.members().clone(),
-                namespaces: names().cloned().collect(),
+                namespaces: state.namespaces().names().cloned().collect(),
+                name_changes,
             });
         }
     }

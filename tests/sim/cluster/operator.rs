@@ -116,22 +116,19 @@ impl Operator {
         let removed = &mut self.removed;
         self.pending.retain(|(id, operation)| {
             let Some(worker) = state.workers().find(|worker| worker.id == *id) else {
+                // A worker that has a number but no row has been removed.
+                let is_removed = state.worker_no(*id).is_some();
+                *removed += u64::from(is_removed && *operation == WorkerOperation::Remove);
                 return false;
             };
-            let is_done = match operation {
-                WorkerOperation::SetDraining(is_on) => worker.is_draining == *is_on,
-                WorkerOperation::Remove => worker.is_removed,
-            };
+            let is_done = *operation == WorkerOperation::SetDraining(worker.is_draining);
             *drained += u64::from(is_done && *operation == WorkerOperation::SetDraining(true));
-            *removed += u64::from(is_done && *operation == WorkerOperation::Remove);
-            !is_done && !worker.is_removed
+            !is_done
         });
         if self.faults_stopped {
             self.pending
                 .retain(|(_, operation)| *operation != WorkerOperation::SetDraining(true));
-            let draining = state
-                .workers()
-                .filter(|worker| worker.is_draining && !worker.is_removed);
+            let draining = state.workers().filter(|worker| worker.is_draining);
             for worker in draining.map(|worker| worker.id) {
                 if !self
                     .pending

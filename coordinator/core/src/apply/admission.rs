@@ -166,8 +166,10 @@ impl State {
 
     /// Admits the queued runs of the pipelines that have changed.
     pub(super) fn settle_pipelines(&mut self, entry: EntryContext) {
-        let unsettled = self.deployments.iter().flat_map(|(namespace, all)| {
-            all.rows
+        let changed = self.deployments.take_changed();
+        let unsettled = changed.iter().flat_map(|namespace| {
+            self.deployments[namespace]
+                .rows
                 .unsettled
                 .iter()
                 .map(|name| (namespace.clone(), name.clone()))
@@ -183,12 +185,15 @@ impl State {
 
             let blocking = self.deployments[&namespace]
                 .get(&name)
-                .map(|pipeline| self.runs_blocking_children(pipeline));
+                .map(|pipeline| self.runs_blocking_children(&namespace, pipeline));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
 
-        for all in self.deployments.values_mut() {
-            all.rows.unsettled.clear();
+        // The loop above has written to every namespace that has an unsettled pipeline.
+        for namespace in self.deployments.take_changed() {
+            if let Some(all) = self.deployments.get_untracked(&namespace) {
+                all.rows.unsettled.clear();
+            }
         }
     }
 

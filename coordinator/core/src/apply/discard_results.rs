@@ -53,6 +53,7 @@ impl State {
         usage[&Namespace::DEFAULT].remove(row);
         *row = restarted(row, kept, entry);
         usage[&Namespace::DEFAULT].add(row);
+        self.add_to_classes(slot);
 
         self.turn(slot, entry, out)
             .open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
@@ -64,7 +65,7 @@ impl State {
     }
 
     fn remove_leases_of_run(&mut self, entry: EntryContext, slot: u32, out: &mut ApplyOutput) {
-        let leases = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
+        let leases = self.leases.of_run(slot);
         let fences: Vec<Fence> = leases.map(|(fence, _)| fence).collect();
         // The hello of the restarted worker has already ended each lease that had not started.
         let loss = LeaseLoss {

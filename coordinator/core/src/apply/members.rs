@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use dagmar_common::ids::WorkerNo;
+
 use crate::effect::{ApplyOutput, Refusal, Reply};
-use crate::members::{MemberChange, MemberRefusal};
+use crate::members::{MemberChange, MemberKind, MemberRefusal};
 use crate::rules::EntryContext;
 use crate::state::State;
 
@@ -15,10 +17,7 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let is_revocation = matches!(
-            change,
-            MemberChange::Revoke { .. } | MemberChange::RevokeWorker { .. }
-        );
+        let affected_workers = self.workers_affected_by(&change);
         let applied = self.resolve_references(change).and_then(|change| {
             Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
         });
@@ -26,10 +25,29 @@ impl State {
             return Reply::Refused(Refusal::Member(refusal));
         }
 
-        if is_revocation {
-            self.remove_revoked_workers(entry, units, out);
+        for worker in affected_workers {
+            self.remove_if_revoked(entry, worker, units, out);
         }
         Reply::Done
+    }
+
+    /// The workers whose certificates the change may revoke.
+    fn workers_affected_by(&self, change: &MemberChange) -> Vec<WorkerNo> {
+        match change {
+            MemberChange::RevokeWorker { worker, .. } => {
+                Vec::from_iter(self.workers.present_number(*worker))
+            }
+            MemberChange::Revoke { target, .. } => {
+                match self.members.find(target).map(|member| &member.kind) {
+                    Some(MemberKind::Fleet(_) | MemberKind::External(_)) => {
+                        self.workers.all_numbers()
+                    }
+                    // No certificate of a worker depends on a person, or on a token.
+                    Some(MemberKind::User | MemberKind::Sso(_)) | None => Vec::new(),
+                }
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Checks the namespaces that a change names, and translates a worker's id in this cluster to

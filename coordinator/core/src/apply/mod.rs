@@ -17,6 +17,7 @@ mod children;
 mod decisions;
 mod deliveries;
 mod discard_results;
+mod expiry;
 mod members;
 mod namespaces;
 mod observations;
@@ -73,7 +74,7 @@ impl State {
             now: self.time,
             wall: batch.wall,
         };
-        self.forget_expired(entry);
+        self.forget_expired();
         self.runs.drop_archived();
 
         // 3. Apply the commands in order.
@@ -99,6 +100,12 @@ impl State {
 
         // 6. Grant leases for the trials that are ready now.
         self.schedule(entry, out);
+
+        // Update what only readers use.
+        self.recount_queues();
+        self.runs.update_lists();
+        out.changed_leases.append(&mut self.leases.changed);
+        self.reindex_changed_workers();
     }
 
     /// The units that the timers and the agendas each get even in a full entry, so that a stream of
@@ -111,18 +118,6 @@ impl State {
     fn units_for_next_phase(&self, spent: u32) -> u32 {
         let left = self.ruleset.entry_units.saturating_sub(spent);
         left.max(self.guaranteed_units())
-    }
-
-    fn forget_expired(&mut self, entry: EntryContext) {
-        let ttl = self.ruleset.request_dedup_ttl;
-        let kept = self.ruleset.request_dedup_count;
-        for requests in self.requests.values_mut() {
-            requests.expire(entry.now, ttl, kept);
-        }
-        for staging in self.staging.values_mut() {
-            staging.expire(entry.now, self.ruleset.staged_ttl);
-        }
-        self.lost_processes.expire(entry.now);
     }
 
     fn apply_command(
@@ -176,7 +171,9 @@ impl State {
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
             Command::Hello(hello) if !self.is_hello_authorized(&hello) => Reply::Dropped,
             Command::Hello(hello) => {
-                self.scheduler.pools.are_external |= hello.enforces_pools;
+                if hello.enforces_pools {
+                    self.scheduler.make_pools_external();
+                }
                 self.on_hello(entry, hello, out)
             }
             Command::SetPool {

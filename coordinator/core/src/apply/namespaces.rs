@@ -14,7 +14,11 @@ impl State {
     ) -> Reply {
         let result = match change {
             NamespaceChange::Create(settings) => self.namespaces.create(&namespace, settings),
-            NamespaceChange::Update(settings) => self.namespaces.update(&namespace, settings),
+            NamespaceChange::Update(settings) => {
+                self.runs.changed_quotas.insert(namespace.clone());
+                self.scheduler.note_new_quota(&namespace);
+                self.namespaces.update(&namespace, settings)
+            }
             NamespaceChange::Remove => self.remove_namespace(&namespace),
         };
         match result {
@@ -40,8 +44,7 @@ impl State {
         self.deployments.remove(namespace);
         self.deliveries.remove(namespace);
         self.results.remove(namespace);
-        self.scheduler.pools.sizes.remove(namespace);
-        self.scheduler.pools.usage.remove(namespace);
+        self.scheduler.pools.remove_namespace(namespace);
         self.namespaces.remove(namespace)
     }
 }

@@ -219,7 +219,7 @@ impl State {
         );
 
         // An expired lease keeps its row, in case its outcome still arrives.
-        let expired = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
+        let expired = self.leases.of_run(slot);
         for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
         }

@@ -33,7 +33,10 @@ impl State {
     /// Starts the queued runs for which their namespaces have room.
     pub(super) fn admit_up_to_quotas(&mut self, entry: EntryContext) {
         let mut admitted = Vec::new();
-        for (namespace, runs) in &self.runs.quotas {
+        for namespace in &std::mem::take(&mut self.runs.changed_quotas) {
+            let Some(runs) = self.runs.quotas.get(namespace) else {
+                continue;
+            };
             let limit = self
                 .namespaces
                 .quota(namespace)
@@ -52,11 +55,13 @@ impl State {
     /// The runs that must start in spite of the quota, to avoid a deadlock. Each counts towards the
     /// pipeline's `max_runs` and waits for the quota, while `max_runs` holds back a child.
     /// The child's parent may be the very run that fills the quota.
-    pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
+    pub(super) fn runs_blocking_children(
+        &self,
+        namespace: &Namespace,
+        pipeline: &DeployedPipeline,
+    ) -> Vec<RunNo> {
         let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));
-        if self.runs.quotas.values().all(|runs| runs.queued.is_empty())
-            || !self.has_queued_child(pipeline)
-        {
+        if self.runs.queued_for_quota(namespace) == 0 || !self.has_queued_child(pipeline) {
             return Vec::new();
         }
         let active = pipeline.active.keys().filter_map(row);

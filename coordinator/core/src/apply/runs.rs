@@ -7,7 +7,6 @@ use dagmar_common::lease::truncate_reason;
 use dagmar_common::namespace::Namespace;
 
 use crate::effect::{ApplyOutput, Refusal, Reply};
-use crate::placement::WaitingRun;
 use crate::rules::EntryContext;
 use crate::state::run::{AgendaItem, StopReason};
 use crate::state::run_quota::RunQuotaStatus;
@@ -138,23 +137,5 @@ impl State {
         self.runs
             .forget_archived(namespace, self.ruleset.archived_summaries);
         Reply::Created(self.runs.archived[namespace].position.0)
-    }
-
-    /// Removes the run from every scheduling class.
-    pub(super) fn remove_from_classes(&mut self, slot: u32) {
-        let run = self.runs.get_mut(slot);
-        for queue in &mut run.queues {
-            // A class lists a waiting run under its number of leases, which `key` remembers.
-            if let Some(leases) = queue.key.take() {
-                let waiting_run = WaitingRun {
-                    leases,
-                    run: run.number,
-                    slot,
-                };
-                self.scheduler.classes[queue.class]
-                    .waiting
-                    .remove(&waiting_run);
-            }
-        }
     }
 }

@@ -234,6 +234,7 @@ impl State {
             index: entry.index,
         };
         let slot = self.runs.add(run);
+        self.add_to_classes(slot);
         out.effects.push(Effect::Event(started));
 
         let mut turn = self.turn(slot, entry, out);
@@ -379,7 +380,10 @@ impl State {
     pub(super) fn on_stage(&mut self, namespace: &Namespace, chunk: StagedChunk) -> Reply {
         let room = self.room(namespace, Threshold::RefuseAll);
         match self.staging[namespace].add(self.time, chunk, self.ruleset.level, room) {
-            Ok(()) => Reply::Done,
+            Ok(()) => {
+                self.validating.insert(namespace.clone());
+                Reply::Done
+            }
             Err(ChunkError::Full { needed }) => Reply::Refused(
                 self.lack_of_room(namespace, needed, Threshold::RefuseAll)
                     .into(),
@@ -392,16 +396,18 @@ impl State {
     pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
         let edges_per_unit = u64::from(self.ruleset.edges_per_unit);
         let mut edges_left = u64::from(units) * edges_per_unit;
-        let mut pending = Vec::from_iter(
-            self.staging
-                .values_mut()
-                .filter(|staged| staged.has_pending_validation()),
-        );
-        while let Some(staging) = pending.pop() {
+        // The commands of this entry may have staged other things than graphs, or dropped a graph.
+        let mut pending = std::mem::take(&mut self.validating);
+        pending.retain(|namespace| self.staging[namespace].has_pending_validation());
+        while let Some(namespace) = pending.pop_last() {
+            let staging = &mut self.staging[&namespace];
             // What one namespace leaves unused goes to the following ones.
             let share = edges_left / (pending.len() as u64 + 1);
             let unused = staging.validate(share);
             edges_left -= share - unused;
+            if staging.has_pending_validation() {
+                self.validating.insert(namespace);
+            }
         }
         (edges_left / edges_per_unit) as u32
     }

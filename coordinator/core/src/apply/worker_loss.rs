@@ -42,7 +42,7 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else {
+        let Some(worker) = self.workers.present_number(worker) else {
             return Reply::Dropped;
         };
         let row = self.workers.get(worker);
@@ -116,7 +116,9 @@ impl State {
         let Some(worker) = self.worker_no(worker) else {
             return Reply::Dropped;
         };
-        let is_older = self.workers.get(worker).incarnation != incarnation;
+        // A removed worker has no lease left to end, but still needs the acknowledgements.
+        let row = self.workers.find(worker);
+        let is_older = row.is_some_and(|row| row.incarnation != incarnation);
         if is_older {
             return Reply::Dropped;
         }
@@ -177,9 +179,7 @@ impl State {
             return;
         };
         self.release_lease(fence, &lease);
-        if let Some(row) = self.leases.get_mut(fence) {
-            row.is_live = false;
-        }
+        self.leases.set_live(fence, false);
 
         // An exclusive step must never run twice at once, so the step and its pool slot stay
         // blocked until the old process has certainly stopped.
@@ -223,6 +223,7 @@ impl State {
         if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
             queue.isolated = Some(index);
             run.queues.push(ReadyQueue::new(isolated));
+            self.add_to_classes(lease.slot);
         }
     }
 
@@ -268,10 +269,10 @@ impl State {
             return false;
         }
 
+        self.leases.set_live(fence, true);
         let Some(lease) = self.leases.get_mut(fence) else {
             return false;
         };
-        lease.is_live = true;
         lease.is_recalled = false;
         let slot = lease.slot;
         let node = lease.node;

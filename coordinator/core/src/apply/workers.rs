@@ -44,8 +44,14 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         self.ruleset = ruleset;
+        // The new rules may keep requests and uploads for a shorter time.
+        self.requests.mark_all_changed();
+        self.staging.mark_all_changed();
+
         let previous = self.leader_epoch;
-        for worker in &mut self.workers.rows {
+        for number in self.workers.all_numbers() {
+            // The new epoch changes every worker, and `get_mut` tells the indexes so.
+            let worker = self.workers.get_mut(number);
             // This worker never became ready under the previous leader. Store when its suspension
             // began, or each change of leader would postpone the loss of its leases.
             if worker.readiness == Readiness::Ready && worker.leader_epoch != previous.number {
@@ -98,10 +104,10 @@ impl State {
             Some(worker) => worker,
             None => self.add_worker(entry, &hello),
         };
-        let row = self.workers.get_mut(worker);
-        if row.readiness == Readiness::Removed {
+        if self.workers.is_removed(worker) {
             return Reply::Dropped;
         }
+        let row = self.workers.get_mut(worker);
         if hello.incarnation.is_superseded_by(row.incarnation) {
             return Reply::Dropped;
         }
@@ -194,9 +200,7 @@ impl State {
     }
 
     fn add_worker(&mut self, entry: EntryContext, hello: &WorkerHello) -> WorkerNo {
-        let worker = WorkerNo(self.workers.rows.len() as u32);
-        self.workers.numbers.insert(hello.worker, worker);
-        self.workers.rows.push(WorkerRow {
+        self.workers.add(WorkerRow {
             id: hello.worker,
             incarnation: hello.incarnation,
             name: hello.name.as_str().into(),
@@ -224,8 +228,7 @@ impl State {
             resources: Arc::default(),
             used_resources: BTreeMap::new(),
             gpu_shares: GpuShares::default(),
-        });
-        worker
+        })
     }
 
     /// Marks the worker as ready. Expired leases that it still holds are reacquired or killed.
@@ -238,11 +241,11 @@ impl State {
         reacquire: &[Fence],
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else {
+        let Some(worker) = self.workers.present_number(worker) else {
             return Reply::Dropped;
         };
         let row = self.workers.get(worker);
-        let is_obsolete = row.readiness == Readiness::Removed || session < row.session;
+        let is_obsolete = session < row.session;
         if is_obsolete || row.incarnation != incarnation {
             return Reply::Dropped;
         }
@@ -271,7 +274,7 @@ impl State {
         worker: WorkerId,
         session: Session,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else {
+        let Some(worker) = self.workers.present_number(worker) else {
             return Reply::Dropped;
         };
         let row = self.workers.get(worker);
@@ -290,9 +293,7 @@ impl State {
         // Keep the original time, so that suspending again does not postpone the loss of leases.
         let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
-        for class in std::mem::take(&mut row.reserved_for).into_values() {
-            self.scheduler.classes[class].reserved = None;
-        }
+        self.unreserve_worker(worker);
     }
 
     /// Recalls the worker's leases that have not started; running trials finish.
@@ -305,6 +306,9 @@ impl State {
         let Some(worker) = self.worker_no(worker) else {
             return Reply::Dropped;
         };
+        if self.workers.is_removed(worker) {
+            return Reply::Done;
+        }
         self.workers.get_mut(worker).is_draining = enabled;
         self.scheduler.candidates.insert(worker);
         if enabled {
@@ -341,30 +345,25 @@ impl State {
             return Reply::Dropped;
         };
         Arc::make_mut(&mut self.members).revoke_worker_certificate(id_in_certificate, entry.now);
-        if self.workers.get(worker).readiness != Readiness::Removed {
+        if !self.workers.is_removed(worker) {
             self.remove_worker(entry, worker, units, out);
         }
         Reply::Done
     }
 
-    /// Removes the workers whose certificates no longer count, so that from this entry on they get
-    /// no lease and record no outcome.
-    pub(super) fn remove_revoked_workers(
+    /// Removes a worker whose certificate no longer counts, so that from this entry on it gets no
+    /// lease and records no outcome.
+    pub(super) fn remove_if_revoked(
         &mut self,
         entry: EntryContext,
+        worker: WorkerNo,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) {
-        for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
-            let row = self.workers.get(worker);
-            let Some(certificate) = &row.certificate else {
-                continue;
-            };
-            if row.readiness != Readiness::Removed
-                && self.members.certificate_access(certificate).is_err()
-            {
-                self.remove_worker(entry, worker, units, out);
-            }
+        if let Some(certificate) = &self.workers.get(worker).certificate
+            && self.members.certificate_access(certificate).is_err()
+        {
+            self.remove_worker(entry, worker, units, out);
         }
     }
 
@@ -387,9 +386,7 @@ impl State {
             self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
 
-        let row = self.workers.get_mut(worker);
-        row.readiness = Readiness::Removed;
-        self.workers.capacity -= u64::from(std::mem::take(&mut row.cpu_millis));
+        self.workers.remove(worker);
         out.effects.push(Effect::Stale { worker });
     }
 
@@ -406,10 +403,8 @@ impl State {
             return Reply::Done;
         }
         self.cluster = cluster;
-        for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
-            if self.workers.get(worker).readiness != Readiness::Removed {
-                self.remove_worker(entry, worker, units, out);
-            }
+        for worker in self.workers.all_numbers() {
+            self.remove_worker(entry, worker, units, out);
         }
         // The old cluster may have started exclusive processes and granted fences after the backup.
         // Wait for those processes to stop, and continue above those fences.

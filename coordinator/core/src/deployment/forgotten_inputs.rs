@@ -53,8 +53,8 @@ impl Deployments {
             is_stale: BTreeMap::new(),
         };
         let mut found = BTreeMap::new();
-        for (dependant, pipeline) in self.iter() {
-            if **dependant == *name || !pipeline.built_from.contains(name) {
+        for (dependant, pipeline) in self.built_from(name) {
+            if **dependant == *name {
                 continue;
             }
             let mut stale = Vec::new();

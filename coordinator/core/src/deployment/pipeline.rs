@@ -320,7 +320,8 @@ impl DeployedPipeline {
         if self.queued.is_empty() {
             return Vec::new();
         }
-        let mut busy = self.active_partitions();
+        // A pipeline without partitions may have thousands of active runs, and never needs this.
+        let mut busy = None;
         let mut free = self.free_slots();
         let mut admitted = Vec::new();
         for (number, run) in &self.queued {
@@ -328,7 +329,9 @@ impl DeployedPipeline {
                 break;
             }
             if let Some(partition) = &run.partition
-                && !busy.insert(partition)
+                && !busy
+                    .get_or_insert_with(|| self.active_partitions())
+                    .insert(partition)
             {
                 continue;
             }

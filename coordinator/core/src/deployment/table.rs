@@ -55,6 +55,8 @@ struct DeploymentIndex {
     watching: BTreeSet<Arc<str>>,
     /// Pairs of an upstream pipeline, which need not be deployed, and another that depends on it.
     edges: BTreeSet<(Arc<str>, Arc<str>)>,
+    /// Pairs of a pipeline, and one with a partition that was built from it.
+    built_from: BTreeSet<(Arc<str>, Arc<str>)>,
     /// Pipelines with active or queued runs.
     with_runs: BTreeSet<Arc<str>>,
     /// The number of due runs.
@@ -84,6 +86,9 @@ impl DeploymentIndex {
         self.due += pipeline.due.len();
         self.queued += pipeline.queued.len();
         self.partition_rows += pipeline.partitions.len();
+        for source in &pipeline.built_from {
+            self.built_from.insert((source.clone(), name.clone()));
+        }
         for upstream in upstream_pipelines(&pipeline.settings) {
             if *upstream != **name {
                 self.edges.insert((upstream.into(), name.clone()));
@@ -102,6 +107,9 @@ impl DeploymentIndex {
         self.due -= pipeline.due.len();
         self.queued -= pipeline.queued.len();
         self.partition_rows -= pipeline.partitions.len();
+        for source in &pipeline.built_from {
+            self.built_from.remove(&(source.clone(), name.clone()));
+        }
         for upstream in upstream_pipelines(&pipeline.settings) {
             self.edges.remove(&(upstream.into(), name.clone()));
         }
@@ -151,6 +159,10 @@ impl Deployments {
             .filter_map(|(_, name)| self.rows.pipelines.get_key_value(name))
     }
 
+    pub fn pipeline_count(&self) -> usize {
+        self.rows.pipelines.len()
+    }
+
     pub fn backfills(&self) -> &Backfills {
         &self.rows.backfills
     }
@@ -172,6 +184,18 @@ impl Deployments {
         edges
             .take_while(move |(from, _)| **from == *upstream)
             .map(|(_, to)| to)
+    }
+
+    /// The pipelines with a partition that was built from `source`, even if they no longer use it.
+    pub(super) fn built_from<'a>(
+        &'a self,
+        source: &'a str,
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a Arc<DeployedPipeline>)> {
+        self.index
+            .built_from
+            .range((Arc::from(source), Arc::from(""))..)
+            .take_while(move |(from, _)| **from == *source)
+            .filter_map(|(_, name)| self.rows.pipelines.get_key_value(name))
     }
 
     /// The pipelines in which a success of `upstream` can make a run due.

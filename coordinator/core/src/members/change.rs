@@ -13,16 +13,14 @@ use dagmar_common::encoding::encode_into;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_common::time::{LogTime, WallTime};
 
 use super::restore::common_grants;
 use super::{
     Administrator, CERTIFICATE_LIFETIME, KeyId, MemberKind, MemberRow, MemberTable,
     ROWS_PER_NAMESPACE_MAX, SsoSubject, TOKENS_PER_MEMBER_MAX, TokenKind, TokenRow,
 };
-
-/// How long a member of single sign-on keeps its name after its last session.
-const SSO_RETENTION: Span = Span::from_secs(90 * 24 * 3_600);
+use crate::cow_map::CowMap;
 
 /// A change to the [`MemberTable`].
 ///
@@ -177,22 +175,12 @@ impl MemberRow {
             needed_until: LogTime::default(),
         }
     }
-
-    fn is_obsolete(&self, now: LogTime) -> bool {
-        // A revoked member is kept, or it could sign in again as a new one.
-        !self.is_revoked
-            && match self.kind {
-                MemberKind::Fleet(_) => self.needed_until < now,
-                MemberKind::Sso(_) => self.needed_until + SSO_RETENTION < now,
-                MemberKind::User | MemberKind::External(_) => false,
-            }
-    }
 }
 
 impl NewToken {
     fn row(self, member: MemberId, kind: TokenKind, creator: String, at: ChangeTime) -> TokenRow {
         let NewToken { id, expires_at } = self;
-        let keys = BTreeSet::new();
+        let keys = CowMap::default();
         let needed_until = at.now + expires_at.since(at.wall);
         TokenRow {
             id,
@@ -229,7 +217,7 @@ impl MemberTable {
             MemberChange::Invite(invitation) => self.invite(invitation, at)?,
             MemberChange::Redeem { token, key } => {
                 let member = self.check_redemption(token, key)?.id;
-                self.token_mut(token).keys.insert(key);
+                self.token_mut(token).keys.insert(key, ());
                 self.keep_until(member, now + CERTIFICATE_LIFETIME);
             }
             MemberChange::Renew { member } => {
@@ -318,26 +306,19 @@ impl MemberTable {
         if self.is_worker_revoked(WorkerId(key.0)) {
             return Err(MemberRefusal::CallerRevoked);
         }
-        if token.keys.len() >= max_uses as usize && !token.keys.contains(&key) {
+        if token.keys.len() >= max_uses as usize && !token.keys.contains_key(&key) {
             return Err(MemberRefusal::TokenUsedUp);
         }
         Ok(member)
     }
 
     pub(crate) fn revoke_worker_certificate(&mut self, worker: WorkerId, now: LogTime) {
-        self.revoked_workers
-            .insert(worker, now + CERTIFICATE_LIFETIME);
+        self.revoked_workers.set(worker, now + CERTIFICATE_LIFETIME);
         // The certificate of an external CA may outlast that entry. Such a worker has a member row
         // of its own, whose name is the worker's id in hex, so revoke that row as well.
         if let Some(external) = self.named(&format!("{:032x}", worker.0)) {
-            self.member_mut(external.id).is_revoked = true;
+            self.change_member(external.id, |row| row.is_revoked = true);
         }
-    }
-
-    fn prune(&mut self, now: LogTime) {
-        self.tokens.retain(|_, token| token.needed_until >= now);
-        self.members.retain(|_, member| !member.is_obsolete(now));
-        self.revoked_workers.retain(|_, until| *until >= now);
     }
 
     fn invite(&mut self, invitation: Invitation, at: ChangeTime) -> Result<(), MemberRefusal> {
@@ -475,10 +456,10 @@ impl MemberTable {
                 .map(|token| (token.expires_at, token.id))
                 .min()
         {
-            self.tokens.remove(&oldest);
+            self.drop_token(oldest);
         }
 
-        self.member_mut(member).grants = grants.clone();
+        self.change_member(member, |row| row.grants = grants.clone());
         self.add_token(token.row(member, TokenKind::Session(grants), issuer, at));
         Ok(())
     }
@@ -499,8 +480,9 @@ impl MemberTable {
         let Some(member) = self.member_of_account(subject) else {
             return;
         };
-        let row = self.member_mut(member);
-        row.grants = common_grants(&row.grants, grants);
+        self.change_member(member, |row| {
+            row.grants = common_grants(&row.grants, grants);
+        });
 
         for id in Vec::from_iter(self.tokens_of(member).map(|token| token.id)) {
             let token = self.token_mut(id);
@@ -542,7 +524,7 @@ impl MemberTable {
                 {
                     return Err(MemberRefusal::LastRole(member.name.clone()));
                 }
-                self.member_mut(member.id).grants = grants;
+                self.change_member(member.id, |row| row.grants = grants);
                 Ok(())
             }
         }
@@ -554,7 +536,7 @@ impl MemberTable {
             .filter(|id| self.holder(*id).is_some_and(|member| by.manages(member)));
         match managed_token {
             Some(id) => self.token_mut(id).is_revoked = true,
-            None => self.member_mut(self.managed(by, target)?.id).is_revoked = true,
+            None => self.change_member(self.managed(by, target)?.id, |row| row.is_revoked = true),
         }
         Ok(())
     }
@@ -577,10 +559,11 @@ impl MemberTable {
     ) -> Result<(), MemberRefusal> {
         by.check_scope(&NamespaceSet::All)?;
         self.revoke_worker_certificate(worker, now);
-        for token in self.tokens.values_mut() {
-            if token.keys.contains(&KeyId(worker.0)) {
-                Arc::make_mut(token).is_revoked = true;
-            }
+        let used = self
+            .tokens()
+            .filter(|token| token.keys.contains_key(&KeyId(worker.0)));
+        for id in Vec::from_iter(used.map(|token| token.id)) {
+            self.token_mut(id).is_revoked = true;
         }
         Ok(())
     }
@@ -597,8 +580,10 @@ impl MemberTable {
             return Err(MemberRefusal::NotRevoked(member.name.clone()));
         }
         let id = member.id;
-        self.members.remove(&id);
-        self.tokens.retain(|_, token| token.member != id);
+        self.drop_member(id);
+        for token in Vec::from_iter(self.tokens_of(id).map(|token| token.id)) {
+            self.drop_token(token);
+        }
         Ok(())
     }
 
@@ -620,27 +605,13 @@ impl MemberTable {
         self.tokens().filter(move |token| token.member == member)
     }
 
-    fn add_member(&mut self, member: MemberRow) -> MemberId {
-        let id = member.id;
-        self.members.insert(id, Arc::new(member));
-        id
-    }
-
     fn add_token(&mut self, token: TokenRow) {
         self.keep_until(token.member, token.needed_until);
-        self.tokens.insert(token.id, Arc::new(token));
+        self.insert_token(token);
     }
 
     fn keep_until(&mut self, member: MemberId, time: LogTime) {
-        let member = self.member_mut(member);
-        member.needed_until = member.needed_until.max(time);
-    }
-
-    fn member_mut(&mut self, id: MemberId) -> &mut MemberRow {
-        let Some(member) = self.members.get_mut(&id) else {
-            unreachable!("no member {id}")
-        };
-        Arc::make_mut(member)
+        self.change_member(member, |row| row.needed_until = row.needed_until.max(time));
     }
 
     fn token_mut(&mut self, id: TokenId) -> &mut TokenRow {

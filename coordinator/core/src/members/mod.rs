@@ -6,9 +6,9 @@
 
 mod access;
 mod change;
+mod indexed_rows;
 mod restore;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use access::{Access, Authorization, Principal};
@@ -18,6 +18,10 @@ use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{Grants, MemberId, Role, TokenId, WorkerBounds};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span, WallTime};
+use indexed_rows::MemberIndexes;
+
+use crate::cow_map::CowMap;
+use crate::deadlines::Deadlines;
 
 pub const CERTIFICATE_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
 /// The most unexpired tokens of one member. At this limit, signing in ends the session that would
@@ -26,12 +30,14 @@ pub const TOKENS_PER_MEMBER_MAX: usize = 1_000;
 /// Beyond this many members and tokens in a namespace, only an admin of the cluster can add more.
 pub const ROWS_PER_NAMESPACE_MAX: usize = 5_000;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+/// Other threads keep a copy of this table, so it is made of maps that are cheap to copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
-    members: BTreeMap<MemberId, Arc<MemberRow>>,
-    tokens: BTreeMap<TokenId, Arc<TokenRow>>,
+    members: CowMap<MemberId, Arc<MemberRow>>,
+    tokens: CowMap<TokenId, Arc<TokenRow>>,
     /// Each is kept until its certificate has expired.
-    revoked_workers: BTreeMap<WorkerId, LogTime>,
+    revoked_workers: Deadlines<WorkerId, LogTime>,
+    indexes: MemberIndexes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -75,7 +81,7 @@ pub struct TokenRow {
     pub creator: String,
     pub expires_at: WallTime,
     /// The keys that have joined with it.
-    pub keys: BTreeSet<KeyId>,
+    pub keys: CowMap<KeyId, ()>,
     pub is_revoked: bool,
     needed_until: LogTime,
 }
@@ -125,11 +131,6 @@ impl MemberTable {
         self.tokens.values().map(Arc::as_ref)
     }
 
-    pub fn named(&self, name: &str) -> Option<&MemberRow> {
-        self.members()
-            .find(|member| member.name.eq_ignore_ascii_case(name))
-    }
-
     /// Finds a member by its name or id. A name never looks like an id.
     pub fn find(&self, text: &str) -> Option<&MemberRow> {
         MemberId::parse(text).map_or_else(|| self.named(text), |id| self.member(id))
@@ -156,7 +157,7 @@ impl MemberTable {
     }
 
     fn is_worker_revoked(&self, worker: WorkerId) -> bool {
-        self.revoked_workers.contains_key(&worker)
+        self.revoked_workers.get(&worker).is_some()
     }
 }
 

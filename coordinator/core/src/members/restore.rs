@@ -11,15 +11,16 @@ use super::{MemberTable, TokenKind};
 impl MemberTable {
     /// Applies the revocations and demotions of a later table.
     pub(crate) fn restrict_to(&mut self, later: &MemberTable) {
-        for later_member in later.members.values() {
-            if let Some(member) = self.members.get_mut(&later_member.id) {
-                let member = Arc::make_mut(member);
-                member.is_revoked |= later_member.is_revoked;
-                member.grants = common_grants(&member.grants, &later_member.grants);
+        for later_member in later.members() {
+            if self.member(later_member.id).is_some() {
+                self.change_member(later_member.id, |member| {
+                    member.is_revoked |= later_member.is_revoked;
+                    member.grants = common_grants(&member.grants, &later_member.grants);
+                });
             } else if later_member.is_revoked && self.named(&later_member.name).is_none() {
                 // Without its row, the member could come back through single sign-on or with a
                 // certificate of an external authority.
-                self.members.insert(later_member.id, later_member.clone());
+                self.add_member(later_member.clone());
             }
         }
 
@@ -30,20 +31,33 @@ impl MemberTable {
             let token = Arc::make_mut(token);
             token.is_revoked |= later_token.is_revoked;
             // A join token that has been used up stays so.
-            token.keys.extend(&later_token.keys);
+            for key in later_token.keys.keys() {
+                token.keys.insert(*key, ());
+            }
             if let (TokenKind::Session(grants), TokenKind::Session(later_grants)) =
                 (&mut token.kind, &later_token.kind)
             {
                 *grants = common_grants(grants, later_grants);
             }
         }
-        self.revoked_workers.extend(&later.revoked_workers);
+        for (worker, until) in later.revoked_workers.by_key().iter() {
+            self.revoked_workers.set(*worker, *until);
+        }
     }
 
     /// Drops the rows that a later table of the same cluster no longer has.
     pub(crate) fn drop_removed(&mut self, later: &MemberTable) {
-        self.members.retain(|id, _| later.members.contains_key(id));
-        self.tokens.retain(|id, _| later.tokens.contains_key(id));
+        let before = self.clone();
+        for member in before.members() {
+            if later.member(member.id).is_none() {
+                self.drop_member(member.id);
+            }
+        }
+        for token in before.tokens() {
+            if later.token(token.id).is_none() {
+                self.drop_token(token.id);
+            }
+        }
     }
 }
 

@@ -688,7 +688,7 @@ fn exported_names(outputs: &[RankedOutput]) -> Vec<Arc<str>> {
 
 fn log_on(state: &State, worker: WorkerNo, log: LogRange) -> LogRange {
     LogRange {
-        worker: state.workers.get(worker).id.short(),
+        worker: state.workers.id(worker).short(),
         ..log
     }
 }
@@ -725,7 +725,7 @@ fn attempt_record(
 }
 
 fn worker_name(state: &State, worker: WorkerNo) -> Arc<str> {
-    state.workers.get(worker).name.clone()
+    state.workers.name(worker).clone()
 }
 
 impl RunRow {

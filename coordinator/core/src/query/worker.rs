@@ -13,7 +13,7 @@ use dagmar_common::usage::Enforcement;
 
 use super::RunView;
 use crate::state::State;
-use crate::state::lease::LeaseRow;
+use crate::state::lease::{LeaseRow, NO_FENCE};
 use crate::state::node::NodeFlags;
 use crate::state::worker::{Readiness, WorkerRow};
 
@@ -40,7 +40,6 @@ pub struct WorkerView<'a> {
     /// Log time since which the worker is suspended.
     pub suspended_since: Option<LogTime>,
     pub is_lost: bool,
-    pub is_removed: bool,
     pub is_draining: bool,
     /// Why the worker gets no new leases; None if it is healthy.
     pub unhealthy_reason: Option<&'a str>,
@@ -71,25 +70,27 @@ pub struct LeasedStep {
 }
 
 impl State {
+    /// None if the worker has been removed.
     pub fn worker(&self, worker: WorkerNo) -> Option<WorkerView<'_>> {
-        let row = self.workers.rows.get(worker.0 as usize)?;
+        let row = self.workers.find(worker)?;
         Some(self.worker_view(worker, row))
     }
 
     pub fn workers(&self) -> impl Iterator<Item = WorkerView<'_>> {
-        let numbered = (0..).map(WorkerNo).zip(&self.workers.rows);
+        let numbered = self.workers.iter();
         numbered.map(|(number, row)| self.worker_view(number, row))
     }
 
     /// What a member of one namespace may see of a worker's fault. The `reason` may name files and
     /// steps of any namespace that the worker serves, so it is withheld if there are several.
     pub fn redact_fault<'a>(&self, served: &NamespaceSet, reason: &'a str) -> &'a str {
-        let is_shared = self
-            .namespaces
-            .names()
-            .filter(|namespace| served.contains(namespace))
-            .count()
-            > 1;
+        let is_shared = match served {
+            NamespaceSet::All => !self.namespaces.has_only_default(),
+            NamespaceSet::Only(names) => {
+                let exists = |name: &&Namespace| self.namespaces.get(name).is_some();
+                names.iter().filter(exists).count() > 1
+            }
+        };
         if is_shared {
             "has a fault that only the cluster's operators can see"
         } else {
@@ -116,23 +117,11 @@ impl State {
             ready_session: row.is_ready(self.leader_epoch).then_some(row.session),
             suspended_since: row.suspended_since(self.leader_epoch),
             is_lost: row.readiness == Readiness::Lost,
-            is_removed: row.readiness == Readiness::Removed,
             is_draining: row.is_draining,
             unhealthy_reason: row.unhealthy_reason.as_deref(),
             lost_after: row.lost_after,
-            lost_at: self.lost_at(number),
+            lost_at: self.workers.loss_times.get(&number),
         }
-    }
-
-    /// The time at which the first lease of an absent worker can end.
-    pub(crate) fn lost_at(&self, worker: WorkerNo) -> Option<LogTime> {
-        let since = self
-            .workers
-            .get(worker)
-            .suspended_since(self.leader_epoch)?;
-        self.leases_of(worker)
-            .map(|fence| since + self.lost_after(worker, fence))
-            .min()
     }
 
     /// How long a worker keeps a lease without contact. The time limit of the task shortens that,
@@ -150,14 +139,15 @@ impl State {
 
     /// The leases of a worker, oldest first.
     pub fn leases_of(&self, worker: WorkerNo) -> impl Iterator<Item = Fence> + '_ {
-        let first = self
-            .workers
-            .rows
-            .get(worker.0 as usize)
-            .map_or(0, |row| row.first_lease);
-        // The leases form a linked list, which ends with fence 0.
-        let next = |fence: &Fence| self.leases.get(*fence).map(|lease| Fence(lease.next));
-        std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
+        let row = self.workers.find(worker);
+        let first = row.map(|row| Fence(row.first_lease));
+        // The leases form a linked list of ascending fences, which ends with a link to the lowest
+        // number. So this also ends if a corrupt snapshot has a cycle.
+        let next = |fence: &Fence| {
+            let next = Fence(self.leases.get(*fence)?.next);
+            (next > *fence).then_some(next)
+        };
+        std::iter::successors(first.filter(|fence| fence.0 != NO_FENCE), next)
     }
 
     /// The lease with this fence, if the worker may report on it. That includes an expired lease
@@ -169,19 +159,17 @@ impl State {
     }
 
     fn is_holder(&self, worker: WorkerNo, lease: &LeaseRow) -> bool {
-        let row = self.workers.get(worker);
-        if row.readiness == Readiness::Removed {
+        let Some(row) = self.workers.find(worker) else {
             return false;
-        }
+        };
         if lease.worker == worker {
             return true;
         }
 
         // A restore removes all workers. They return under an id with the same lower half, and
         // bring the outcomes of their old leases.
-        let grantee = self.workers.get(lease.worker);
-        grantee.readiness == Readiness::Removed
-            && grantee.id.short() == row.id.short()
+        self.workers.is_removed(lease.worker)
+            && self.workers.id(lease.worker).short() == row.id.short()
             && row
                 .namespaces
                 .contains(&self.runs.get(lease.slot).namespace)
@@ -212,14 +200,14 @@ impl State {
 
     /// Whether a worker may report on some lease in the namespace.
     pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
-        // Try the worker's live leases first. The full scan is needed only for expired ones.
-        let live = self
-            .leases_of(worker)
-            .filter_map(|fence| self.leases.get(fence));
-        let mut leases = live.chain(self.leases.iter().map(|(_, lease)| lease));
-        leases.any(|lease| {
-            self.is_holder(worker, lease) && self.runs.get(lease.slot).namespace == *namespace
-        })
+        let expired = self
+            .workers
+            .numbers_across_restores(self.workers.id(worker))
+            .flat_map(|number| self.leases.expired_of(number));
+        self.leases_of(worker)
+            .chain(expired)
+            .filter_map(|fence| self.own_lease(worker, fence))
+            .any(|lease| self.runs.get(lease.slot).namespace == *namespace)
     }
 
     /// Live leases of `exclusive` and `idempotent: false` trials.

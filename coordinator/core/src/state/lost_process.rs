@@ -1,12 +1,11 @@
 //! Processes of exclusive steps that may still run although their leases have ended.
 
-use std::collections::BTreeMap;
-
 use dagmar_common::ids::RunId;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
 
 use super::run::RunRow;
+use crate::deadlines::Deadlines;
 
 /// Names a step in every generation of its run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +20,7 @@ pub(crate) struct StepKey {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LostProcesses {
     /// The time by which each process has stopped by itself.
-    pub deadlines: BTreeMap<StepKey, LogTime>,
+    pub deadlines: Deadlines<StepKey, LogTime>,
     /// After a restore, any exclusive step may have a process that the backup does not know. All
     /// of those have stopped by this time.
     pub unknown_until: Option<LogTime>,
@@ -39,20 +38,20 @@ impl StepKey {
 
 impl LostProcesses {
     pub fn insert(&mut self, run: &RunRow, row: u32, deadline: LogTime) {
-        self.deadlines.insert(StepKey::new(run, row), deadline);
+        self.deadlines.set(StepKey::new(run, row), deadline);
     }
 
     /// The time until which an earlier process of this step may run.
     pub fn deadline(&self, run: &RunRow, row: u32) -> Option<LogTime> {
         // Every step that becomes ready asks, so the usual case must not format a path.
-        if self.deadlines.is_empty() {
+        if self.deadlines.by_key().is_empty() {
             return None;
         }
-        self.deadlines.get(&StepKey::new(run, row)).copied()
+        self.deadlines.get(&StepKey::new(run, row))
     }
 
     pub fn expire(&mut self, now: LogTime) {
-        self.deadlines.retain(|_, deadline| *deadline > now);
+        while self.deadlines.pop_due(now).is_some() {}
         self.unknown_until.take_if(|deadline| *deadline <= now);
     }
 }

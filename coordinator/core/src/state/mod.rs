@@ -6,6 +6,7 @@
 
 pub(crate) mod archived;
 pub(crate) mod budget;
+pub(crate) mod census;
 #[cfg(any(test, debug_assertions))]
 mod check;
 pub(crate) mod composite;
@@ -22,17 +23,20 @@ pub(crate) mod node;
 pub(crate) mod per_namespace;
 pub(crate) mod request;
 pub(crate) mod run;
+pub(crate) mod run_lists;
 pub(crate) mod run_quota;
 pub(crate) mod staging;
 pub(crate) mod timer;
 pub(crate) mod trial;
 pub(crate) mod worker;
+pub(crate) mod worker_table;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 use archived::{ArchivedRunSummary, RecentArchives};
 use budget::NamespaceUsage;
+use census::Census;
 use cow_table::Column;
 use dagmar_common::delivery::DeliveryLedger;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
@@ -42,16 +46,19 @@ use dagmar_common::time::LogTime;
 use graph::SharedGraph;
 use lease::Leases;
 use lost_process::LostProcesses;
-use per_namespace::PerNamespace;
+use per_namespace::{PerNamespace, TrackedPerNamespace};
 use request::Requests;
 use run::RunRow;
+use run_lists::RunLists;
 use run_quota::RunQuotas;
 use staging::Staging;
 use timer::Timers;
-use worker::{LeaderEpoch, Workers};
+use worker::LeaderEpoch;
+use worker_table::Workers;
 
 use crate::alerts::Alerts;
 use crate::audit::AuditBacklog;
+use crate::deadlines::Deadlines;
 use crate::deployment::Deployments;
 use crate::effect::mix_hash;
 use crate::members::MemberTable;
@@ -80,8 +87,12 @@ pub struct State {
     pub(crate) leases: Leases,
     pub(crate) lost_processes: LostProcesses,
     pub(crate) timers: Timers,
-    pub(crate) requests: PerNamespace<Requests>,
-    pub(crate) staging: PerNamespace<Staging>,
+    pub(crate) requests: TrackedPerNamespace<Requests>,
+    pub(crate) staging: TrackedPerNamespace<Staging>,
+    /// Derived: when the next request or staged payload of each namespace expires.
+    pub(crate) next_expiry: Deadlines<Namespace, LogTime>,
+    /// Derived: the namespaces with a staged graph that is still being checked.
+    pub(crate) validating: BTreeSet<Namespace>,
     pub(crate) audit: AuditBacklog,
     pub(crate) scheduler: Scheduler,
     /// Shared with the threads that authenticate callers, and copied on each change.
@@ -90,13 +101,15 @@ pub struct State {
     pub(crate) deliveries: PerNamespace<DeliveryLedger>,
     /// Shared with readers on other threads, and copied if it changes meanwhile.
     pub(crate) results: PerNamespace<Arc<ResultRegistry>>,
-    pub(crate) deployments: PerNamespace<Deployments>,
+    pub(crate) deployments: TrackedPerNamespace<Deployments>,
     /// The workers that have local copies of large files.
     pub(crate) file_holders: FileHolders,
     /// The slots of the runs with an agenda (pending work); the next turn belongs to the first.
     pub(crate) run_queue: VecDeque<u32>,
     /// Runs whose queues or leases changed in this entry; empty between entries.
     pub(crate) touched: Vec<u32>,
+    /// Derived: counts for monitoring and the API. Copies of the state leave it empty.
+    pub(crate) census: Census,
 }
 
 /// The runs in the state by slot, and the summaries of those that left it last.
@@ -105,12 +118,15 @@ pub(crate) struct RunTable {
     pub slots: Column<Option<Box<RunRow>>, 16>,
     pub free: Vec<u32>,
     pub archived: PerNamespace<RecentArchives>,
-    /// The slot of each run. This and the next four fields are derived from the rows.
+    /// The slot of each run. This and the next five fields are derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: PerNamespace<BTreeMap<RunId, RunLocation>>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
+    pub lists: RunLists,
     pub quotas: RunQuotas,
     pub usage: PerNamespace<NamespaceUsage>,
+    /// The namespaces whose run quota may have room for a queued run.
+    pub changed_quotas: BTreeSet<Namespace>,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
     pub pending_drop: Vec<RunRow>,
@@ -147,18 +163,21 @@ impl State {
             leases: Leases::default(),
             lost_processes: LostProcesses::default(),
             timers: Timers::new(),
-            requests: PerNamespace::default(),
-            staging: PerNamespace::default(),
+            requests: TrackedPerNamespace::default(),
+            staging: TrackedPerNamespace::default(),
+            next_expiry: Deadlines::default(),
+            validating: BTreeSet::new(),
             audit: AuditBacklog::default(),
             scheduler: Scheduler::default(),
             members: Arc::default(),
             alerts: Alerts::default(),
             deliveries: PerNamespace::default(),
             results: PerNamespace::default(),
-            deployments: PerNamespace::default(),
+            deployments: TrackedPerNamespace::default(),
             file_holders: FileHolders::new(),
             run_queue: VecDeque::new(),
             touched: Vec::new(),
+            census: Census::default(),
         }
     }
 
@@ -211,10 +230,14 @@ impl State {
     /// The next deadline in log time. This includes the time at which a disconnected worker may be
     /// declared lost, although the leader decides that, not a timer.
     pub fn next_deadline(&self) -> Option<LogTime> {
-        let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
-        let lease_deadlines = workers
-            .filter_map(|worker| self.lost_at(worker))
-            .filter(|at| *at > self.time)
+        // A loss that is overdue waits for the leader's decision, and needs no entry until then.
+        let after_now = LogTime(self.time.0.saturating_add(1));
+        let next_loss = self
+            .workers
+            .loss_times
+            .earliest_from(after_now, WorkerNo(0));
+        let lease_deadlines = next_loss
+            .into_iter()
             .chain(self.scheduler.pools.next_release())
             .chain(self.lost_processes.unknown_until);
         let timers = self
@@ -230,9 +253,7 @@ impl State {
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.
     pub fn has_agenda(&self) -> bool {
-        !self.run_queue.is_empty()
-            || self.scheduler.is_unfinished
-            || self.staging.values().any(Staging::has_pending_validation)
+        !self.run_queue.is_empty() || self.scheduler.is_unfinished || !self.validating.is_empty()
     }
 
     /// Whether trials are leased, whose outcomes should not wait for the agenda of other runs.
@@ -252,8 +273,9 @@ impl State {
         &self.namespaces
     }
 
+    /// The number of a worker, even of one that has been removed.
     pub fn worker_no(&self, worker: WorkerId) -> Option<WorkerNo> {
-        self.workers.numbers.get(&worker).copied()
+        self.workers.number(worker)
     }
 }
 
@@ -286,6 +308,7 @@ impl RunTable {
         &mut self,
         slot: u32,
     ) -> (&mut RunRow, &mut PerNamespace<NamespaceUsage>) {
+        self.lists.note_change(slot);
         match self.slots.get_mut(slot) {
             Some(run) => (run, &mut self.usage),
             None => unreachable!("slot {slot} is free"),
@@ -307,6 +330,10 @@ impl RunTable {
             None => self.slots.push(Some(Box::new(run))),
         };
 
+        if let Some(run) = self.slots.get(slot) {
+            self.lists.add(slot, run);
+        }
+        self.lists.note_change(slot);
         self.by_number.insert(number, slot);
         self.by_id[&namespace].insert(id, RunLocation::Live(slot));
         self.graphs.insert(digest, graph);
@@ -327,8 +354,10 @@ impl RunTable {
         let Some(run) = self.slots.get_mut(slot).take() else {
             return;
         };
+        self.lists.note_change(slot);
         self.free.push(slot);
         self.by_number.remove(&run.number);
+        self.lists.remove(slot, &run);
         self.usage[&run.namespace].remove(&run);
         let archived = &mut self.archived[&run.namespace];
         let summary = ArchivedRunSummary {
@@ -406,5 +435,6 @@ impl RunTable {
             }
         }
         self.usage = self.count_usage();
+        self.lists = self.build_lists();
     }
 }

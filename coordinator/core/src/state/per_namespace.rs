@@ -1,7 +1,7 @@
 //! A part of the state of which each namespace has its own.
 
-use std::collections::BTreeMap;
-use std::ops::{Index, IndexMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, Index, IndexMut};
 
 use dagmar_common::namespace::Namespace;
 
@@ -65,5 +65,79 @@ impl<T> Index<&Namespace> for PerNamespace<T> {
 impl<T: Default> IndexMut<&Namespace> for PerNamespace<T> {
     fn index_mut(&mut self, namespace: &Namespace) -> &mut T {
         self.parts.entry(namespace.clone()).or_default()
+    }
+}
+
+/// A [`PerNamespace`] that notes which namespaces are written, so that the work which follows a
+/// change need not look at the others.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TrackedPerNamespace<T> {
+    all: PerNamespace<T>,
+    changed: BTreeSet<Namespace>,
+}
+
+impl<T: Default> TrackedPerNamespace<T> {
+    /// The namespaces that may have been written since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<Namespace> {
+        std::mem::take(&mut self.changed)
+    }
+
+    pub fn mark_all_changed(&mut self) {
+        self.changed = self.all.parts.keys().cloned().collect();
+    }
+
+    /// For a write that needs no further work. None if the namespace has no part.
+    pub fn get_untracked(&mut self, namespace: &Namespace) -> Option<&mut T> {
+        self.all.parts.get_mut(namespace)
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&Namespace, &mut T)> {
+        self.mark_all_changed();
+        self.all.iter_mut()
+    }
+
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.mark_all_changed();
+        self.all.values_mut()
+    }
+
+    pub fn remove(&mut self, namespace: &Namespace) {
+        self.all.remove(namespace);
+    }
+
+    /// Copies each part for a snapshot.
+    pub fn freeze(&mut self, freeze: impl Fn(&mut T) -> T) -> Self {
+        self.all.freeze(freeze).into()
+    }
+}
+
+/// Nothing is known about earlier writes, so every namespace counts as changed.
+impl<T> From<PerNamespace<T>> for TrackedPerNamespace<T> {
+    fn from(all: PerNamespace<T>) -> Self {
+        let changed = all.parts.keys().cloned().collect();
+        TrackedPerNamespace { all, changed }
+    }
+}
+
+impl<T> Deref for TrackedPerNamespace<T> {
+    type Target = PerNamespace<T>;
+
+    fn deref(&self) -> &PerNamespace<T> {
+        &self.all
+    }
+}
+
+impl<T> Index<&Namespace> for TrackedPerNamespace<T> {
+    type Output = T;
+
+    fn index(&self, namespace: &Namespace) -> &T {
+        &self.all[namespace]
+    }
+}
+
+impl<T: Default> IndexMut<&Namespace> for TrackedPerNamespace<T> {
+    fn index_mut(&mut self, namespace: &Namespace) -> &mut T {
+        self.changed.insert(namespace.clone());
+        &mut self.all[namespace]
     }
 }

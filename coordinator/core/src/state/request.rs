@@ -41,11 +41,13 @@ impl Requests {
         });
     }
 
-    /// Forgets the requests that are older than `ttl`, and all but the newest `kept`.
-    pub fn expire(&mut self, now: LogTime, ttl: Span, kept: u32) {
-        while let Some(oldest) = self.log.rows.first() {
+    /// Forgets the requests that are older than `ttl`, and all but the newest `kept`. Returns when
+    /// the next one expires.
+    pub fn expire(&mut self, now: LogTime, ttl: Span, kept: u32) -> Option<LogTime> {
+        loop {
+            let oldest = self.log.rows.first()?;
             if oldest.at + ttl > now && self.log.rows.len() <= u64::from(kept) {
-                return;
+                return Some(oldest.at + ttl);
             }
             self.log.index_by_id.remove(&oldest.request);
             self.log.rows.pop();

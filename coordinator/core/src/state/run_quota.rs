@@ -32,6 +32,7 @@ impl RunTable {
         let namespace = run.namespace.clone();
         let number = run.number;
         update_index(&mut self.quotas, &namespace, number, status);
+        self.changed_quotas.insert(namespace);
     }
 
     /// Derives the index from the rows.

@@ -207,10 +207,13 @@ impl Staging {
         }
     }
 
-    /// Drops payloads that have been neither used nor extended for `ttl`.
-    pub fn expire(&mut self, now: LogTime, ttl: Span) {
+    /// Drops payloads that have been neither used nor extended for `ttl`. Returns when the next one
+    /// expires.
+    pub fn expire(&mut self, now: LogTime, ttl: Span) -> Option<LogTime> {
         self.payloads
             .retain(|_, staged| staged.touched_at + ttl > now);
+        let payloads = self.payloads.values();
+        payloads.map(|staged| staged.touched_at + ttl).min()
     }
 
     pub fn freeze(&self) -> Self {

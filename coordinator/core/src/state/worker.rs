@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::graph::{GPU_SHARE, GPUS, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of};
-use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
+use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::{LogTime, Span};
@@ -16,16 +16,8 @@ use dagmar_common::usage::Enforcement;
 
 use super::gpu_shares::GpuShares;
 use super::lease::{Leases, NO_FENCE};
+use crate::placement::class::Reservation;
 use crate::placement::{ClassNo, SchedulingClass};
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Workers {
-    pub rows: Vec<WorkerRow>,
-    /// Derived from the rows: numbers by id, total milli-CPUs, and total leases.
-    pub numbers: BTreeMap<WorkerId, WorkerNo>,
-    pub capacity: u64,
-    pub leases: u64,
-}
 
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerRow {
@@ -52,9 +44,8 @@ pub(crate) struct WorkerRow {
     pub first_lease: u64,
     pub last_lease: u64,
     pub first_prefetched: u64,
-    /// The class for which each namespace has reserved the worker; none of its other classes is
-    /// placed here meanwhile.
-    pub reserved_for: BTreeMap<Namespace, ClassNo>,
+    /// The room that each namespace keeps here for one of its waiting trials.
+    pub reserved_for: BTreeMap<Namespace, Reservation>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
@@ -82,44 +73,16 @@ pub(crate) enum Readiness {
     },
     /// The leases of this worker were taken away.
     Lost,
-    /// Permanently removed; a worker that uses this id is asked to join under a new one.
+    /// Occurs only in a snapshot of Dagmar 0.1.0. Reading it turns the row into a tombstone.
     Removed,
 }
 
 /// The number of leaders so far, and the log time at which the latest one started. A worker that
-/// became ready in an earlier epoch is suspended, so `LeaderUp` need not visit all workers.
+/// became ready in an earlier epoch is suspended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaderEpoch {
     pub number: u64,
     pub since: LogTime,
-}
-
-impl Workers {
-    pub fn get(&self, worker: WorkerNo) -> &WorkerRow {
-        &self.rows[worker.0 as usize]
-    }
-
-    pub fn get_mut(&mut self, worker: WorkerNo) -> &mut WorkerRow {
-        &mut self.rows[worker.0 as usize]
-    }
-
-    /// The workers that a namespace may use, and know of.
-    pub fn serving(&self, namespace: &Namespace) -> impl Iterator<Item = (WorkerNo, &WorkerRow)> {
-        let workers = (0..).map(WorkerNo).zip(&self.rows);
-        workers.filter(|(_, worker)| {
-            worker.readiness != Readiness::Removed && worker.namespaces.contains(namespace)
-        })
-    }
-
-    pub fn rebuild_indexes(&mut self) {
-        self.numbers = (0..)
-            .map(WorkerNo)
-            .zip(&self.rows)
-            .map(|(no, row)| (row.id, no))
-            .collect();
-        self.capacity = self.rows.iter().map(|row| u64::from(row.cpu_millis)).sum();
-        self.leases = self.rows.iter().map(|row| u64::from(row.leases)).sum();
-    }
 }
 
 impl WorkerRow {
@@ -155,7 +118,7 @@ impl WorkerRow {
         end.map(|(_, end)| LogTime(*end))
     }
 
-    /// Log time since which the worker is suspended; None if it is ready, lost or removed.
+    /// Log time since which the worker is suspended; None if it is ready or lost.
     pub fn suspended_since(&self, leader_epoch: LeaderEpoch) -> Option<LogTime> {
         match self.readiness {
             Readiness::Ready if self.leader_epoch == leader_epoch.number => None,
@@ -174,11 +137,13 @@ impl WorkerRow {
         self.is_ready(leader_epoch) && !self.is_draining && self.unhealthy_reason.is_none()
     }
 
-    /// Whether the namespace of this class has reserved the worker for another class.
+    /// Whether this class has to leave room on the worker for another class of its namespace.
     pub fn is_reserved_against(&self, number: ClassNo, class: &SchedulingClass) -> bool {
         self.reserved_for
             .get(&class.namespace)
-            .is_some_and(|reserved| *reserved != number)
+            .is_some_and(|reserved| {
+                reserved.class != number && class.placement.priority <= reserved.up_to
+            })
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.

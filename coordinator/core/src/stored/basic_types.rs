@@ -10,6 +10,8 @@ use dagmar_common::ids::{
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
+use crate::cow_map::CowMap;
+use crate::deadlines::Deadlines;
 use crate::placement::ClassNo;
 use crate::state::cow_table::Column;
 
@@ -307,6 +309,30 @@ impl<K: Pack + Ord, T: Pack> Pack for BTreeMap<K, T> {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         Ok(Vec::<(K, T)>::unpack(reader)?.into_iter().collect())
+    }
+}
+
+impl<K: Pack + Ord + Clone, T: Pack + Clone> Pack for CowMap<K, T> {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        for (key, value) in self.iter() {
+            key.pack(writer);
+            value.pack(writer);
+        }
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(Vec::<(K, T)>::unpack(reader)?.into_iter().collect())
+    }
+}
+
+impl<K: Pack + Ord + Clone> Pack for Deadlines<K, LogTime> {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.by_key().pack(writer);
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        CowMap::<K, LogTime>::unpack(reader).map(Deadlines::from)
     }
 }
 

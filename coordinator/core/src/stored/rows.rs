@@ -25,12 +25,14 @@ use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::alerts::Alerts;
 use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
+use crate::cow_map::CowMap;
 use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal, decode_retired_rows};
 use crate::effect::{Refusal, Reply};
 use crate::exceeded::LimitExceeded;
 use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;
+use crate::placement::class::{Reservation, WaitStatus};
 use crate::placement::fair_share::Account;
 use crate::placement::pool_slots::{PoolUsage, Pools};
 use crate::placement::quota::Allocation;
@@ -45,7 +47,7 @@ use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::lost_process::{LostProcesses, StepKey};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
-use crate::state::per_namespace::PerNamespace;
+use crate::state::per_namespace::{PerNamespace, TrackedPerNamespace};
 use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
     ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason,
@@ -56,6 +58,7 @@ use crate::state::staging::{StagedPayload, Staging, StagingPhase};
 use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
+use crate::state::worker_table::{Tombstone, Workers};
 
 encoded!(Namespace, NamespaceRefusal, NamespaceSet, NamespaceTable);
 numbered!(Enforcement { None = 0, Watchdog = 1, CgroupV1 = 2, CgroupV2 = 3 });
@@ -355,7 +358,8 @@ fields!(ReadyQueue {
     tail,
     len,
     key,
-    isolated
+    isolated;
+    derived: is_changed
 });
 fields!(WorkerRow {
     id,
@@ -385,6 +389,7 @@ fields!(WorkerRow {
     2: certificate, gpu_shares;
     derived: used_resources
 });
+fields!(Tombstone { id, name });
 fields!(GpuShares { devices });
 fields!(SharedGpu { namespace, shares });
 fields!(LeaseRow {
@@ -418,7 +423,9 @@ fields!(Scheduler {
     recheck_at,
     accounts,
     accounted_until,
-    claims
+    claims;
+    2: withholds_exclusive;
+    derived: workers, waiting, directory, reservations, changed_classes
 });
 fields!(Account {
     used,
@@ -436,11 +443,15 @@ fields!(Allocation {
     memory
 });
 fields!(Claim { class, worker });
+fields!(Reservation { class, up_to });
+// Dagmar 0.1.0 stored a flag in this place, with the meanings of 0 and 1.
+numbered!(WaitStatus { Blocked = 0, Unsearched = 1, Parked = 2, Withheld = 3 });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
 fields!(Pools {
     sizes,
     usage,
-    are_external
+    are_external;
+    derived: releases
 });
 fields!(PoolUsage {
     leases,
@@ -469,6 +480,39 @@ impl<T: Pack + Default> Pack for PerNamespace<T> {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         Ok(Vec::<(Namespace, T)>::unpack(reader)?.into_iter().collect())
+    }
+}
+
+impl<T: Pack + Default> Pack for TrackedPerNamespace<T> {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        PerNamespace::<T>::pack(self, writer);
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        PerNamespace::<T>::unpack(reader).map(Self::from)
+    }
+}
+
+impl Pack for Workers {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        for row in self.values() {
+            row.pack(writer);
+        }
+        if u32::from(writer.version()) != RETIRED_LEVEL {
+            self.tombstones().pack(writer);
+        }
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let rows = Pack::unpack(reader)?;
+        let tombstones = if u32::from(reader.version()) == RETIRED_LEVEL {
+            CowMap::default()
+        } else {
+            Pack::unpack(reader)?
+        };
+        Workers::restore(rows, tombstones)
+            .ok_or(RestoreError::Malformed("a gap in the numbers of workers"))
     }
 }
 
@@ -716,11 +760,20 @@ impl Pack for Leases {
         for _ in 0..reader.varint()? {
             let fence = Pack::unpack(reader)?;
             let row = Pack::unpack(reader)?;
-            leases.insert(fence, row);
+            leases.load(fence, row);
         }
         Ok(leases)
     }
 }
+
+/// The numbers of two workers that Dagmar 0.1.0 stored with each class.
+#[derive(Default)]
+struct RetiredSearch {
+    cursor: u32,
+    reserved: Option<u32>,
+}
+
+fields!(RetiredSearch { cursor, reserved });
 
 impl Pack for SchedulingClass {
     fn pack(&self, writer: &mut Writer<'_>) {
@@ -729,9 +782,13 @@ impl Pack for SchedulingClass {
         self.guarantees.pack(writer);
         self.mean_duration.pack(writer);
         self.blocked_since.pack(writer);
-        self.needs_full_scan.pack(writer);
-        self.cursor.pack(writer);
-        self.reserved.pack(writer);
+        self.status.pack(writer);
+        if u32::from(writer.version()) == RETIRED_LEVEL {
+            RetiredSearch::default().pack(writer);
+        } else {
+            self.turn_ends_at.pack(writer);
+            self.turns_lost.pack(writer);
+        }
         self.is_isolated.pack(writer);
         self.pool.pack(writer);
         self.placement.pack(writer);
@@ -745,9 +802,13 @@ impl Pack for SchedulingClass {
         let blocked_since = Pack::unpack(reader)?;
         let mut class = SchedulingClass::new(namespace, resources, guarantees, blocked_since);
         class.mean_duration = mean_duration;
-        class.needs_full_scan = Pack::unpack(reader)?;
-        class.cursor = Pack::unpack(reader)?;
-        class.reserved = Pack::unpack(reader)?;
+        class.status = Pack::unpack(reader)?;
+        if u32::from(reader.version()) == RETIRED_LEVEL {
+            RetiredSearch::unpack(reader)?;
+        } else {
+            class.turn_ends_at = Pack::unpack(reader)?;
+            class.turns_lost = Pack::unpack(reader)?;
+        }
         class.is_isolated = Pack::unpack(reader)?;
         class.pool = Pack::unpack(reader)?;
         class.placement = Pack::unpack(reader)?;

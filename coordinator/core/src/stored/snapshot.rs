@@ -12,8 +12,8 @@ use dagmar_common::rule_level::RETIRED_LEVEL;
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::deployment::Templates;
-use crate::placement::WaitingRun;
 use crate::state::archived::RecentArchives;
+use crate::state::census::Census;
 use crate::state::cow_table::Freeze;
 use crate::state::graph::{DecodedGraph, SharedGraph};
 use crate::state::lease::LeaseRow;
@@ -44,12 +44,14 @@ impl State {
             is_in_maintenance: self.is_in_maintenance,
             namespaces: self.namespaces.clone(),
             runs,
-            workers: self.workers.clone(),
+            workers: self.workers.freeze(),
             leases: self.leases.freeze(),
             lost_processes: self.lost_processes.clone(),
             timers: self.timers.freeze(),
             requests: self.requests.freeze(Requests::freeze),
             staging: self.staging.freeze(|staging| staging.freeze()),
+            next_expiry: self.next_expiry.clone(),
+            validating: self.validating.clone(),
             audit: self.audit.clone(),
             scheduler: self.scheduler.freeze(),
             members: self.members.clone(),
@@ -60,6 +62,7 @@ impl State {
             file_holders: self.file_holders.clone(),
             run_queue: self.run_queue.clone(),
             touched: Vec::new(),
+            census: Census::default(),
         }))
     }
 
@@ -73,24 +76,24 @@ impl State {
             time: self.time,
             last_applied: self.last_applied,
             leader_epoch: self.leader_epoch,
-            workers: self.workers.clone(),
+            workers: self.workers.freeze(),
             ..State::new()
         };
+        // Who may approve a step depends on whether its run is local.
+        copy.scheduler.pools.are_external = self.is_local();
         for run in runs {
             let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run) else {
                 continue;
             };
-            let row = self.runs.get_mut(slot);
+            // This bypasses `RunTable::get_mut`, because sharing its pages does not change the run.
+            let Some(row) = self.runs.slots.get_mut(slot).as_deref_mut() else {
+                continue;
+            };
             row.freeze();
-            // `row.leases` counts the live leases of the run, so the scan can stop at the last one.
-            let leases = self
-                .leases
-                .iter()
-                .filter(|(_, lease)| lease.slot == slot && lease.is_live)
-                .take(row.leases as usize);
+            let leases = self.leases.of_run(slot).filter(|(_, lease)| lease.is_live);
             let slot_in_copy = copy.runs.add(row.clone());
             for (fence, lease) in leases {
-                copy.leases.insert(
+                copy.leases.load(
                     fence,
                     LeaseRow {
                         slot: slot_in_copy,
@@ -130,10 +133,15 @@ impl State {
             .accounts
             .values()
             .filter_map(|account| account.quota_reserved_for);
+        let reservations = self
+            .workers
+            .values()
+            .flat_map(|worker| worker.reserved_for.values());
         let mut classes = queues
             .map(|queue| queue.class)
             .chain(leases)
             .chain(claims)
+            .chain(reservations.map(|reservation| reservation.class))
             .chain(reserved);
         classes.all(|class| (class.0 as usize) < self.scheduler.classes.len())
     }
@@ -142,36 +150,25 @@ impl State {
     fn rebuild_indexes(&mut self) {
         self.runs.rebuild_indexes();
         self.runs.quotas = self.runs.count_quotas();
-        self.workers.rebuild_indexes();
-        for worker in &mut self.workers.rows {
+        self.runs.changed_quotas = self.runs.quotas.keys().cloned().collect();
+        for number in self.workers.all_numbers() {
+            let worker = self.workers.get_mut(number);
             worker.recount(&self.leases, &self.scheduler.classes);
         }
+        self.reindex_changed_workers();
 
+        self.census.queues = self.count_queues();
         self.timers.rebuild_indexes();
-        for staging in self.staging.values_mut() {
+        for (namespace, staging) in self.staging.iter_mut() {
             staging.rebuild_assemblers();
+            if staging.has_pending_validation() {
+                self.validating.insert(namespace.clone());
+            }
         }
         for requests in self.requests.values_mut() {
             requests.rebuild_indexes();
         }
-        self.rebuild_waiting_runs();
-    }
-
-    /// Lists each run in the scheduling classes in which it was waiting. A queue has a `key` exactly
-    /// while its class lists the run, and the key is the number of leases in that listing.
-    fn rebuild_waiting_runs(&mut self) {
-        for (slot, run) in self.runs.unarchived() {
-            for queue in &run.queues {
-                if let Some(leases) = queue.key {
-                    let class = &mut self.scheduler.classes[queue.class];
-                    class.waiting.insert(WaitingRun {
-                        leases,
-                        run: run.number,
-                        slot,
-                    });
-                }
-            }
-        }
+        self.rebuild_placement();
     }
 }
 
@@ -211,7 +208,7 @@ impl Pack for State {
         self.runs.slots.pack(writer);
         self.runs.free.pack(writer);
         self.runs.archived.pack(writer);
-        self.workers.rows.pack(writer);
+        self.workers.pack(writer);
         self.leases.pack(writer);
         self.timers.pack(writer);
         self.requests.pack(writer);
@@ -245,7 +242,7 @@ impl Pack for State {
         state.runs.slots = Pack::unpack(reader)?;
         state.runs.free = Pack::unpack(reader)?;
         state.runs.archived = Pack::unpack(reader)?;
-        state.workers.rows = Pack::unpack(reader)?;
+        state.workers = Pack::unpack(reader)?;
         state.leases = Pack::unpack(reader)?;
         state.timers = Pack::unpack(reader)?;
         state.requests = Pack::unpack(reader)?;

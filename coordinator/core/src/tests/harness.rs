@@ -182,6 +182,10 @@ impl Harness {
                     .find_run(&run)
                     .expect("the run exists")
                     .with_running(&running);
+                let summary = view.summary();
+                let of_record =
+                    dagmar_common::record::RunSummary::of(&view.record(), &summary.pipeline);
+                assert_eq!(summary, of_record);
                 (
                     view.record(),
                     view.node_records().take(20).collect::<Vec<_>>(),
@@ -353,7 +357,7 @@ impl Harness {
         let outcome = outcome(fence, ending, outputs);
         self.running.remove(&fence);
         let lease = self.state.leases.get(fence);
-        let worker = lease.map_or(WORKER, |lease| self.state.workers.get(lease.worker).id);
+        let worker = lease.map_or(WORKER, |lease| self.state.workers.id(lease.worker));
         self.apply(vec![Command::Outcomes {
             worker,
             outcomes: vec![outcome],

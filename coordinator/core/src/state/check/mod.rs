@@ -5,7 +5,9 @@
 //! them from the rows, the slow and obvious way, and compare. They hold only between log entries.
 
 mod budgets;
+mod census;
 mod deployments;
+mod placement;
 mod quotas;
 mod run;
 
@@ -21,7 +23,6 @@ use super::request::Requests;
 use super::run::RunRow;
 use super::timer::TimerEvent;
 use super::worker::WorkerRow;
-use crate::placement::{ClassNo, WaitingRun};
 
 /// Returns an error with this text unless the condition holds.
 macro_rules! holds {
@@ -48,20 +49,28 @@ impl State {
             self.requests.values().all(Requests::is_consistent),
             "a request is not found by its id"
         );
+        holds!(
+            self.runs.are_lists_consistent(),
+            "the lists of runs differ from the rows"
+        );
+        holds!(
+            self.leases.is_index_consistent(),
+            "the index of leases by run differs from the rows"
+        );
         self.check_runs()?;
         for namespace in self.namespaces.names() {
             self.check_deployments(namespace)?;
         }
         self.check_leases()?;
-        for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
+        self.check_pending_work()?;
+        for number in self.workers.all_numbers() {
             self.check_worker(number)
                 .map_err(|violation| format!("worker {number}: {violation}"))?;
         }
 
         let leases = self
             .workers
-            .rows
-            .iter()
+            .values()
             .map(|worker| u64::from(worker.leases))
             .sum::<u64>();
         holds!(
@@ -72,7 +81,34 @@ impl State {
         self.check_accounts()?;
         self.check_run_quotas()?;
         self.check_budgets()?;
+        self.check_census()?;
         self.check_schedule()
+    }
+
+    /// Checks the indexes through which an entry finds its work without a scan.
+    fn check_pending_work(&self) -> Result<(), String> {
+        let loss_times = self
+            .workers
+            .iter()
+            .filter_map(|(worker, _)| Some((worker, self.compute_loss_time(worker)?)));
+        holds!(
+            *self.workers.loss_times.by_key() == loss_times.collect(),
+            "the times at which workers are lost differ from the rows"
+        );
+        holds!(
+            self.leases.is_expired_index_consistent(),
+            "the index of expired leases differs from the rows"
+        );
+        let validating = self
+            .staging
+            .iter()
+            .filter(|(_, staging)| staging.has_pending_validation());
+        holds!(
+            validating.map(|(name, _)| name).eq(&self.validating),
+            "the namespaces with unchecked graphs are not {:?}",
+            self.validating
+        );
+        Ok(())
     }
 
     fn check_pools(&self) -> Result<(), String> {
@@ -381,87 +417,6 @@ impl State {
             }
         }
         Ok(())
-    }
-
-    fn check_schedule(&self) -> Result<(), String> {
-        let mut waiting: BTreeMap<ClassNo, BTreeSet<WaitingRun>> = BTreeMap::new();
-        for (slot, run) in self.runs.unarchived() {
-            holds!(!run.is_touched, "run {} is touched", run.number);
-            let may_run = run.is_live() && run.may_start();
-            for queue in &run.queues {
-                let key = (may_run && queue.len > 0).then_some(run.serving_key());
-                holds!(
-                    queue.key == key,
-                    "run {}: {:?} is not {key:?}",
-                    run.number,
-                    queue.key
-                );
-                if let Some(leases) = key {
-                    let head = WaitingRun {
-                        leases,
-                        run: run.number,
-                        slot,
-                    };
-                    waiting.entry(queue.class).or_default().insert(head);
-                }
-            }
-        }
-
-        for (number, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
-            let expected = waiting.remove(&number).unwrap_or_default();
-            holds!(
-                class.waiting == expected,
-                "class {number} has wrong waiting runs"
-            );
-            // No trial may wait while a suitable worker is idle, unless scheduling continues in the
-            // next entry.
-            let idle = self.find_idle_worker(number);
-            let may_wait = class.waiting.is_empty() || self.scheduler.is_unfinished;
-            holds!(
-                may_wait || idle.is_none(),
-                "class {number} waits, and {idle:?} is idle"
-            );
-            if let Some(worker) = class.reserved {
-                let reserved_for = self
-                    .workers
-                    .get(worker)
-                    .reserved_for
-                    .get(&class.namespace)
-                    .copied();
-                holds!(
-                    reserved_for == Some(number),
-                    "class {number} has a stale reservation"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Finds a worker that could run a trial of the class now.
-    fn find_idle_worker(&self, class: ClassNo) -> Option<WorkerNo> {
-        if !self.may_lease(class) {
-            return None;
-        }
-        let required = &self.scheduler.classes[class];
-        let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        // A retry may leave the worker on which it failed idle, to wait for a better one. The
-        // scheduler then keeps that worker as a candidate, and sets a time to look at it again.
-        let is_avoided = |number| {
-            self.scheduler.recheck_at.is_some() && self.scheduler.candidates.contains(&number)
-        };
-        let idle = workers.find(|(number, worker)| {
-            worker.is_schedulable(self.leader_epoch)
-                && !is_avoided(*number)
-                && worker.first_prefetched == NO_FENCE
-                && required.fits(worker)
-                && required.fits_lifetime(worker, self.log_time())
-                && required.free_slots(worker) > 0
-                && worker.leases < self.ruleset.worker_leases
-                && self.is_compatible(worker, required)
-                && !worker.is_reserved_against(class, required)
-                && self.unclaimed_slots(required, *number) > 0
-        });
-        idle.map(|(number, _)| number)
     }
 }
 
