@@ -58,6 +58,7 @@ impl Leader {
                 Effect::Stale { worker } => {
                     if let Some(id) = worker_id(worker) {
                         self.notify_stale(id, state);
+                        self.check_at_once(id);
                     }
                 }
                 Effect::Event(_)
@@ -154,7 +155,6 @@ impl Leader {
             if is_obsolete && !established.is_stale {
                 established.is_stale = true;
                 session.enqueue_message(ToWorker::Stale);
-                self.not_ready.remove(stream);
                 self.to_flush.insert(*stream);
             }
         }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::ids::{Fence, StreamNo, WorkerNo};
+use dagmar_common::ids::{Fence, StreamNo, WorkerId, WorkerNo};
 use dagmar_common::lease::{HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, ToWorker};
 use dagmar_common::limits::{WORKER_FENCES_MAX, WORKER_STREAMS_MAX};
 
@@ -55,7 +55,19 @@ impl Leader {
             backlog: Vec::new(),
             backlog_bytes: 0,
         }));
-        self.pending_hellos.insert(stream);
+        self.pending_hellos.extend(session.queued_hello(stream));
+    }
+
+    /// Has the unanswered hellos of a worker looked at again, after a command about it has ended.
+    pub(super) fn requeue_hellos_of(&mut self, worker: WorkerId) {
+        let Some(known_worker) = self.workers.get(&worker) else {
+            return;
+        };
+        for stream in &known_worker.streams {
+            if let Some(session) = self.sessions.get(stream) {
+                self.pending_hellos.extend(session.queued_hello(*stream));
+            }
+        }
     }
 
     /// Handles each hello whose quorum round is settled and whose worker has no pending command.
@@ -70,8 +82,12 @@ impl Leader {
         if !self.is_up {
             return;
         }
-        let waiting: Vec<StreamNo> = self.pending_hellos.iter().copied().collect();
-        for stream in waiting {
+        // Verdicts from an outdated state could kill a trial whose lease is valid.
+        while let Some(&pending) = self.pending_hellos.first()
+            && self.rounds.is_settled(pending.round)
+        {
+            self.pending_hellos.pop_first();
+            let stream = pending.stream;
             let Some(session) = self.sessions.get_mut(&stream) else {
                 continue;
             };
@@ -81,9 +97,8 @@ impl Leader {
 
             let known_worker = self.workers.entry(pending.hello.worker).or_default();
             let is_busy = known_worker.has_pending_commands();
-            let is_settled = self.rounds.is_settled(pending.round);
-            // Verdicts from an outdated state could kill a trial whose lease is valid.
-            if is_busy || !is_settled {
+            // The state is about to change. The end of that command queues the hello again.
+            if is_busy {
                 continue;
             }
 
@@ -121,7 +136,7 @@ impl Leader {
         out: &mut Vec<LeaderOutput>,
     ) {
         let number = self.next_session();
-        self.pending_hellos.remove(&stream);
+        self.restart_timeout(stream, self.now.boot);
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
@@ -137,6 +152,7 @@ impl Leader {
         for held in held_as(&hello, LeaseState::Running) {
             session.mark_started(held.fence, None);
         }
+        self.running.note_worker(hello.worker);
 
         let reacquirable = reacquirable_fences(&hello, worker.number, state);
         let mut verdicts = Vec::new();
@@ -162,7 +178,6 @@ impl Leader {
             },
             is_ready_proposed: false,
         });
-        session.last_contact = self.now.boot;
         session.enqueue_message(ToWorker::HelloResponse(HelloResponse {
             session: number,
             verdicts,
@@ -172,7 +187,7 @@ impl Leader {
             session.enqueue_message(ToWorker::Stale);
         } else {
             send_missing_leases(session, &hello, worker.number, state);
-            self.not_ready.insert(stream);
+            self.maybe_ready.insert(stream);
             let known_worker = self.workers.entry(hello.worker).or_default();
             known_worker.disconnected = None;
             known_worker.running.clear();
@@ -187,18 +202,16 @@ impl Leader {
 
     /// Proposes `WorkerReady` once every outcome that came with the hello is applied.
     pub(super) fn propose_ready(&mut self, out: &mut Vec<LeaderOutput>) {
-        let not_ready: Vec<StreamNo> = self.not_ready.iter().copied().collect();
-        for stream in not_ready {
+        for stream in std::mem::take(&mut self.maybe_ready) {
             let session = self.sessions.get_mut(&stream);
             let Some(established) = session.and_then(|session| session.established_mut()) else {
                 continue;
             };
-            if established.awaited_reports.is_empty() {
+            if established.awaits_readiness() && established.awaited_reports.is_empty() {
                 established.is_ready_proposed = true;
                 let worker = established.worker;
                 let session = established.number;
                 let incarnation = established.incarnation;
-                self.not_ready.remove(&stream);
                 let reacquire = std::mem::take(&mut established.reacquire)
                     .into_iter()
                     .collect();

@@ -11,6 +11,7 @@ mod effects;
 mod hello;
 mod known_worker;
 mod quorum;
+mod running;
 mod session;
 mod state_view;
 mod worker_liveness;
@@ -18,7 +19,7 @@ mod worker_liveness;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{
@@ -27,17 +28,19 @@ use dagmar_common::lease::{
 };
 use dagmar_common::limits::{
     ENTRY_BYTES_MAX, HELLO_BACKLOG_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX,
-    WORKER_FENCES_MAX, WORKER_REPORTS_BYTES_MAX,
+    WORKER_FENCES_MAX, WORKER_HEARTBEAT_INTERVAL, WORKER_REPORTS_BYTES_MAX,
 };
 use dagmar_common::time::{BootTime, LogTime, Span};
 use known_worker::KnownWorker;
 use quorum::{QuorumRounds, Urgency};
-use session::{SessionPhase, WorkerSession};
+use running::RunningTracker;
+use session::{PendingHeartbeat, QueuedHello, SessionPhase, WorkerSession};
 pub use state_view::{LeaseInfo, StateView, WorkerInfo};
 
 use crate::command::{Command, CommandBatch, LogPosition};
+use crate::deadlines::Deadlines;
 use crate::effect::Effect;
-use crate::query::RunningTrials;
+use crate::query::LeaderView;
 
 /// The maximum size of the reports in one command; the rest of an entry is left for its batch.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
@@ -130,18 +133,24 @@ pub struct Leader {
     session_count: u32,
     sessions: BTreeMap<StreamNo, WorkerSession>,
     workers: BTreeMap<WorkerId, KnownWorker>,
+    running: RunningTracker,
     /// Workers whose reports of this turn are not proposed yet.
     workers_with_reports: BTreeSet<WorkerId>,
-    /// Streams whose hello waits for its answer.
-    pending_hellos: BTreeSet<StreamNo>,
-    /// Streams whose hello is answered and whose `WorkerReady` is not proposed yet.
-    not_ready: BTreeSet<StreamNo>,
-    /// Streams with a heartbeat that is not acknowledged.
-    pending_heartbeats: BTreeSet<StreamNo>,
+    /// Hellos that wait for their quorum round. One that waits for a command about its worker is
+    /// left out until that command is applied.
+    pending_hellos: BTreeSet<QueuedHello>,
+    /// Streams for which `WorkerReady` may have become due in this turn.
+    maybe_ready: BTreeSet<StreamNo>,
+    /// Heartbeats that are not acknowledged, in order of arrival and therefore of their rounds.
+    pending_heartbeats: VecDeque<PendingHeartbeat>,
     /// Streams with messages to send at the end of this turn.
     to_flush: BTreeSet<StreamNo>,
-    /// When `check_workers` next compares the workers' readiness with their streams.
-    next_check: BootTime,
+    /// When the readiness of a worker is next compared with its streams.
+    worker_checks: Deadlines<WorkerId, BootTime>,
+    /// When each stream is next checked for silence.
+    stream_checks: Deadlines<StreamNo, BootTime>,
+    /// `LeaderUp` has suspended all workers, so each needs a check.
+    must_check_all: bool,
 }
 
 impl Leader {
@@ -156,12 +165,15 @@ impl Leader {
             session_count: 0,
             sessions: BTreeMap::new(),
             workers: BTreeMap::new(),
+            running: RunningTracker::default(),
             workers_with_reports: BTreeSet::new(),
             pending_hellos: BTreeSet::new(),
-            not_ready: BTreeSet::new(),
-            pending_heartbeats: BTreeSet::new(),
+            maybe_ready: BTreeSet::new(),
+            pending_heartbeats: VecDeque::new(),
             to_flush: BTreeSet::new(),
-            next_check: BootTime(0),
+            worker_checks: Deadlines::default(),
+            stream_checks: Deadlines::default(),
+            must_check_all: false,
         }
     }
 
@@ -186,6 +198,7 @@ impl Leader {
             is_ready_proposed: true,
         });
         self.sessions.insert(stream, session);
+        self.restart_timeout(stream, now.boot);
         let known_worker = self.workers.entry(worker).or_default();
         known_worker.streams.push(stream);
         // The caller proposes the hello itself, so count it here as `track_proposal` would.
@@ -223,6 +236,7 @@ impl Leader {
     pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
         if position.term == self.term && batch.term == self.term {
             for command in batch.commands.iter() {
+                self.running.note_command(command);
                 self.finish_proposal(command);
             }
         }
@@ -243,18 +257,12 @@ impl Leader {
         self.process_pending(state, out);
     }
 
-    /// The leased trials that are running, as far as their own workers have reported.
-    pub fn running_trials(&self, state: &impl StateView) -> RunningTrials {
-        let mut running = RunningTrials::default();
-        for session in self.sessions.values() {
-            session.add_running(&mut running, state);
+    /// What this leader knows besides the state, for a read at the log time `now`.
+    pub fn view(&self, now: LogTime) -> LeaderView<'_> {
+        LeaderView {
+            running: self.running.index.as_ref(),
+            now,
         }
-        for (worker, known_worker) in &self.workers {
-            running.extend_own(&known_worker.running, |fence| {
-                state.is_own_lease(*worker, fence)
-            });
-        }
-        running
     }
 
     /// When the next turn is due without an event. Never before this leader's `LeaderUp` is
@@ -263,11 +271,14 @@ impl Leader {
         if !self.is_up {
             return BootTime(u64::MAX);
         }
-        self.rounds
-            .next_start()
-            .map_or(self.next_check, |round_start| {
-                round_start.min(self.next_check)
-            })
+        // Only a turn tells the leader the time, so even an idle one has a turn now and then.
+        let latest = self.now.boot + WORKER_HEARTBEAT_INTERVAL;
+        let deadlines = [
+            self.rounds.next_start(),
+            self.worker_checks.earliest(),
+            self.stream_checks.earliest(),
+        ];
+        deadlines.into_iter().flatten().fold(latest, BootTime::min)
     }
 
     /// The numbers of started and settled quorum rounds; for the simulator.
@@ -286,6 +297,7 @@ impl Leader {
             LeaderInput::StreamOpened { stream } => {
                 self.sessions
                     .insert(stream, WorkerSession::open(self.now.boot));
+                self.restart_timeout(stream, self.now.boot);
             }
             LeaderInput::StreamClosed { stream } => self.remove_stream(stream),
             LeaderInput::Received { stream, message } => {
@@ -372,6 +384,7 @@ impl Leader {
         }
         for trial in started {
             session.mark_started(trial.fence, Some(trial.started_at));
+            self.running.note_lease(trial.fence);
         }
     }
 
@@ -462,10 +475,10 @@ impl Leader {
         state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
-        let Some(session) = self.sessions.get_mut(&stream) else {
+        self.restart_timeout(stream, self.now.boot);
+        let Some(session) = self.sessions.get(&stream) else {
             return;
         };
-        session.last_contact = self.now.boot;
         if !session.is_in_sync(heartbeat) {
             self.close(stream, CloseReason::ChecksumMismatch, out);
             return;
@@ -484,17 +497,19 @@ impl Leader {
         let known_worker = self.workers.entry(established.worker).or_default();
         if is_ready || known_worker.has_pending_commands() || !self.is_up {
             let round = self.rounds.request(Urgency::Soon);
-            session
-                .pending_heartbeats
-                .push(session::PendingHeartbeat { number, round });
-            self.pending_heartbeats.insert(stream);
+            self.pending_heartbeats.push_back(PendingHeartbeat {
+                stream,
+                number,
+                round,
+            });
         } else {
             // No pending command will make this worker ready, so it must send a new hello.
             self.close(stream, CloseReason::NotReady, out);
         }
     }
 
-    /// Performs all pending work; each step visits the streams in order.
+    /// Performs all pending work. This runs after every event, so each step visits only the
+    /// streams and workers for which it has something to do.
     fn process_pending(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         self.propose_reports(out);
         self.respond_to_hellos(state, out);
@@ -554,7 +569,7 @@ impl Leader {
     fn finish_proposal(&mut self, command: &Command) {
         if let Command::LeaderUp(_) = command {
             self.is_up = true;
-            self.next_check = self.now.boot;
+            self.must_check_all = true;
         }
         let Some(worker) = known_worker::affected_worker(command) else {
             return;
@@ -572,8 +587,9 @@ impl Leader {
                 self.stop_awaiting_reports(worker, returned.iter().map(|report| report.fence));
             }
             // Readiness may have changed: compare it with the live streams at once.
-            _ => self.next_check = self.now.boot,
+            _ => self.check_at_once(worker),
         }
+        self.requeue_hellos_of(worker);
     }
 
     /// A reconnecting worker becomes ready once the reports that its hello announced are applied.
@@ -585,14 +601,21 @@ impl Leader {
         // At most one stream of a worker is waiting to become ready: a hello closes the older
         // streams of its incarnation, and those of older incarnations are stale.
         let mut streams = known_worker.streams.iter();
-        if let Some(stream) = streams.find(|stream| self.not_ready.contains(stream))
+        if let Some(stream) = streams.find(|stream| self.awaits_readiness(**stream))
             && let Some(session) = self.sessions.get_mut(stream)
             && let Some(established) = session.established_mut()
         {
             for fence in fences {
                 established.awaited_reports.remove(&fence);
             }
+            self.maybe_ready.insert(*stream);
         }
+    }
+
+    fn awaits_readiness(&self, stream: StreamNo) -> bool {
+        let session = self.sessions.get(&stream);
+        let established = session.and_then(WorkerSession::established);
+        established.is_some_and(session::Established::awaits_readiness)
     }
 }
 

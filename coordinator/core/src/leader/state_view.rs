@@ -14,7 +14,7 @@ pub trait StateView {
 
     fn worker_id(&self, number: WorkerNo) -> Option<WorkerId>;
 
-    /// All workers, in a fixed order.
+    /// All workers that have not been removed, in a fixed order.
     fn workers(&self) -> impl Iterator<Item = WorkerInfo>;
 
     /// Whether the state already describes the worker as this hello does, with the same name,
@@ -23,9 +23,6 @@ pub trait StateView {
 
     /// The live lease of this fence.
     fn lease(&self, fence: Fence) -> Option<LeaseInfo>;
-
-    /// Whether the worker may report on this lease, which may have expired.
-    fn is_own_lease(&self, worker: WorkerId, fence: Fence) -> bool;
 
     /// Whether the lease was taken from this worker and its trial still waits under that fence.
     fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool;
@@ -47,7 +44,7 @@ pub struct WorkerInfo {
     pub incarnation: Incarnation,
     /// The session under which the worker gets grants; None while it is suspended or lost.
     pub ready_session: Option<Session>,
-    /// The worker was removed: its id is never accepted again.
+    /// The worker was removed: its id is never accepted again, and its incarnation is forgotten.
     pub is_removed: bool,
     /// When the worker's leases may first be taken away; None while it is ready or holds none.
     pub lost_at: Option<LogTime>,
@@ -64,12 +61,22 @@ pub struct LeaseInfo {
 // `self.lease(fence)` below is not recursive.
 impl StateView for State {
     fn worker(&self, id: WorkerId) -> Option<WorkerInfo> {
-        self.worker(self.worker_no(id)?)
-            .map(|worker| worker_info(&worker))
+        let number = self.worker_no(id)?;
+        Some(match self.worker(number) {
+            Some(worker) => worker_info(&worker),
+            None => WorkerInfo {
+                id,
+                number,
+                incarnation: Incarnation::default(),
+                ready_session: None,
+                is_removed: true,
+                lost_at: None,
+            },
+        })
     }
 
     fn worker_id(&self, number: WorkerNo) -> Option<WorkerId> {
-        self.worker(number).map(|worker| worker.id)
+        (number < self.workers.next_number()).then(|| self.workers.id(number))
     }
 
     fn workers(&self) -> impl Iterator<Item = WorkerInfo> {
@@ -104,11 +111,6 @@ impl StateView for State {
         })
     }
 
-    fn is_own_lease(&self, worker: WorkerId, fence: Fence) -> bool {
-        self.worker_no(worker)
-            .is_some_and(|worker| self.own_lease(worker, fence).is_some())
-    }
-
     fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
         self.can_reacquire(worker, fence)
     }
@@ -122,7 +124,7 @@ impl StateView for State {
     }
 
     fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool {
-        let Some(worker) = self.worker_no(worker) else {
+        let Some(worker) = self.workers.present_number(worker) else {
             return false;
         };
         let Some(slot) = self.runs.slot(function.run) else {
@@ -141,7 +143,7 @@ fn worker_info(worker: &WorkerView<'_>) -> WorkerInfo {
         number: worker.number,
         incarnation: worker.incarnation,
         ready_session: worker.ready_session,
-        is_removed: worker.is_removed,
+        is_removed: false,
         lost_at: worker.lost_at,
     }
 }

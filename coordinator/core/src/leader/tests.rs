@@ -71,6 +71,8 @@ impl Harness {
         let mut out = Vec::new();
         self.leader
             .turn(self.now(), &mut inputs, &self.state, &mut out);
+        self.leader.update_running(&self.state);
+        self.leader.check_running(&self.state);
         self.leader.check();
         self.record_outputs(out);
     }
@@ -119,8 +121,18 @@ impl Harness {
         self.state.apply(position, batch, &mut applied);
         self.leader
             .on_applied(position.index, &applied.effects, &self.state, &mut out);
+        self.leader.update_running_after(&applied, &self.state);
+        self.leader.check_running(&self.state);
         self.leader.check();
         self.record_outputs(out);
+    }
+
+    /// The running trials of the first run.
+    fn running_trials(&self) -> &crate::query::RunningTrials {
+        let run = self.state.runs().next().expect("a run was submitted");
+        self.leader
+            .view(self.now().log)
+            .running_trials(run.number())
     }
 
     fn confirm(&mut self) {

@@ -1,8 +1,12 @@
 //! Worker liveness: acknowledges heartbeats, suspends workers or declares them lost, and closes
 //! streams.
 //!
-//! Level-triggered: the readiness in the state is compared with the live streams after every entry
-//! that may have changed it, whenever a stream ends, and every few seconds.
+//! A *check* compares the readiness of one worker in the state with its live streams. It happens
+//! after every entry that may have changed that readiness, and whenever a stream of the worker ends
+//! or falls silent. A check that cannot decide yet sets a time for the next one. So a healthy worker
+//! costs only its heartbeats, and a lost or removed one costs nothing.
+
+use std::collections::BTreeMap;
 
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
 use dagmar_common::lease::{ReturnedLease, ToWorker};
@@ -20,21 +24,18 @@ impl Leader {
     /// only while no pending command ends that readiness. Of several heartbeats, the last is
     /// answered.
     pub(super) fn acknowledge_heartbeats(&mut self, state: &impl StateView) {
-        let heartbeats: Vec<StreamNo> = self.pending_heartbeats.iter().copied().collect();
-        for stream in heartbeats {
+        let mut settled = BTreeMap::new();
+        while let Some(heartbeat) = self.pending_heartbeats.front()
+            && self.rounds.is_settled(heartbeat.round)
+        {
+            settled.insert(heartbeat.stream, heartbeat.number);
+            self.pending_heartbeats.pop_front();
+        }
+
+        for (stream, number) in settled {
             let Some(session) = self.sessions.get_mut(&stream) else {
                 continue;
             };
-            let settled = session
-                .pending_heartbeats
-                .iter()
-                .rposition(|heartbeat| self.rounds.is_settled(heartbeat.round));
-            let Some(index) = settled else { continue };
-            let number = session.pending_heartbeats[index].number;
-            session.pending_heartbeats.drain(..=index);
-            if session.pending_heartbeats.is_empty() {
-                self.pending_heartbeats.remove(&stream);
-            }
             let Some(established) = session.established() else {
                 continue;
             };
@@ -55,18 +56,72 @@ impl Leader {
         }
     }
 
+    /// Notes a sign of life on a stream.
+    pub(super) fn restart_timeout(&mut self, stream: StreamNo, now: BootTime) {
+        if let Some(session) = self.sessions.get_mut(&stream) {
+            session.last_contact = now;
+            self.stream_checks
+                .set(stream, now + WORKER_HEARTBEAT_TIMEOUT);
+        }
+    }
+
+    pub(super) fn check_at_once(&mut self, worker: WorkerId) {
+        self.worker_checks.set(worker, self.now.boot);
+    }
+
+    fn check_later(&mut self, worker: WorkerId) {
+        self.worker_checks
+            .set(worker, self.now.boot + WORKER_HEARTBEAT_INTERVAL);
+    }
+
+    /// Performs the checks that are due.
     pub(super) fn check_workers(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        if !self.is_up || self.now.boot < self.next_check {
+        if !self.is_up {
             return;
         }
-        self.next_check = self.now.boot + WORKER_HEARTBEAT_INTERVAL;
-        for worker in state.workers() {
-            match worker.ready_session {
-                Some(session) => self.suspend_if_overdue(&worker, session, out),
-                None => self.declare_lost_if_overdue(&worker, out),
+        if std::mem::take(&mut self.must_check_all) {
+            for worker in state.workers() {
+                self.check_at_once(worker.id);
             }
         }
-        self.close_silent(state, out);
+
+        while let Some(stream) = self.stream_checks.pop_due(self.now.boot) {
+            // The stream may have to stay open for now. If it is closed, that removes this time.
+            self.stream_checks
+                .set(stream, self.now.boot + WORKER_HEARTBEAT_INTERVAL);
+            match self.sessions.get(&stream).and_then(WorkerSession::worker) {
+                Some((worker, _)) => self.check_at_once(worker),
+                None => self.close_if_silent(stream, state, out),
+            }
+        }
+        while let Some(worker) = self.worker_checks.pop_due(self.now.boot) {
+            self.check_worker(worker, state, out);
+        }
+    }
+
+    fn check_worker(&mut self, id: WorkerId, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+        match state.worker(id).filter(|worker| !worker.is_removed) {
+            Some(worker) => match worker.ready_session {
+                Some(session) => self.suspend_if_overdue(&worker, session, out),
+                None => self.declare_lost_if_overdue(&worker, out),
+            },
+            None => self.forget_if_gone(id),
+        }
+        for stream in self.streams_of(id) {
+            self.close_if_silent(stream, state, out);
+        }
+    }
+
+    /// Forgets a worker that was removed or never accepted, once nothing refers to it.
+    fn forget_if_gone(&mut self, worker: WorkerId) {
+        let Some(known_worker) = self.workers.get(&worker) else {
+            return;
+        };
+        if known_worker.has_pending_commands() {
+            self.check_later(worker);
+        } else if known_worker.streams.is_empty() {
+            self.workers.remove(&worker);
+        }
     }
 
     fn suspend_if_overdue(
@@ -80,12 +135,16 @@ impl Leader {
         if known_worker.is_some_and(KnownWorker::has_pending_commands)
             || self.has_pending_hello(worker)
         {
+            self.check_later(worker.id);
             return;
         }
 
         match self.contact_deadline(worker.id, session) {
             Some(deadline) if self.now.boot < deadline => {
-                self.next_check = self.next_check.min(deadline)
+                // A connected worker is checked when its stream ends or falls silent.
+                if self.connected_session(worker.id, session).is_none() {
+                    self.worker_checks.set(worker.id, deadline);
+                }
             }
             _ => {
                 self.return_unsent(worker, out);
@@ -104,15 +163,17 @@ impl Leader {
     /// heartbeat while it is connected, or with a new hello after its stream broke. None if the
     /// session is neither the current one nor the last that broke.
     fn contact_deadline(&self, worker: WorkerId, session: Session) -> Option<BootTime> {
-        if let Some(stream) = self.current_stream(worker)
-            && let Some(current) = self.sessions.get(&stream)
-            && let Some(established) = current.established()
-            && established.number == session
-        {
+        if let Some(current) = self.connected_session(worker, session) {
             return Some(current.last_contact + WORKER_HEARTBEAT_TIMEOUT);
         }
         let disconnected = self.workers.get(&worker)?.disconnected?;
         (disconnected.session == session).then(|| disconnected.at + RECONNECT_GRACE)
+    }
+
+    /// The session with this number, if work is sent to the worker over it.
+    fn connected_session(&self, worker: WorkerId, session: Session) -> Option<&WorkerSession> {
+        let current = self.sessions.get(&self.current_stream(worker)?)?;
+        (current.established()?.number == session).then_some(current)
     }
 
     /// Returns the leases granted after the stream broke, which the worker never received.
@@ -139,7 +200,13 @@ impl Leader {
     }
 
     fn declare_lost_if_overdue(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
-        if worker.lost_at.is_none_or(|at| self.now.log < at) {
+        // A worker without leases has nothing to lose, and gets none before it is ready again.
+        let Some(at) = worker.lost_at else {
+            return;
+        };
+        // Log time need not advance like the leader's own clock, so this keeps checking.
+        self.check_later(worker.id);
+        if self.now.log < at {
             return;
         }
 
@@ -177,17 +244,17 @@ impl Leader {
             .is_some_and(|known_worker| known_worker.streams.iter().any(has_hello))
     }
 
-    /// Closes the streams whose heartbeats have timed out. The stream of a ready worker stays open
+    /// Closes the stream if its heartbeats have timed out. The stream of a ready worker stays open
     /// until that worker is suspended. A stream whose hello is not answered yet stays open too,
     /// because there the worker is waiting for the leader, and has a timeout of its own.
-    fn close_silent(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        let silent: Vec<StreamNo> = self
-            .sessions
-            .iter()
-            .filter(|(_, session)| self.is_silent(session, state))
-            .map(|(stream, _)| *stream)
-            .collect();
-        for stream in silent {
+    fn close_if_silent(
+        &mut self,
+        stream: StreamNo,
+        state: &impl StateView,
+        out: &mut Vec<LeaderOutput>,
+    ) {
+        let session = self.sessions.get(&stream);
+        if session.is_some_and(|session| self.is_silent(session, state)) {
             self.close(stream, CloseReason::Silent, out);
         }
     }
@@ -211,13 +278,14 @@ impl Leader {
         reason: CloseReason,
         out: &mut Vec<LeaderOutput>,
     ) {
-        let streams = self
-            .workers
-            .get(&worker)
-            .map(|known_worker| known_worker.streams.clone());
-        for stream in streams.into_iter().flatten() {
+        for stream in self.streams_of(worker) {
             self.close(stream, reason, out);
         }
+    }
+
+    fn streams_of(&self, worker: WorkerId) -> Vec<StreamNo> {
+        let known_worker = self.workers.get(&worker);
+        known_worker.map_or_else(Vec::new, |known_worker| known_worker.streams.clone())
     }
 
     pub(super) fn close(
@@ -237,19 +305,15 @@ impl Leader {
         let Some(mut session) = self.sessions.remove(&stream) else {
             return;
         };
-        for set in [
-            &mut self.pending_hellos,
-            &mut self.not_ready,
-            &mut self.pending_heartbeats,
-            &mut self.to_flush,
-        ] {
-            set.remove(&stream);
-        }
+        // The queues of hellos, heartbeats and messages skip a stream that no longer exists.
+        self.stream_checks.remove(&stream);
 
         let Some((worker, _)) = session.worker() else {
             return;
         };
+        self.check_at_once(worker);
         let known_worker = self.workers.entry(worker).or_default();
+        self.running.note_worker(worker);
         known_worker.streams.retain(|other| *other != stream);
         if let Some(established) = session.established()
             && !established.is_stale
@@ -259,7 +323,6 @@ impl Leader {
                 at: self.now.boot,
             });
             known_worker.running = session.take_running();
-            self.next_check = self.now.boot;
         }
     }
 
@@ -267,34 +330,30 @@ impl Leader {
     #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         for (stream, session) in &self.sessions {
-            let hello_received = matches!(session.phase, SessionPhase::HelloReceived(_));
-            assert_eq!(
-                hello_received,
-                self.pending_hellos.contains(stream),
-                "pending hello {stream}"
+            assert!(
+                self.stream_checks.get(stream).is_some(),
+                "stream {stream} has no timeout"
             );
-
-            let awaits_reports = session
-                .established()
-                .is_some_and(|established| !established.is_stale && !established.is_ready_proposed);
-            assert_eq!(
-                awaits_reports,
-                self.not_ready.contains(stream),
-                "not_ready {stream}"
-            );
-            assert_eq!(
-                !session.pending_heartbeats.is_empty(),
-                self.pending_heartbeats.contains(stream),
-                "heartbeats {stream}"
-            );
-
-            if let Some((worker, _)) = session.worker() {
-                let known_worker = self.workers.get(&worker);
+            if let Some(established) = session.established() {
                 assert!(
-                    known_worker.is_some_and(|known_worker| known_worker.streams.contains(stream))
+                    !established.awaits_readiness() || !established.awaited_reports.is_empty(),
+                    "nothing will make the worker of stream {stream} ready"
+                );
+            }
+
+            let Some((worker, _)) = session.worker() else {
+                continue;
+            };
+            let known_worker = &self.workers[&worker];
+            assert!(known_worker.streams.contains(stream));
+            if let Some(hello) = session.queued_hello(*stream) {
+                assert!(
+                    self.pending_hellos.contains(&hello) || known_worker.has_pending_commands(),
+                    "nothing will answer the hello of stream {stream}"
                 );
             }
         }
+        assert_eq!(self.stream_checks.by_key().len(), self.sessions.len());
 
         for known_worker in self.workers.values() {
             assert!(known_worker.ending_readiness <= known_worker.proposed);

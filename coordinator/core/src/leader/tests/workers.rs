@@ -178,7 +178,7 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
     };
     harness.send_message(1, FromWorker::Started(vec![running]));
     let running_trials = |harness: &Harness| {
-        let running = harness.leader.running_trials(&harness.state);
+        let running = harness.running_trials();
         running
             .fences()
             .map(|fence| (fence.0, running.started_at(fence)))
@@ -396,4 +396,37 @@ fn a_health_change_is_logged() {
     harness.assert_actions("");
     assert!(reconnect(&mut harness, 3, |_| {}));
     assert_eq!(harness.state.workers().next().unwrap().leases, 1);
+}
+
+#[test]
+fn a_removed_worker_leaves_only_a_tombstone() {
+    let mut harness = Harness::ready();
+    harness.submit(1);
+    harness.apply_all(vec![Command::RemoveWorker { worker: WORKER }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
+    harness.assert_actions("1: start [1], 1: stale");
+    assert!(harness.leader.workers.is_empty());
+
+    let chunks = crate::tests::harness::snapshot(&mut harness.state);
+    harness.state = State::restore(&chunks).unwrap();
+    let removed = harness.state.worker_no(WORKER).unwrap();
+    assert!(harness.state.worker(removed).is_none());
+    assert_eq!(&**harness.state.workers.name(removed), "w");
+
+    // Its id stays refused, even for a newer incarnation.
+    harness.send_hello(2, 2, &[]);
+    harness.confirm();
+    harness.send_message(2, outcomes(&[1]));
+    harness.apply();
+    harness.assert_actions("2: answer, 2: stale, proposes Outcomes 1, 2: refused [1]");
+
+    // The next worker gets neither its number nor its fence.
+    harness.send_hello_as(WorkerId(8), 3, 1, &[]);
+    harness.confirm();
+    harness.apply();
+    harness.apply();
+    harness.assert_actions("proposes Hello 1, proposes Ready, 3: answer, 3: start [2]");
+    assert!(harness.state.worker_no(WorkerId(8)) > Some(removed));
 }
