@@ -119,7 +119,7 @@ install_apptainer() {
 # What the checks of .ci/run need.
 install_basic_test_tools() {
   apt_install git:git strace:strace ip:iproute2 curl:curl sqlite3:sqlite3 chromium:chromium \
-    npm:npm make:make dockerd:docker.io
+    npm:npm make:make dockerd:docker.io valgrind:valgrind
   install_venv
   install_s3_server
   install_uv

@@ -22,7 +22,7 @@ fn only(namespace: &str) -> NamespaceSet {
     NamespaceSet::single(named(namespace))
 }
 
-fn root() -> Administrator {
+pub fn root() -> Administrator {
     let grants = Grants::new(Role::Admin, &NamespaceSet::All);
     Administrator {
         id: None,
@@ -32,7 +32,7 @@ fn root() -> Administrator {
 }
 
 /// The member and its token both get the id `id`.
-fn invitation(id: u64, name: &str, role: Role, scope: NamespaceSet) -> Invitation {
+pub fn invitation(id: u64, name: &str, role: Role, scope: NamespaceSet) -> Invitation {
     Invitation {
         by: root(),
         new_id: MemberId(id),
@@ -49,11 +49,11 @@ fn invitation(id: u64, name: &str, role: Role, scope: NamespaceSet) -> Invitatio
     }
 }
 
-fn member_command(change: MemberChange) -> Command {
+pub fn member_command(change: MemberChange) -> Command {
     Command::Member(Box::new(change))
 }
 
-fn revocation(target: &str) -> Command {
+pub fn revocation(target: &str) -> Command {
     member_command(MemberChange::Revoke {
         by: root(),
         target: target.into(),

@@ -103,6 +103,7 @@ fn record_logs() -> Vec<u8> {
     let mut tests = Command::new(env::current_exe().unwrap());
     tests.args([
         "--quiet",
+        "--skip=tests::cost",
         "--skip",
         "golden_logs",
         "--skip",

@@ -1,0 +1,224 @@
+//! The cases for reads. Each public query of the state must occur here.
+
+use std::fs;
+use std::path::Path;
+
+use dagmar_common::ids::{LogIndex, RunId, RunNo};
+use dagmar_common::lease::ResidentFunction;
+use dagmar_common::namespace::{Namespace, NamespaceSet};
+use dagmar_common::pool::PoolId;
+use dagmar_common::record::RunState;
+
+use super::Case;
+use super::cluster::Cluster;
+use super::population::{BUSY, task_in};
+use crate::query::{
+    RunningTrials, WorkerCondition, WorkerQuery, pending_approvals, unschedulable_steps,
+    wait_reasons,
+};
+use crate::tests::builder::{approval, task};
+use crate::tests::quotas::named;
+
+pub const BOUNDED: &[Case] = &[
+    one_run,
+    waiting_runs,
+    lists_of_runs,
+    one_lease,
+    workers,
+    namespace,
+];
+/// Queries that return a row for each namespace or each shape, or add them up.
+pub const BY_NAMESPACE_OR_SHAPE: &[Case] = &[overviews];
+/// Queries for the state of a local run, in which all leases belong to that run.
+pub const WHOLE_CLUSTER: &[Case] = &[local_run];
+
+const PAGE: usize = 10;
+
+/// Measures each expression, under its own text as its name.
+macro_rules! measure {
+    ($($query:expr;)+) => {
+        $(let _ = super::callgrind::measure(&stringify!($query).replace('\n', " "), || $query);)+
+    };
+}
+
+fn one_run(cluster: &mut Cluster) {
+    let run = cluster.add_busy_worker().run;
+    let state = &mut cluster.state;
+    measure! {
+        state.clone_runs(&Namespace::DEFAULT, std::slice::from_ref(&run.id));
+        state.run(run.number).unwrap().record();
+        state.within_default().find_run(&run.id).unwrap().summary();
+        state.within_default().find_summary(&run.id).is_some();
+        state.graph(run.number).is_some();
+        state.node_records(run.number).unwrap().count();
+        state.run_awaiting_references(run.number);
+    }
+}
+
+fn waiting_runs(cluster: &mut Cluster) {
+    let queued = cluster.add_busy_worker().run.number;
+    let too_large = cluster.submit(&[task("a").cpus(16_000)]).number;
+    let unapproved = cluster.submit(&[approval("a")]).number;
+    let state = &cluster.state;
+    let running = RunningTrials::default();
+    measure! {
+        wait_reasons(state, &running, queued, None);
+        wait_reasons(state, &running, too_large, None);
+        unschedulable_steps(state, queued);
+        unschedulable_steps(state, too_large);
+        pending_approvals(state, unapproved);
+        state.decision_request(unapproved, 0);
+        state.awaits_decision(unapproved, 0, 1);
+    }
+}
+
+fn lists_of_runs(cluster: &mut Cluster) {
+    let state = &cluster.state;
+    let view = state.within_default();
+    let team = named("team-0");
+    let prefix = RunId::new("run-");
+    let query = Default::default();
+    measure! {
+        Vec::from_iter(view.newest_runs(&query, None).take(PAGE).map(|run| run.summary()));
+        view.runs().next().unwrap().summary();
+        view.runs_after(RunNo(5)).take(PAGE).count();
+        view.runs_with_prefix(&prefix).take(PAGE).count();
+        view.late_runs(cluster.wall_time()).count();
+        view.pipelines_with_runs().count();
+        view.run_count();
+        view.live_run_count();
+        view.run_count_in(RunState::Running);
+        state.within(&team).runs().count();
+        state.archive_backlog([]);
+    }
+}
+
+fn one_lease(cluster: &mut Cluster) {
+    let busy = cluster.add_busy_worker();
+    let state = &cluster.state;
+    let worker = state.worker_no(busy.id).unwrap();
+    let fence = busy.fence;
+    let team = named("team-0");
+    let function = ResidentFunction {
+        run: busy.run.number,
+        path: "module.function".into(),
+    };
+    measure! {
+        state.lease(fence);
+        state.leases_of(worker).count();
+        state.start_message(worker, fence);
+        state.run_leased_to(worker, fence);
+        state.run_of_lease(fence);
+        state.step_of_lease(fence);
+        state.can_reacquire(worker, fence);
+        state.has_lease_in(worker, &team);
+        state.may_call(&function);
+        state.within(&team).run_leased_before(LogIndex(u64::MAX));
+        state.worker(worker);
+    }
+}
+
+fn workers(cluster: &mut Cluster) {
+    let state = &cluster.state;
+    let query = WorkerQuery {
+        limit: PAGE,
+        ..WorkerQuery::default()
+    };
+    let demand = state.demand().remove(0);
+    let dedicated = NamespaceSet::single(named("team-0"));
+    measure! {
+        state.workers().take(PAGE).count();
+        state.worker_page(&query, |_| true);
+        state.worker_counts(|_| true);
+        state.workers_in(WorkerCondition::Lost).count();
+        state.condition_changes(None).next_back();
+        state.workers_for(&demand);
+        state.redact_fault(&NamespaceSet::All, "has a full disk");
+        state.redact_fault(&dedicated, "has a full disk");
+    }
+}
+
+fn namespace(cluster: &mut Cluster) {
+    let request = cluster.new_request();
+    let run = cluster
+        .submit(&[task_in(BUSY, "a").mutex("database")])
+        .number;
+    let graph = cluster.state.graph(run).unwrap();
+    let view = cluster.state.within_default();
+    let pool = PoolId {
+        name: "database".into(),
+        is_mutex: true,
+    };
+    measure! {
+        view.name();
+        view.is_in_maintenance();
+        view.history_position();
+        view.has_answered(request);
+        view.reply_to(request);
+        view.results();
+        view.deliveries();
+        view.deployments().after("").take(PAGE).count();
+        view.trigger_room(BUSY);
+        view.trigger_work(cluster.wall_time(), false);
+        view.launches();
+        view.input_work();
+        view.pools();
+        view.pool_occupancy(&pool);
+        view.undefined_pools(graph);
+    }
+}
+
+fn overviews(cluster: &mut Cluster) {
+    let state = &cluster.state;
+    measure! {
+        state.totals();
+        state.unarchived_run_count();
+        state.namespace_statuses();
+        state.demand();
+        state.demand_by(true, |_| true);
+        state.runs_without_worker(&Namespace::DEFAULT, PAGE);
+    }
+}
+
+fn local_run(cluster: &mut Cluster) {
+    measure! {
+        cluster.state.guarded_leases();
+    }
+}
+
+#[test]
+fn every_query_has_a_case() {
+    let cases = include_str!("queries.rs");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/query");
+    let mut missing = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let source = fs::read_to_string(entry.unwrap().path()).unwrap();
+        for name in query_names(&source) {
+            if !cases.contains(&format!(".{name}(")) && !cases.contains(&format!(" {name}(")) {
+                missing.push(name.to_owned());
+            }
+        }
+    }
+    assert!(
+        missing.is_empty(),
+        "add cases for {missing:?} to cost/queries.rs"
+    );
+}
+
+/// The public functions of a file, and its public methods of the state and of a namespace.
+fn query_names(source: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    let mut is_in_other_type = false;
+    for line in source.lines() {
+        if line.starts_with("impl") {
+            is_in_other_type = !line.contains(" State {") && !line.contains(" NamespaceView<");
+        } else if line == "}" {
+            is_in_other_type = false;
+        } else if let Some(signature) = line.trim_start().strip_prefix("pub fn ")
+            && !is_in_other_type
+        {
+            names.extend(signature.split(['(', '<']).next());
+        }
+    }
+    names
+}

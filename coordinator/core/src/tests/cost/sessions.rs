@@ -1,0 +1,188 @@
+//! The cases for the events of a leader: what workers send, and the timeouts of their sessions.
+//!
+//! Each operation includes the commands that the leader proposes in response.
+
+use dagmar_common::ids::WorkerId;
+use dagmar_common::lease::{
+    ExitReason, FromWorker, HeldFence, LeaseState, ResidentFunction, ReturnedLease, TrialStatus,
+};
+use dagmar_common::limits::{LOST_AFTER, RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL};
+use dagmar_common::time::Span;
+
+use super::Case;
+use super::cluster::Cluster;
+use super::population::BUSY;
+use crate::command::Command;
+use crate::leader::LeaderInput;
+use crate::tests::harness::outcome;
+
+pub const BOUNDED: &[Case] = &[
+    steady_work,
+    failures,
+    broken_stream,
+    silent_worker,
+    unanswered_heartbeats,
+    return_after_failover,
+];
+
+/// Every result of [`event_name`].
+pub const EVENTS: [&str; 10] = [
+    "opened",
+    "closed",
+    "confirmed",
+    "not proposed",
+    "hello",
+    "started",
+    "outcomes",
+    "returned",
+    "idle",
+    "heartbeat",
+];
+
+/// A new kind of event needs a name here and in [`EVENTS`], and then a case.
+pub fn event_name(input: &LeaderInput) -> &'static str {
+    match input {
+        LeaderInput::StreamOpened { .. } => "opened",
+        LeaderInput::StreamClosed { .. } => "closed",
+        LeaderInput::Confirmed { .. } => "confirmed",
+        LeaderInput::NotProposed(_) => "not proposed",
+        LeaderInput::Received { message, .. } => match message.message {
+            FromWorker::Hello(_) => "hello",
+            FromWorker::Started(_) => "started",
+            FromWorker::Outcomes(_) => "outcomes",
+            FromWorker::Returned(_) => "returned",
+            FromWorker::Idle(_) => "idle",
+            FromWorker::Heartbeat(_) => "heartbeat",
+        },
+    }
+}
+
+/// A worker takes its steps from the same queue as the workers of the population.
+fn steady_work(cluster: &mut Cluster) {
+    let worker = cluster.measure("a worker joins", |cluster| cluster.add_workers(BUSY, 1)[0]);
+    cluster.measure("a step ends and a queued one is granted", |cluster| {
+        cluster.end_step(worker, TrialStatus::Succeeded);
+    });
+
+    let fence = cluster.first_lease(worker);
+    let started = cluster.connection(worker).started(fence);
+    cluster.measure("a step starts", |cluster| cluster.deliver(vec![started]));
+
+    let idle = FromWorker::Idle(ResidentFunction {
+        run: cluster.state.lease(fence).unwrap().run,
+        path: "module.function".into(),
+    });
+    cluster.measure("a resident is idle", |cluster| cluster.send(worker, idle));
+
+    cluster.pass_with_heartbeats(WORKER_HEARTBEAT_INTERVAL);
+    cluster.measure("time passes", |cluster| {
+        cluster.pass(WORKER_HEARTBEAT_INTERVAL)
+    });
+    let heartbeat = cluster.connection(worker).heartbeat();
+    cluster.measure("a heartbeat", |cluster| cluster.deliver(vec![heartbeat]));
+}
+
+fn failures(cluster: &mut Cluster) {
+    let worker = cluster.add_busy_worker();
+    let returned = FromWorker::Returned(vec![ReturnedLease::new(worker.fence, true)]);
+    cluster.measure("a lease is returned", |cluster| {
+        cluster.send(worker.id, returned)
+    });
+    cluster.measure("a step runs out of memory", |cluster| {
+        cluster.end_step(worker.id, TrialStatus::Failed(ExitReason::OutOfMemory));
+    });
+
+    let worker = cluster.add_busy_worker();
+    let outcomes = vec![outcome(worker.fence, TrialStatus::Succeeded, &[])];
+    let report = cluster
+        .connection(worker.id)
+        .message(FromWorker::Outcomes(outcomes));
+    cluster.turn(vec![report]);
+    let rejection = LeaderInput::NotProposed(cluster.proposals.remove(0));
+    cluster.measure("the log rejects a report", |cluster| {
+        cluster.deliver(vec![rejection])
+    });
+
+    let mut hello = cluster.connection(worker.id).hello.clone();
+    hello.incarnation.number += 1;
+    let inputs = cluster.connect(hello);
+    cluster.measure("a worker restarts", |cluster| cluster.deliver(inputs));
+}
+
+fn broken_stream(cluster: &mut Cluster) {
+    let worker = cluster.add_busy_worker();
+    let mut hello = cluster.connection(worker.id).hello.clone();
+    let closed = cluster.disconnect(worker.id);
+    cluster.measure("a stream breaks", |cluster| cluster.deliver(vec![closed]));
+    cluster.measure("a worker is suspended", |cluster| {
+        cluster.pass(RECONNECT_GRACE)
+    });
+
+    cluster.pass_with_heartbeats(Span(LOST_AFTER.0 - WORKER_HEARTBEAT_INTERVAL.0));
+    cluster.measure("a worker is lost", |cluster| {
+        cluster.pass(WORKER_HEARTBEAT_INTERVAL)
+    });
+    assert!(cluster.state.lease(worker.fence).is_none());
+
+    hello.held.push(HeldFence {
+        fence: worker.fence,
+        state: LeaseState::Queued,
+    });
+    let inputs = cluster.connect(hello);
+    cluster.measure("a lost worker returns", |cluster| cluster.deliver(inputs));
+    assert!(cluster.state.lease(worker.fence).is_some());
+}
+
+fn silent_worker(cluster: &mut Cluster) {
+    let worker = cluster.add_busy_worker();
+    cluster.connections.remove(&worker.id);
+    cluster.pass_with_heartbeats(WORKER_HEARTBEAT_INTERVAL);
+    cluster.measure("a worker falls silent", |cluster| {
+        cluster.pass(WORKER_HEARTBEAT_INTERVAL)
+    });
+    assert!(!is_ready(cluster, worker.id));
+}
+
+fn unanswered_heartbeats(cluster: &mut Cluster) {
+    cluster.send_all_heartbeats();
+    cluster.measure(
+        "an entry while all heartbeats wait for a quorum",
+        |cluster| {
+            cluster.commit(vec![Command::Continue]);
+        },
+    );
+    cluster.settle();
+}
+
+/// This leaves the workers of the population suspended, so it is the last case.
+fn return_after_failover(cluster: &mut Cluster) {
+    let worker = cluster.add_busy_worker();
+    let mut connections = std::mem::take(&mut cluster.connections);
+    cluster.elect();
+    cluster.apply(Command::Continue);
+
+    let inputs = cluster.connect(connections.remove(&worker.id).unwrap().hello);
+    cluster.measure("a worker returns while all others are away", |cluster| {
+        cluster.deliver(inputs);
+    });
+    assert!(is_ready(cluster, worker.id));
+
+    let mut inputs = Vec::new();
+    for connection in connections.into_values() {
+        inputs.extend(cluster.connect(connection.hello));
+    }
+    cluster.turn(inputs);
+    cluster.measure("an entry while all hellos wait for a quorum", |cluster| {
+        cluster.commit(vec![Command::Continue]);
+    });
+}
+
+fn is_ready(cluster: &Cluster, worker: WorkerId) -> bool {
+    let number = cluster.state.worker_no(worker).unwrap();
+    cluster
+        .state
+        .worker(number)
+        .unwrap()
+        .ready_session
+        .is_some()
+}
