@@ -1,94 +1,166 @@
-//! The cost of a trial with many workers, compared with a few.
+//! The cost of a step in a large cluster, compared with a small one.
+//!
+//! Each entry has a single outcome, as on a leader that keeps up with its log. Large batches would
+//! hide whatever an entry costs in itself. Between the entries, a viewer reads pages of the state.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::hint::black_box;
+use std::time::{Duration, Instant};
 
-use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
-use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::effect::{Effect, RunEvent};
+use dagmar_common::graph;
+use dagmar_common::ids::{Fence, RequestId, RunId, WorkerId, WorkerNo};
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::{Command, Payload, SubmitRun};
+use dagmar_coordinator_core::effect::Effect;
+use dagmar_coordinator_core::query::WorkerQuery;
+use dagmar_coordinator_core::stored::encode_parameters;
 
 use super::graphs::wide;
-use super::harness::{Bench, cpu_time, outcome};
+use super::harness::{Bench, cpu_time, outcome, resident_kib};
 
-const TRIALS: u32 = 1_000_000;
-/// The duration that every trial reports.
-const TRIAL_US: u64 = 1_000;
-/// Outcomes per entry: slightly fewer than would fill it.
-const OUTCOMES_PER_ENTRY: usize = 2_000;
-const FEW_WORKERS: u32 = 4;
+const MEASURED_STEPS: u32 = 100_000;
+/// The duration that every step reports. It is too long for steps to be queued on the workers.
+const STEP_US: u64 = 300_000_000;
+const WORKER_CPUS: u32 = 15;
+const FEW_WORKERS: u32 = 100;
 const MANY_WORKERS: u32 = 10_000;
+const STEPS_PER_VIEW: u32 = 10;
+const PAGE_SIZE: usize = 50;
+
+/// A cluster with as many open runs as workers, in which every CPU runs a step.
+struct BusyCluster {
+    bench: Bench,
+    /// The running steps, oldest first.
+    running: VecDeque<(WorkerNo, Fence)>,
+}
+
+struct Cost {
+    step: Duration,
+    view: Duration,
+}
 
 pub fn compare() {
+    println!("{WORKER_CPUS} cpus and one open run for each worker, one outcome in each entry:");
+    // The large cluster comes first, because memory that was freed earlier would hide its own.
+    let before_kib = resident_kib();
+    let mut cluster = BusyCluster::new(MANY_WORKERS);
+    let bytes = resident_kib().saturating_sub(before_kib) * 1024;
     println!(
-        "{TRIALS} trials of {TRIAL_US} µs, 4 cpus a worker, {OUTCOMES_PER_ENTRY} outcomes an entry:"
+        "  {} bytes for each of {} running steps, with their workers, runs and queued steps",
+        bytes / cluster.running.len() as u64,
+        cluster.running.len()
     );
-    let few = cpu_per_trial(FEW_WORKERS);
-    let many = cpu_per_trial(MANY_WORKERS);
+
+    let many = cluster.measure();
+    let few = BusyCluster::new(FEW_WORKERS).measure();
     println!(
-        "  {MANY_WORKERS} workers: {:.2} × the cost of {FEW_WORKERS}",
-        many / few
+        "  {MANY_WORKERS} workers against {FEW_WORKERS}: {:.2} × for a step, {:.2} × for a view",
+        many.step.div_duration_f64(few.step),
+        many.view.div_duration_f64(few.view)
     );
 }
 
-/// Microseconds of CPU time per trial, in `apply` and the queries that follow each entry.
-fn cpu_per_trial(workers: u32) -> f64 {
-    let capacities: Vec<_> = (1..=u128::from(workers))
-        .map(|id| (WorkerId(id), 4_000))
-        .collect();
-    let mut bench = Bench::new(&capacities);
-    let submit = bench.submission(&wide(TRIALS), "[]");
-    bench.apply(vec![Command::Submit(submit)]);
-    let mut running: VecDeque<(WorkerNo, Fence)> = VecDeque::new();
-    let mut cpu_total = Duration::ZERO;
-    let mut entries = 0_u64;
-    let mut ended = 0_u64;
-    bench.longest_entry = Duration::ZERO;
-    loop {
-        running.extend(
-            bench
-                .applied
-                .effects
-                .iter()
-                .filter_map(|effect| match effect {
-                    Effect::Start { worker, fence } => Some((*worker, *fence)),
-                    _ => None,
-                }),
-        );
-        let is_end = |effect: &Effect| matches!(effect, Effect::Event(RunEvent::RunEnded { .. }));
-        if bench.applied.effects.iter().any(is_end) {
-            break;
+impl BusyCluster {
+    fn new(workers: u32) -> Self {
+        let capacities: Vec<_> = (0..workers)
+            .map(|id| (WorkerId(id.into()), WORKER_CPUS * 1_000))
+            .collect();
+        let mut cluster = BusyCluster {
+            bench: Bench::new(&capacities),
+            running: VecDeque::new(),
+        };
+
+        // The runs have enough steps to keep all workers busy until the end.
+        let graph = graph::encode(&wide(WORKER_CPUS + MEASURED_STEPS.div_ceil(workers)));
+        for number in 0..workers {
+            cluster.apply(Command::Submit(SubmitRun {
+                request: RequestId(number.into()),
+                run: RunId::new(&format!("run-{number}")),
+                is_generated_id: false,
+                tag: String::new(),
+                graph: Payload::Inline(graph.clone()),
+                parameters: Payload::Inline(encode_parameters(&[])),
+                context: Vec::new(),
+                history: Default::default(),
+            }));
+            while cluster.bench.state.has_agenda() {
+                cluster.apply(Command::Continue);
+            }
+        }
+        cluster
+    }
+
+    /// Applies an entry, and asks what a leader asks after each.
+    fn apply(&mut self, command: Command) {
+        self.bench.apply(vec![command]);
+        let state = &self.bench.state;
+        for effect in &self.bench.applied.effects {
+            if let Effect::Start { worker, fence } = *effect {
+                black_box(state.start_message(worker, fence));
+                self.running.push_back((worker, fence));
+            }
+        }
+        black_box(state.has_agenda());
+        black_box(state.next_deadline());
+    }
+
+    fn measure(&mut self) -> Cost {
+        self.bench.longest_entry = Duration::ZERO;
+        let cpu_before = cpu_time();
+        let started_at = Instant::now();
+        let mut view_time = Duration::ZERO;
+        for _ in 0..MEASURED_STEPS / STEPS_PER_VIEW {
+            let view_started_at = Instant::now();
+            let copy = view(&mut self.bench.state);
+            view_time += view_started_at.elapsed();
+
+            // The viewer keeps its copy meanwhile, so these entries pay for copy-on-write.
+            for _ in 0..STEPS_PER_VIEW {
+                self.end_oldest_step();
+            }
+            drop(copy);
         }
 
-        let commands = outcome_commands(&mut running, &mut ended);
-        let cpu_before = cpu_time();
-        bench.apply(commands);
-        std::hint::black_box((bench.state.has_agenda(), bench.state.next_deadline()));
-        cpu_total += cpu_time().saturating_sub(cpu_before);
-        entries += 1;
+        // The CPU clock is too coarse for one view, so the total is divided like the elapsed time.
+        let cpu = cpu_time().saturating_sub(cpu_before);
+        let view_cpu = cpu.mul_f64(view_time.div_duration_f64(started_at.elapsed()));
+        let cost = Cost {
+            step: cpu.saturating_sub(view_cpu) / MEASURED_STEPS,
+            view: view_cpu / (MEASURED_STEPS / STEPS_PER_VIEW),
+        };
+        println!(
+            "  {} workers: {:.2?} for a step, {:.2?} for a view, longest entry {:.1?}",
+            self.bench.state.workers().count(),
+            cost.step,
+            cost.view,
+            self.bench.longest_entry
+        );
+        cost
     }
 
-    let micros_per_trial = cpu_total.as_secs_f64() * 1e6 / ended as f64;
-    println!(
-        "  {workers} workers: {ended} trials, {micros_per_trial:.2} µs each, {entries} entries, longest {:.1?}",
-        bench.longest_entry
-    );
-    micros_per_trial
+    fn end_oldest_step(&mut self) {
+        let (worker, fence) = self.running.pop_front().expect("a step is running");
+        self.apply(Command::Outcomes {
+            worker: WorkerId(worker.0.into()),
+            outcomes: vec![outcome(fence, STEP_US)],
+        });
+    }
 }
 
-/// Ends the oldest running trials, with one command per worker.
-fn outcome_commands(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) -> Vec<Command> {
-    let mut by_worker: BTreeMap<WorkerNo, Vec<_>> = BTreeMap::new();
-    for (worker, fence) in running.drain(..running.len().min(OUTCOMES_PER_ENTRY)) {
-        by_worker
-            .entry(worker)
-            .or_default()
-            .push(outcome(fence, TRIAL_US));
-        *ended += 1;
+/// Reads a page of runs, a page of workers and the totals, and returns a copy of one run.
+fn view(state: &mut State) -> State {
+    let runs = state
+        .within_default()
+        .newest_runs(&Default::default(), None);
+    for run in runs.take(PAGE_SIZE) {
+        black_box(run.summary());
     }
-
-    let command = |(worker, outcomes): (WorkerNo, _)| {
-        let worker = WorkerId(u128::from(worker.0) + 1);
-        Command::Outcomes { worker, outcomes }
+    let query = WorkerQuery {
+        limit: PAGE_SIZE,
+        ..WorkerQuery::default()
     };
-    by_worker.into_iter().map(command).collect()
+    black_box(state.worker_page(&query, |_| true));
+    black_box(state.totals());
+    state.clone_runs(&Namespace::DEFAULT, &[RunId::new("run-0")])
 }
