@@ -247,7 +247,13 @@ fn a_dedicated_worker_does_not_exist_for_other_namespaces() {
     assert_eq!(harness.running_paths(), ["b"]);
     assert_eq!(worker_reasons(&harness, run), []);
     assert_eq!(unschedulable_steps(&harness.state, run).len(), 1);
-    assert_eq!(harness.state.demand()[0].workers, Default::default());
+    assert_eq!(
+        harness
+            .state
+            .workers_for(&harness.state.demand()[0])
+            .unwrap(),
+        Default::default()
+    );
 }
 
 #[test]
