@@ -25,6 +25,13 @@ WORK = """
         os.utime("library.py", ns=(before.st_atime_ns, before.st_mtime_ns))
         report()
 
+    def configure():
+        Path("library.py").write_text("VALUE = 'password'")
+        import library
+
+    def search():
+        print(any(b"password" in path.read_bytes() for path in Path().rglob("library.*")))
+
     def truncate():
         import library
         os.truncate(library.__cached__, 20)
@@ -64,6 +71,12 @@ def test_only_functions_of_the_same_module_get_its_bytecode(project: Project) ->
 def test_bytecode_hides_no_edit_that_keeps_size_and_mtime(project: Project, position: int) -> None:
     printed = run_in_order(project, *[call()] * position, call("work.edit"), call())
     assert [line[0] for line in printed] == [*"1" * position, "2", "1"]
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_bytecode_of_an_edited_module_is_not_kept(project: Project, position: int) -> None:
+    steps = [*[call()] * position, call("work.configure"), call("work.search")]
+    assert run_in_order(project, *steps)[-1] == "False"
 
 
 def test_damaged_bytecode_does_not_outlast_a_failure(project: Project) -> None:

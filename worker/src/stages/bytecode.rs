@@ -21,7 +21,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::PROJECT_FILES_MAX;
 use dagmar_storage::trace::BYTECODE_DIR;
-use dagmar_storage::tree::Tree;
+use dagmar_storage::tree::{Entry, Tree};
 use dagmar_supervisor::sync::lock;
 use tracing::debug;
 
@@ -193,13 +193,26 @@ fn write_new(root: &Path, path: &str, content: &[u8]) -> io::Result<()> {
 fn with_new_files(known: &Files, root: &Path, snapshot: &Tree) -> Files {
     let mut files = known.clone();
     let mut room = KEPT_BYTECODE_BYTES_MAX.saturating_sub(total_bytes(known));
-    for path in compiled_modules(root, snapshot) {
+    // A step can leave many files for one source, which is read only once.
+    let mut compared_sources = HashMap::new();
+    for path in cached_files(root, snapshot) {
         if known
             .get(&path)
             .is_some_and(|known| known[SOURCE_HASH] != OUTDATED_HASH)
         {
             continue;
         }
+        let Some(source) = source_of(Path::new(&path)) else {
+            continue;
+        };
+        // What a step has written into a module, such as a password, must not reach other runs.
+        let is_original = *compared_sources
+            .entry(source)
+            .or_insert_with_key(|source| matches_snapshot(root, source, snapshot));
+        if !is_original {
+            continue;
+        }
+
         let Ok(content) = untrusted_files::read(&root.join(&path), room as u64) else {
             continue;
         };
@@ -214,8 +227,17 @@ fn with_new_files(known: &Files, root: &Path, snapshot: &Tree) -> Files {
     files
 }
 
-/// The paths of the `.pyc` files below `root` whose sources belong to the snapshot.
-fn compiled_modules(root: &Path, snapshot: &Tree) -> impl Iterator<Item = String> {
+/// Whether the file at `path` below `root` has the same content as in the snapshot.
+fn matches_snapshot(root: &Path, path: &Path, snapshot: &Tree) -> bool {
+    let Some(original) = snapshot.get(path).and_then(Entry::content) else {
+        return false;
+    };
+    untrusted_files::read(&root.join(path), KEPT_BYTECODE_BYTES_MAX as u64)
+        .is_ok_and(|content| Digest::of(&content) == original.hash)
+}
+
+/// The paths in each `__pycache__` below `root` that is next to a module of the snapshot.
+fn cached_files(root: &Path, snapshot: &Tree) -> impl Iterator<Item = String> {
     let directories: BTreeSet<&Path> = snapshot
         .files()
         .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"))
@@ -226,7 +248,6 @@ fn compiled_modules(root: &Path, snapshot: &Tree) -> impl Iterator<Item = String
         .flat_map(move |directory| entries(root, directory.join(BYTECODE_DIR)))
         // A step can leave any number of files.
         .take(PROJECT_FILES_MAX)
-        .filter(move |path| source_of(path).is_some_and(|source| snapshot.get(&source).is_some()))
         .filter_map(|path| path.into_os_string().into_string().ok())
 }
 
@@ -251,7 +272,7 @@ fn source_of(bytecode: &Path) -> Option<PathBuf> {
 /// Changes the header so that Python compares the hash of the source. None if there is no header.
 fn checked_by_hash(mut content: Vec<u8>) -> Option<Vec<u8>> {
     let header = content.get_mut(..SOURCE_HASH.end)?;
-    // The step may have edited the source, so only Python can know what it has compiled.
+    // The step may have edited and restored the source, so only Python knows what it has compiled.
     if header[FLAGS] != CHECKED_BY_HASH {
         header[FLAGS].copy_from_slice(&CHECKED_BY_HASH);
         header[SOURCE_HASH].copy_from_slice(&OUTDATED_HASH);
