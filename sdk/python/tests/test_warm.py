@@ -211,6 +211,17 @@ def test_resident_processes_of_a_cluster_are_forks_that_serve_one_run(
     assert draw("a") != draw("b")
 
 
+def test_a_cold_step_does_not_join_a_forked_resident(project: Project, cluster: str) -> None:
+    steps = {
+        "forked": call("residents.describe", reuse=True),
+        "cold": call("residents.describe", after="forked", reuse=True, warm=False),
+    }
+    pipeline = warm_pipeline(steps, parameters={"exits": str(project.root.parent)})
+    project.run(pipeline, "--on", cluster, run_id="a")
+    facts = json.loads(project.dagmar("logs", "a/cold", "--on", cluster).stdout)
+    assert not facts["is_forked"]
+
+
 def test_each_run_starts_python_with_its_own_sitecustomize(project: Project, cluster: str) -> None:
     project.write("probe.py", "import sitecustomize\ndef f(): print(sitecustomize.RUN)")
     steps = {"s": call("probe.f", needs=[], env={"PYTHONPATH": "src"})}
