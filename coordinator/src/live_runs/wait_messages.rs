@@ -17,7 +17,8 @@ use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::query::{
-    AHEAD_COUNTED_MAX, QuotaResource, QuotaUsage, RunWithoutWorker, UnschedulableReason, WaitReason,
+    AHEAD_COUNTED_MAX, OMITTED_COUNTED_MAX, QuotaResource, QuotaUsage, RunWithoutWorker,
+    UnschedulableReason, WaitReason,
 };
 
 /// Whether the run is live or interrupted.
@@ -543,6 +544,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         // `render_reasons` unwraps this variant before it gets here.
         WaitReason::Step { .. } => String::new(),
         WaitReason::MoreSteps { count: 1 } => "1 more step is waiting".to_owned(),
+        WaitReason::MoreSteps {
+            count: OMITTED_COUNTED_MAX,
+        } => format!("at least {OMITTED_COUNTED_MAX} more steps are waiting"),
         WaitReason::MoreSteps { count } => format!("{count} more steps are waiting"),
     }
 }

@@ -20,7 +20,8 @@ use crate::state::budget::Threshold;
 use crate::state::graph::{DecodedGraph, SharedGraph};
 use crate::state::imported::ImportedSteps;
 use crate::state::node::NONE;
-use crate::state::run::{ReadyQueue, RunRow, StoredContext};
+use crate::state::ready_queues::ReadyQueues;
+use crate::state::run::{RunRow, StoredContext};
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::{ChunkError, GraphError, StagedChunk};
 use crate::state::{RunLocation, State, footprint};
@@ -426,7 +427,7 @@ impl RunRow {
         let mut added = Vec::with_capacity(classes.len());
         for class in classes {
             let queue = by_class.entry(*class).or_insert_with(|| {
-                self.queues.push(ReadyQueue::new(*class));
+                self.queues.add(*class);
                 self.queues.len() as u32 - 1
             });
             added.push(*queue);
@@ -472,7 +473,7 @@ pub(super) fn new_run(
         id,
         tag: "".into(),
         graph,
-        queues: Vec::new(),
+        queues: ReadyQueues::default(),
         queue_of: Arc::default(),
         initial_scope: Arc::new(Scope {
             overlay: initial,
@@ -512,6 +513,7 @@ pub(super) fn new_run(
         avoidances: Default::default(),
         resident_workers: Default::default(),
         ended_nodes: Default::default(),
+        open_frames: Default::default(),
         free_frames: Default::default(),
         agenda: Vec::new(),
         awaits_admission: false,

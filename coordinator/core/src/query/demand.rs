@@ -12,6 +12,7 @@ use dagmar_common::time::Span;
 
 use super::wait_reasons::{UnschedulableReason, unschedulable_reason};
 use crate::placement::ClassNo;
+use crate::placement::class::WaitStatus;
 use crate::placement::quota::Allocation;
 use crate::state::State;
 use crate::state::census::ClassQueue;
@@ -153,15 +154,26 @@ impl State {
     /// `limit` of them are described.
     pub fn runs_without_worker(&self, namespace: &Namespace, limit: usize) -> RunsWithoutWorker {
         let mut stuck = Vec::new();
+        // By the slot of the run. A run may wait in many classes, but counts once.
+        let mut is_counted = vec![false; self.runs.slots.len()];
         for &class_no in self.census.queues.classes.keys() {
             let class = &self.scheduler.classes[class_no];
-            if class.namespace == *namespace && !self.has_usable_worker(class_no) {
-                stuck.extend(class.waiting.iter().map(|waiting| (waiting, class)));
+            if class.namespace != *namespace || class.waiting.is_empty() {
+                continue;
+            }
+            // A search that finds no worker may visit all of them. The scheduler has already done
+            // that for a parked class.
+            if class.status != WaitStatus::Parked && self.has_usable_worker(class_no) {
+                continue;
+            }
+            for waiting in &class.waiting {
+                if !is_counted[waiting.slot as usize] {
+                    is_counted[waiting.slot as usize] = true;
+                    stuck.push((waiting, class));
+                }
             }
         }
-        // A run may wait in several classes, but counts once.
         stuck.sort_by_key(|(waiting, _)| Reverse(waiting.run));
-        stuck.dedup_by_key(|(waiting, _)| waiting.run);
 
         let newest = stuck
             .iter()

@@ -39,7 +39,8 @@ pub use run_view::RunView;
 pub use running::{LeaderView, RunningTrials};
 pub use totals::{ArchiveBacklog, StateTotals};
 pub use wait_reasons::{
-    AHEAD_COUNTED_MAX, UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons,
+    AHEAD_COUNTED_MAX, OMITTED_COUNTED_MAX, UnschedulableReason, WaitReason, unschedulable_steps,
+    wait_reasons,
 };
 pub use waits::ChildRequest;
 pub use worker::{LeaseView, LeasedStep, WorkerView};

@@ -5,7 +5,6 @@
 //! from its node rows, and an ended one from its *block* of summaries. Consecutive items that ended
 //! identically yield one `Repeated` record.
 
-use std::collections::BTreeMap;
 use std::iter;
 use std::sync::Arc;
 
@@ -97,8 +96,6 @@ struct CompositeCursor {
     list_offset: u32,
     /// The current range of identically ended items, and the first item after it.
     range: Option<(FrameLocation, u32)>,
-    /// Open frames by item.
-    open: BTreeMap<u32, u32>,
     /// Views of the enclosing composites, outermost first.
     enclosing: Arc<[ValueView]>,
 }
@@ -230,13 +227,6 @@ impl FrameCursor {
 
 impl CompositeCursor {
     fn new(run: &RunRow, group: u32, enclosing: Arc<[ValueView]>) -> Self {
-        let mut open = BTreeMap::new();
-        if run.groups.get(group).open > 0 {
-            let frames = (0..).zip(run.frames.iter());
-            let own_frames = frames.filter(|(_, frame)| !frame.is_free() && frame.group == group);
-            open.extend(own_frames.map(|(number, frame)| (frame.item, number)));
-        }
-
         let list_offset =
             json_list::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
         CompositeCursor {
@@ -244,7 +234,6 @@ impl CompositeCursor {
             next: run.groups.get(group).first,
             list_offset,
             range: None,
-            open,
             enclosing,
         }
     }
@@ -261,9 +250,9 @@ impl CompositeCursor {
             return None;
         }
 
-        if let Some(frame) = self.open.get(&item) {
+        if let Some(frame) = run.frame_of_item(self.group, item) {
             let location = FrameLocation::Open {
-                first: run.frames.get(*frame).first_row,
+                first: frame.first_row,
             };
             return Some(self.frame_record(run, location, NodeStatus::Leased));
         }
@@ -397,19 +386,16 @@ impl RunRow {
             });
         };
 
-        let open = self.frames.iter().find(|frame| {
-            !frame.is_free() && frame.section == section && *frame.indices == *indices
-        });
-        if let Some(frame) = open {
-            return Some(FrameLocation::Open {
-                first: frame.first_row,
-            });
-        }
-
         let (parent, composite) = self.graph.graph.section(section).parent()?;
         let group = self
             .node_summary(self.locate_frame(parent, outer_indices)?, composite)
             .group()?;
+        if let Some(frame) = self.frame_of_item(group, *item) {
+            // After a retry of the composite, the item may run another generated section.
+            return (frame.section == section).then_some(FrameLocation::Open {
+                first: frame.first_row,
+            });
+        }
 
         let group = self.groups.get(group);
         // Ranges are indexed only by their first item, so search backwards for the nearest.

@@ -28,6 +28,8 @@ const RUNS_LISTED_MAX: usize = 10;
 const WORKERS_LISTED_MAX: usize = 10;
 /// The steps or runs that are ahead in a queue are counted up to this number.
 pub const AHEAD_COUNTED_MAX: u32 = 100;
+/// The steps that are not listed for a whole run are counted up to this number.
+pub const OMITTED_COUNTED_MAX: u64 = 5_000;
 
 /// One reason why a run or a step is not progressing, or what it is doing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -363,53 +365,56 @@ fn add_run_reasons(
     run: &RunRow,
     reasons: &mut Vec<WaitReason>,
 ) {
-    let mut approvals = 0;
-    let mut others = 0;
+    // Approvals have a limit of their own, so that busy steps cannot hide them.
+    let approvals = run.awaiting_approval.iter().copied();
+    let mut listed: BTreeSet<u32> = approvals.take(STEPS_LISTED_MAX).collect();
+    let listed_max = listed.len() + STEPS_LISTED_MAX;
     let mut omitted = 0;
-    for frame in run.frames.iter() {
-        if frame.is_free() || frame.remaining_nodes == 0 {
-            continue;
+    for row in rows_in_progress(run) {
+        if listed.len() < listed_max && !run.awaiting_approval.contains(&row) {
+            listed.insert(row);
+        } else if !listed.contains(&row) {
+            omitted += 1;
         }
-        let section = run.graph.graph.section(frame.section);
-        for no in section.nodes() {
-            let row = frame.row(no);
-            let node = run.nodes.get(row);
-            let waits_for_upstream = node.status == NodeStatus::Waiting
-                && !node.flags.has(NodeFlags::BACKOFF)
-                && !run.waits.contains_key(&row);
-            if waits_for_upstream || node.status.has_ended() {
-                continue;
-            }
-
-            // Approvals have a limit of their own, so that busy steps cannot hide them.
-            let listed = if run.awaiting_approval.contains(&row) {
-                &mut approvals
-            } else {
-                &mut others
-            };
-
-            if *listed == STEPS_LISTED_MAX {
-                omitted += 1;
-                continue;
-            }
-            *listed += 1;
-            let path: Arc<str> = run.path(row).into();
-            let mut step_reasons = Vec::new();
-            add_node_reasons(state, running, run, row, &mut step_reasons);
-            let steps = step_reasons.into_iter();
-            reasons.extend(steps.map(|reason| WaitReason::Step {
-                path: path.clone(),
-                reason: Box::new(reason),
-            }));
+        if omitted == OMITTED_COUNTED_MAX {
+            break;
         }
     }
 
+    for row in listed {
+        let path: Arc<str> = run.path(row).into();
+        let mut step_reasons = Vec::new();
+        add_node_reasons(state, running, run, row, &mut step_reasons);
+        reasons.extend(step_reasons.into_iter().map(|reason| WaitReason::Step {
+            path: path.clone(),
+            reason: Box::new(reason),
+        }));
+    }
     if omitted > 0 {
         reasons.push(WaitReason::MoreSteps { count: omitted });
     }
     if !run.agenda.is_empty() {
         reasons.push(WaitReason::Agenda);
     }
+}
+
+/// The rows of the steps that have not ended, and do not wait for another step.
+fn rows_in_progress(run: &RunRow) -> impl Iterator<Item = u32> {
+    let rows = run
+        .frames
+        .iter()
+        .filter(|frame| !frame.is_free() && frame.remaining_nodes > 0)
+        .flat_map(move |frame| {
+            let section = run.graph.graph.section(frame.section);
+            section.nodes().map(move |no| frame.row(no))
+        });
+    rows.filter(move |row| {
+        let node = run.nodes.get(*row);
+        let waits_for_upstream = node.status == NodeStatus::Waiting
+            && !node.flags.has(NodeFlags::BACKOFF)
+            && !run.waits.contains_key(row);
+        !waits_for_upstream && !node.status.has_ended()
+    })
 }
 
 fn add_node_reasons(
@@ -520,8 +525,8 @@ fn add_composite_reasons(
 ) {
     let group = run.groups.get(group_no);
     if group.is_reducing {
-        let mut frames = run.frames.iter();
-        if let Some(reducer) = frames.find(|frame| !frame.is_free() && frame.group == group_no) {
+        // A reducer runs in an additional frame after the last item.
+        if let Some(reducer) = run.frame_of_item(group_no, group.count - 1) {
             reasons.push(WaitReason::Upstream {
                 step: run.path(reducer.first_row).into(),
                 status: run.nodes.get(reducer.first_row).status,
@@ -925,11 +930,7 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
 }
 
 fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<FrameRows> {
-    let mut frames = run
-        .frames
-        .iter()
-        .filter(|frame| !frame.is_free() && frame.group == group);
-    if let Some(frame) = frames.find(|frame| frame.item == item) {
+    if let Some(frame) = run.frame_of_item(group, item) {
         return Some(FrameRows::Open(frame.first_row));
     }
 

@@ -279,6 +279,7 @@ impl RunTurn<'_> {
     /// Drops the values of an ended frame, and offers its rows to the next frame of its section.
     fn free_frame(&mut self, frame: u32) {
         let row = self.run.frames.get_mut(frame);
+        self.run.open_frames.remove(&(row.group, row.item));
         let section = row.section;
         row.flags.set(FrameFlags::FREE);
         row.result = ValueView::default();

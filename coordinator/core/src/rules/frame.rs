@@ -45,6 +45,9 @@ impl RunTurn<'_> {
             item_values: Vec::new(),
         };
         let frame = self.allocate_frame(row);
+        if !self.run.frames.get(frame).is_root() {
+            self.run.open_frames.insert((group, item), frame);
+        }
 
         self.run
             .agenda

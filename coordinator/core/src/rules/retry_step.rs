@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::rules::RunTurn;
 use crate::state::composite::Phase;
-use crate::state::frame::{FrameFlags, FrameRow};
+use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::{AgendaItem, RunRow};
 
@@ -79,9 +79,7 @@ impl RunRow {
             let item = self
                 .item_with_key(group, key)
                 .ok_or(RestartError::NotFound)?;
-            let is_open_item =
-                |other: &&FrameRow| !other.is_free() && other.group == group && other.item == item;
-            if let Some(open) = self.frames.iter().find(is_open_item) {
+            if let Some(open) = self.frame_of_item(group, item) {
                 frame = open;
             } else if self.groups.get(group).range_starting_at(item).is_some() {
                 return Ok(RestartTarget::Item { group, item });

@@ -21,6 +21,7 @@ pub(crate) mod lease;
 pub(crate) mod lost_process;
 pub(crate) mod node;
 pub(crate) mod per_namespace;
+pub(crate) mod ready_queues;
 pub(crate) mod request;
 pub(crate) mod run;
 pub(crate) mod run_lists;
@@ -426,8 +427,9 @@ impl RunTable {
             }
         }
 
-        for (slot, run) in (0..).zip(self.slots.iter()) {
-            if let Some(run) = run {
+        for slot in 0..self.slots.len() as u32 {
+            if let Some(run) = self.slots.get_mut(slot) {
+                run.rebuild_open_frames();
                 self.by_number.insert(run.number, slot);
                 self.by_id[&run.namespace].insert(run.id.clone(), RunLocation::Live(slot));
                 self.graphs

@@ -23,10 +23,11 @@ use super::cow_table::{Column, Freeze};
 use super::frame::FrameRow;
 use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
-use super::node::{NONE, NodeFlags, NodeRow, NodeSummary, from_link, to_link};
+use super::node::{NodeFlags, NodeRow, NodeSummary, to_link};
+use super::ready_queues::ReadyQueues;
 use super::run_quota::RunQuotaStatus;
 use super::trial::TrialRow;
-use crate::placement::ClassNo;
+use crate::cow_map::CowMap;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredContext {
@@ -44,7 +45,7 @@ pub(crate) struct RunRow {
     pub tag: Arc<str>,
     pub graph: Arc<SharedGraph>,
     /// One queue for each scheduling class, which is a set of tasks with equal requirements.
-    pub queues: Vec<ReadyQueue>,
+    pub queues: ReadyQueues,
     /// For each task of the graph, the index of its usual queue in `queues`.
     pub queue_of: Arc<[u32]>,
     pub initial_scope: Arc<Scope>,
@@ -95,7 +96,7 @@ pub(crate) struct RunRow {
     pub counts: NodeCounts,
     /// Live leases.
     pub leases: u32,
-    /// The timer of the run's time limit, or [`NONE`].
+    /// The timer of the run's time limit, or [`NONE`](super::node::NONE).
     pub time_limit_timer: u32,
     pub nodes: Column<NodeRow, 512>,
     pub frames: Column<FrameRow, 128>,
@@ -103,6 +104,8 @@ pub(crate) struct RunRow {
     pub groups: Column<GroupRow, 8>,
     /// The summaries of the nodes of ended frames, to which the ranges of `groups` refer.
     pub ended_nodes: Column<NodeSummary, 512>,
+    /// The open frames other than the root, by their group and item. Derived from `frames`.
+    pub open_frames: CowMap<(u32, u32), u32>,
     /// Frames whose rows can be reused, by section.
     pub free_frames: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
@@ -182,22 +185,6 @@ pub(crate) enum StopReason {
     },
 }
 
-/// Ready nodes of one run and one class, first come first served.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadyQueue {
-    pub class: ClassNo,
-    pub head: u32,
-    pub tail: u32,
-    pub len: u32,
-    /// The [`RunRow::listing_key`] under which the class lists this run as waiting; None if it does
-    /// not list it. While an entry is applied, the run's current key may differ.
-    pub key: Option<u32>,
-    /// The queue for this class's isolated trials, once one was needed.
-    pub isolated: Option<u32>,
-    /// Whether trials have joined or left since the scheduler last saw the queue. It is not stored.
-    pub is_changed: bool,
-}
-
 /// One item on a run's agenda; cursors keep each turn short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgendaItem {
@@ -274,36 +261,23 @@ impl fmt::Display for StopReason {
     }
 }
 
-impl ReadyQueue {
-    pub fn new(class: ClassNo) -> Self {
-        ReadyQueue {
-            class,
-            head: NONE,
-            tail: NONE,
-            len: 0,
-            key: None,
-            isolated: None,
-            is_changed: false,
-        }
-    }
-
-    /// The number of trials with which the queue waits in its class.
-    pub fn listed_len(&self) -> u32 {
-        if self.key.is_some() { self.len } else { 0 }
-    }
-
-    pub fn first_row(&self) -> Option<u32> {
-        from_link(self.head)
-    }
-
-    pub fn last_row(&self) -> Option<u32> {
-        from_link(self.tail)
-    }
-}
-
 impl RunRow {
     pub fn section(&self, frame: u32) -> &Section {
         self.graph.graph.section(self.frames.get(frame).section)
+    }
+
+    /// The frame of one item of a group, while it is open.
+    pub fn frame_of_item(&self, group: u32, item: u32) -> Option<&FrameRow> {
+        let frame = self.open_frames.get(&(group, item))?;
+        Some(self.frames.get(*frame))
+    }
+
+    pub fn rebuild_open_frames(&mut self) {
+        self.open_frames = (0..)
+            .zip(self.frames.iter())
+            .filter(|(_, frame)| !frame.is_free() && !frame.is_root())
+            .map(|(number, frame)| ((frame.group, frame.item), number))
+            .collect();
     }
 
     /// The section and node of a row.
@@ -410,10 +384,9 @@ impl RunRow {
             None => self.queues[queue].head = row,
             Some(last) => self.nodes.get_mut(last).set_next_in_queue(Some(row)),
         }
-        let queue = &mut self.queues[queue];
-        queue.tail = row;
-        queue.len += 1;
-        queue.is_changed = true;
+        self.queues[queue].tail = row;
+        self.queues[queue].len += 1;
+        self.queues.note_change(queue);
     }
 
     /// Removes a ready node from its queue, at any position.
@@ -433,7 +406,7 @@ impl RunRow {
             Some(next) => self.nodes.get_mut(next).set_previous_in_queue(previous),
         }
         self.queues[queue].len -= 1;
-        self.queues[queue].is_changed = true;
+        self.queues.note_change(queue);
     }
 
     /// Drops this many rows of each column; false once all are empty.

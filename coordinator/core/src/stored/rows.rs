@@ -48,10 +48,10 @@ use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
 use crate::state::lost_process::{LostProcesses, StepKey};
 use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
 use crate::state::per_namespace::{PerNamespace, TrackedPerNamespace};
+use crate::state::ready_queues::{ReadyQueue, ReadyQueues};
 use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
-    ActiveWait, AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason,
-    StoredContext,
+    ActiveWait, AgendaItem, Avoidance, MemoryIncrease, RunRow, StopReason, StoredContext,
 };
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::{StagedPayload, Staging, StagingPhase};
@@ -320,7 +320,8 @@ fields!(RunRow {
     open_steps,
     throttled_maps,
     last_resumed_map,
-    is_abandoned,
+    is_abandoned;
+    derived: open_frames
 });
 
 impl Pack for StoredContext {
@@ -331,6 +332,16 @@ impl Pack for StoredContext {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         StoredContext::decode(&reader.bytes()?)
             .map_err(|_| RestoreError::Malformed("an invalid run context"))
+    }
+}
+
+impl Pack for ReadyQueues {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.to_vec().pack(writer);
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Pack::unpack(reader).map(ReadyQueues::restored)
     }
 }
 
@@ -358,8 +369,7 @@ fields!(ReadyQueue {
     tail,
     len,
     key,
-    isolated;
-    derived: is_changed
+    isolated
 });
 fields!(WorkerRow {
     id,

@@ -16,9 +16,12 @@ use crate::state::archived::RecentArchives;
 use crate::state::census::Census;
 use crate::state::cow_table::Freeze;
 use crate::state::graph::{DecodedGraph, SharedGraph};
-use crate::state::lease::LeaseRow;
 use crate::state::request::Requests;
 use crate::state::{RunLocation, RunTable, State};
+
+/// A copy of runs with more leases than this shares the pages of all leases. For a few leases that
+/// would cost more than copying them, because the next write to each page has to copy the page.
+const COPIED_LEASES_MAX: u32 = 1_024;
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
 pub struct FrozenState(Box<State>);
@@ -68,7 +71,8 @@ impl State {
 
     /// Copies some live runs, with the workers and leases that their records mention, to be read on
     /// another thread. Unlike [`State::freeze`], this costs nothing for other runs. A run that is not
-    /// live is left out. The copy is incomplete, so it must never apply an entry.
+    /// live is left out. The copy is incomplete, so it must never apply an entry. Its leases can
+    /// only be looked up by the fences of its steps, because their slots refer to the original.
     pub fn clone_runs(&mut self, namespace: &Namespace, runs: &[RunId]) -> State {
         let mut copy = State {
             ruleset: self.ruleset.clone(),
@@ -81,6 +85,7 @@ impl State {
         };
         // Who may approve a step depends on whether its run is local.
         copy.scheduler.pools.are_external = self.is_local();
+        let mut lease_count = 0;
         for run in runs {
             let Some(&RunLocation::Live(slot)) = self.runs.by_id[namespace].get(run) else {
                 continue;
@@ -90,17 +95,17 @@ impl State {
                 continue;
             };
             row.freeze();
-            let leases = self.leases.of_run(slot).filter(|(_, lease)| lease.is_live);
-            let slot_in_copy = copy.runs.add(row.clone());
-            for (fence, lease) in leases {
-                copy.leases.load(
-                    fence,
-                    LeaseRow {
-                        slot: slot_in_copy,
-                        ..lease.clone()
-                    },
-                );
+            copy.runs.add(row.clone());
+            lease_count += row.leases;
+            if lease_count <= COPIED_LEASES_MAX {
+                let leases = self.leases.of_run(slot).filter(|(_, lease)| lease.is_live);
+                for (fence, lease) in leases {
+                    copy.leases.load(fence, lease.clone());
+                }
             }
+        }
+        if lease_count > COPIED_LEASES_MAX {
+            copy.leases = self.leases.freeze();
         }
         copy
     }
@@ -125,7 +130,12 @@ impl State {
     }
 
     fn has_valid_classes(&self) -> bool {
-        let queues = self.runs.slots.iter().flatten().flat_map(|run| &run.queues);
+        let queues = self
+            .runs
+            .slots
+            .iter()
+            .flatten()
+            .flat_map(|run| run.queues.iter());
         let leases = self.leases.iter().map(|(_, lease)| lease.class);
         let claims = self.scheduler.claims.iter().map(|claim| claim.class);
         let reserved = self

@@ -45,3 +45,4 @@ mod scale;
 mod upgrade;
 mod values;
 mod waits;
+mod wide_runs;

@@ -32,6 +32,10 @@ impl RunRow {
             let mut group = frame.group;
             if group != NONE {
                 open_frames[group as usize] += 1;
+                holds!(
+                    self.open_frames.get(&(group, frame.item)) == Some(&number),
+                    "frame {number} is missing from the index of open frames"
+                );
             }
 
             while group != NONE {
@@ -51,6 +55,10 @@ impl RunRow {
             holds!(can_progress, "the run is live but cannot progress");
         }
 
+        holds!(
+            self.open_frames.len() as u32 == open_frames.iter().sum::<u32>(),
+            "the index of open frames has a frame that has ended"
+        );
         self.check_groups(&open_frames)?;
         self.check_counts(&nested_counts, total)
     }
@@ -154,7 +162,7 @@ impl RunRow {
 
     fn check_queues(&self, ready: u32) -> Result<(), String> {
         let mut queued = 0;
-        for queue in &self.queues {
+        for queue in self.queues.iter() {
             let mut next = queue.first_row();
             let mut previous = None;
             let mut sequence = 0;

@@ -7,6 +7,7 @@ use dagmar_common::lease::{FromWorker, Hello, TrialStatus};
 use dagmar_common::member::{MemberId, MemberName, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::Span;
+use dagmar_common::value::Value;
 
 use super::cluster::Cluster;
 use crate::command::{Command, HistoryLookup, Payload, SubmitRun};
@@ -16,7 +17,7 @@ use crate::members::{KeyId, MemberChange};
 use crate::namespaces::NamespaceChange;
 use crate::stored;
 use crate::tests::authorization::{invitation, member_command};
-use crate::tests::builder::{Step, approval, graph, task};
+use crate::tests::builder::{Step, approval, graph, map, task};
 use crate::tests::harness::{nth_incarnation, outcome};
 use crate::tests::quotas::{context_in, named};
 
@@ -27,6 +28,7 @@ const GROUP: &str = "group";
 /// The group of the workers that run the steps of the population, and the name of their pipeline.
 pub const BUSY: &str = "busy";
 pub const IDLE: &str = "idle";
+pub const MAP_RUN: &str = "map";
 
 /// Something of which a cluster can have many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub enum Dimension {
     /// Each has a pipeline, and a run that waits for an approval.
     Namespaces,
     Pipelines,
+    /// Items of the map `each` in the run [`MAP_RUN`]. Each waits for its approval `a`.
+    OpenItems,
 }
 
 impl Dimension {
@@ -53,6 +57,7 @@ impl Dimension {
         Dimension::Shapes,
         Dimension::Namespaces,
         Dimension::Pipelines,
+        Dimension::OpenItems,
     ];
 }
 
@@ -85,6 +90,7 @@ impl Cluster {
                 Dimension::Shapes => cluster.add_shapes(count),
                 Dimension::Namespaces => cluster.add_namespaces(count),
                 Dimension::Pipelines => cluster.add_pipelines(count),
+                Dimension::OpenItems => cluster.add_open_items(count),
             }
         }
         // The first outcome fills a table of fixed size up to its fence.
@@ -173,6 +179,17 @@ impl Cluster {
             .map(|number| self.deployment(Namespace::DEFAULT, &format!("yearly-{number}")))
             .collect();
         self.apply_all(commands);
+    }
+
+    fn add_open_items(&mut self, count: u32) {
+        let items = format!("[{}]", vec!["0"; count as usize].join(","));
+        let parameters = [("xs".into(), Value::from_raw_json(items.as_str()))];
+        let submission = SubmitRun {
+            run: RunId::new(MAP_RUN),
+            parameters: Payload::Inline(stored::encode_parameters(&parameters)),
+            ..self.submission(&[map("each", "xs", &[approval("a")]).max_parallel(count)])
+        };
+        self.apply(Command::Submit(submission));
     }
 
     /// Adds a worker, and a run with the independent steps `a` and `b` that only it can run.

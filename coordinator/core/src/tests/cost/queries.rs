@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
-use dagmar_common::ids::{LogIndex, RunId, RunNo};
+use dagmar_common::ids::{LogIndex, RunId, RunNo, SectionNo};
 use dagmar_common::lease::ResidentFunction;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::pool::PoolId;
@@ -11,7 +12,7 @@ use dagmar_common::record::RunState;
 
 use super::Case;
 use super::cluster::Cluster;
-use super::population::{BUSY, task_in};
+use super::population::{BUSY, MAP_RUN, task_in};
 use crate::query::{
     RunningTrials, WorkerCondition, WorkerQuery, pending_approvals, unschedulable_steps,
     wait_reasons,
@@ -21,6 +22,7 @@ use crate::tests::quotas::named;
 
 pub const BOUNDED: &[Case] = &[
     one_run,
+    one_item,
     waiting_runs,
     lists_of_runs,
     one_lease,
@@ -52,6 +54,26 @@ fn one_run(cluster: &mut Cluster) {
         state.graph(run.number).is_some();
         state.node_records(run.number).unwrap().count();
         state.run_awaiting_references(run.number);
+    }
+}
+
+/// Whoever watches a run or follows its logs looks up the step of each event.
+fn one_item(cluster: &mut Cluster) {
+    let state = &cluster.state;
+    let run = state
+        .within_default()
+        .find_run(&RunId::new(MAP_RUN))
+        .unwrap();
+    let last_item = run.root_steps().next().unwrap().frame_count - 1;
+    let indices: Arc<[u32]> = Arc::new([last_item]);
+    let path = format!("each.{last_item}.a");
+    let body = SectionNo(1);
+    let node = run.graph().section(body).find("a").unwrap();
+    let running = RunningTrials::default();
+    measure! {
+        run.step(body, node, &indices).unwrap();
+        run.has_frame_ended(body, &indices);
+        wait_reasons(state, &running, run.number(), Some(path.as_str()));
     }
 }
 
