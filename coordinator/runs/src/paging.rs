@@ -12,6 +12,10 @@ use dagmar_common::time::WallTime;
 use crate::history::index::{RunIndex, SortKey};
 use crate::live_list::LiveList;
 
+/// How many live runs are read at a time once the filter by parameters has dropped some. Each batch
+/// needs several reads of the cluster's state, so a short page must not make the batches small.
+const SEARCH_BATCH_RUNS: usize = 256;
+
 /// Keeps the runs whose initial parameters match those of the query.
 pub type FilterByParameters<'a> = &'a dyn Fn(Vec<RunSummary>) -> Result<Vec<RunSummary>, Error>;
 
@@ -43,14 +47,16 @@ impl<'a> PendingPage<'a> {
 
         let mut matching_live = Vec::new();
         let mut position = before.clone();
+        let mut batch_size = wanted;
         while matching_live.len() < wanted {
-            let runs = live.newest(query, position.as_ref(), wanted)?;
-            let is_exhausted = runs.len() < wanted;
+            let runs = live.newest(query, position.as_ref(), batch_size)?;
+            let is_exhausted = runs.len() < batch_size;
             position = runs.last().map(SortKey::of);
             matching_live.extend(filter_by_parameters(runs)?);
             if is_exhausted {
                 break;
             }
+            batch_size = wanted.max(SEARCH_BATCH_RUNS);
         }
         Ok(PendingPage {
             live,
@@ -255,6 +261,24 @@ mod tests {
 
         query.statuses = vec![RunStatus::Failed];
         assert_eq!(pages(&live, &index, &query).concat(), [3, 2]);
+    }
+
+    #[test]
+    fn a_short_page_searches_for_a_rare_parameter_in_large_batches() {
+        let live = Vec::from_iter((0..500).map(|number| run(number, RunStatus::Running)));
+        let query = ListRunsQuery {
+            limit: 1,
+            ..ListRunsQuery::default()
+        };
+        let batches = std::cell::Cell::new(0);
+        let keep_oldest = |mut runs: Vec<RunSummary>| {
+            batches.set(batches.get() + 1);
+            runs.retain(|run| run.submitted_at == WallTime(0));
+            Ok(runs)
+        };
+        let pending = PendingPage::read_live(&live, &query, &keep_oldest).unwrap();
+        assert_eq!(pending.matching_live.len(), 1);
+        assert_eq!(batches.get(), 3);
     }
 
     #[test]
