@@ -284,21 +284,32 @@ impl LargeFile {
         // Continue after a corrupt chunk, so that the other corrupt ones are deleted too. The
         // upload that repairs the file skips every chunk that exists.
         let mut corruption = None;
+        let mut unverified = Vec::new();
         let result = for_each_concurrent(CONCURRENT_REQUESTS, &indexes, write, |piece| {
             match piece {
                 Piece::Written(index) => {
                     // If the receiver has failed, it reports its own error.
                     let _ = on_written.send(index);
+                    if !is_repair && self.list.is_some() {
+                        unverified.push(index);
+                    }
                 }
                 Piece::Corrupt(error) => corruption = Some(error),
             }
             Ok(())
         })
         .await;
-        match corruption {
-            Some(error) => Err(error),
-            None => result,
+        let Some(error) = corruption else {
+            return result;
+        };
+        for index in unverified {
+            if !self.has_intact_chunk(file, index).await? {
+                // A verified download deletes the chunk if it is corrupt in the store.
+                let _request = REQUESTS.acquire().await;
+                let _ = self.piece(from, index).await;
+            }
         }
+        Err(error)
     }
 
     /// Hashes the file as far as it has no gaps, while the rest is still arriving. The pieces are
