@@ -156,6 +156,7 @@ impl Retention for ClusterBackend {
                 self.discard_quarantined(run, footprint)?;
             }
         }
+        footprint.blobs.extend(self.blobs.submission_blobs(runs)?);
         self.withdraw_alerts(runs)?;
         // Backups that were taken while these runs were live still contain them.
         if let Some(backups) = &self.backups {
@@ -179,6 +180,7 @@ impl Retention for ClusterBackend {
         };
 
         self.blobs.forget_unlogged_trees(runs)?;
+        self.blobs.forget_submission_blobs(runs)?;
 
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(runs, tombstone.encode().as_bytes())?;
@@ -299,6 +301,7 @@ impl ClusterBackend {
             tracing::warn!("{warning}");
         }
         self.blobs.forget_unlogged_trees(&runs)?;
+        self.blobs.forget_submission_blobs(&runs)?;
         let no_tombstone = &[];
         self.history.remove(&runs, no_tombstone)?;
         removed_builds::forget_marks(self, &runs)?;

@@ -7,6 +7,7 @@ mod cache_entries;
 mod checkpoint_files;
 mod deferred;
 mod garbage;
+mod large_submissions;
 mod pins;
 mod reading;
 mod value_copies;

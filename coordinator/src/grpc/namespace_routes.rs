@@ -79,7 +79,7 @@ fn namespace_router(services: &NamespaceServices) -> Router {
         blobs,
         ..
     } = services;
-    Routes::new(RunGrpc::server(runs.clone()))
+    Routes::new(RunGrpc::cluster_server(runs.clone(), blobs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
         .add_service(RunGrpc::step_server(runs.clone()))
         .add_service(OverviewGrpc::server(

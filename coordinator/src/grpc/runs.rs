@@ -38,7 +38,8 @@ use super::memory::allowance_of;
 use super::streams::{ResponseStream, relay, stream_blocking};
 use crate::allowance::Allowance;
 use crate::auth::caller::Caller;
-use crate::grpc::submission_blobs;
+use crate::blobs::ClusterBlobs;
+use crate::grpc::submission_blobs::{self, SubmissionBlob};
 use crate::refusals::malformed_error;
 use crate::submit_yaml;
 
@@ -65,6 +66,8 @@ const APPROVAL_BYTES_MAX: usize = 1 << 10;
 pub struct RunGrpc {
     runs: Arc<dyn RunService>,
     analyses: Arc<Semaphore>,
+    /// None for local runs.
+    blobs: Option<ClusterBlobs>,
 }
 
 impl RunGrpc {
@@ -72,11 +75,23 @@ impl RunGrpc {
         RunGrpc {
             runs,
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
+            blobs: None,
         }
     }
 
     pub fn server(runs: Arc<dyn RunService>) -> RunServiceServer<RunGrpc> {
         RunServiceServer::new(RunGrpc::new(runs))
+    }
+
+    /// The service of a cluster's namespace, which has these blobs.
+    pub(super) fn cluster_server(
+        runs: Arc<dyn RunService>,
+        blobs: ClusterBlobs,
+    ) -> RunServiceServer<RunGrpc> {
+        RunServiceServer::new(RunGrpc {
+            blobs: Some(blobs),
+            ..RunGrpc::new(runs)
+        })
     }
 
     /// The diagram service for the same runs.
@@ -87,6 +102,10 @@ impl RunGrpc {
     /// The step service for the same runs.
     pub fn step_server(runs: Arc<dyn RunService>) -> StepServiceServer<RunGrpc> {
         StepServiceServer::new(RunGrpc::new(runs))
+    }
+
+    fn blob_of(&self, submission: Option<&v1::SubmitRunRequest>) -> Option<SubmissionBlob> {
+        SubmissionBlob::of(submission?, self.blobs.as_ref()?)
     }
 
     /// Runs a query on a thread that may block.
@@ -187,6 +206,7 @@ impl run_service_server::RunService for RunGrpc {
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let valid_results = cache_source(&request)?.map(ResultReuse::ValidResults);
+        let blob = self.blob_of(Some(&request));
         let submit = move |runs: &dyn RunService| {
             let mut request = submission_blobs::resolve(runs, request)?;
             let transferred = request
@@ -207,6 +227,9 @@ impl run_service_server::RunService for RunGrpc {
                 reuse,
                 mode: StartMode::Detached,
             })?;
+            if let Some(blob) = blob {
+                blob.tie_to(&run);
+            }
             Ok(v1::SubmitRunResponse {
                 run_id: run.to_string(),
                 warnings,
@@ -588,9 +611,15 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
-        self.blocking(move |runs| serve_retry(runs, request, id, run, submitter, &evaluator))
-            .await
-            .map(Response::new)
+        let blob = self.blob_of(request.current.as_ref());
+        let retry = move |runs: &dyn RunService| {
+            let response = serve_retry(runs, request, id, run.clone(), submitter, &evaluator)?;
+            if let Some(blob) = blob {
+                blob.tie_to(&run);
+            }
+            Ok(response)
+        };
+        self.blocking(retry).await.map(Response::new)
     }
 
     async fn plan_run(
@@ -627,6 +656,7 @@ impl run_service_server::RunService for RunGrpc {
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let original = parse_run_id(&request.original_run_id)?;
         let run = parse_run_id(&request.run_id)?;
+        let blob = self.blob_of(request.changes.as_ref());
         let reproduce = move |runs: &dyn RunService| {
             let v1::ReproduceRunRequest {
                 request_id,
@@ -665,6 +695,9 @@ impl run_service_server::RunService for RunGrpc {
                 submitter,
             };
             let StartedRun { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
+            if let Some(blob) = blob {
+                blob.tie_to(&run);
+            }
             Ok(v1::ReproduceRunResponse {
                 run_id: run.to_string(),
                 warnings,

@@ -7,7 +7,7 @@ use axum::http::Extensions;
 use bytes::Bytes;
 use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_proto::convert::MalformedMessage;
 use dagmar_proto::footprint::{COPIES, RequestType};
 use dagmar_proto::v1;
@@ -15,7 +15,31 @@ use prost::Message as _;
 
 use super::memory::allowance_of;
 use crate::allowance::Allowance;
+use crate::blobs::ClusterBlobs;
 use crate::refusals::malformed_error;
+
+/// The blob in which a submission has reached a cluster.
+pub(super) struct SubmissionBlob {
+    store: ClusterBlobs,
+    digest: Digest,
+}
+
+impl SubmissionBlob {
+    /// None if the request holds the whole submission.
+    pub fn of(request: &v1::SubmitRunRequest, store: &ClusterBlobs) -> Option<SubmissionBlob> {
+        let digest = Digest(request.blob[..].try_into().ok()?);
+        let store = store.clone();
+        Some(SubmissionBlob { store, digest })
+    }
+
+    /// Has the blob deleted when this run is removed. Call it outside the async runtime.
+    pub fn tie_to(&self, run: &RunId) {
+        // The run has started, so its request must not fail any more.
+        if let Err(error) = self.store.register_submission_blob(run, self.digest) {
+            tracing::warn!("only garbage collection will delete the submission of {run}: {error}");
+        }
+    }
+}
 
 /// Replaces `blob` by the fields that it holds. Call it outside the async runtime.
 pub(super) fn resolve(

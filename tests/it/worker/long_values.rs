@@ -1,10 +1,12 @@
 //! Values that are too long to send to every worker of a map (decision 0156).
 
 use dagmar_common::ids::Digest;
+use walkdir::WalkDir;
 
 use crate::support::assertions::assert_success;
 use crate::support::cluster::Cluster;
 use crate::support::monitoring::cluster_with_store;
+use crate::support::project::wait_until;
 use crate::support::workers::ready_worker;
 
 const MAP: &str = "
@@ -47,4 +49,30 @@ fn the_long_list_of_a_map_goes_through_the_store_and_is_removed_with_its_run() {
 #[test]
 fn a_long_list_needs_no_shared_store() {
     check_long_list(&Cluster::with(MAP), "c/blobs");
+}
+
+fn check_large_submission(cluster: &Cluster, blobs: &str) {
+    let _worker = ready_worker(cluster, "other");
+    let text = "a".repeat(3 << 20);
+    cluster
+        .project
+        .write("large.json", &format!(r#"{{"text": "{text}"}}"#));
+    assert_success(cluster.dagmar(&["run", "--run-id", "r", "--params", "large.json"]));
+
+    let has_large_blob = || {
+        WalkDir::new(cluster.project.path(blobs))
+            .into_iter()
+            .filter_map(|entry| entry.ok()?.metadata().ok())
+            .any(|file| file.len() > text.len() as u64)
+    };
+    assert!(has_large_blob());
+    assert_success(cluster.dagmar(&["rm", "r"]));
+    wait_until("the blob is deleted", || (!has_large_blob()).then_some(()));
+}
+
+#[test]
+fn the_blob_of_a_large_submission_is_removed_with_its_run() {
+    let pipeline = "steps: {only: {command: 'true'}}";
+    check_large_submission(&cluster_with_store(pipeline), "store/blobs");
+    check_large_submission(&Cluster::with(pipeline), "c/blobs");
 }
