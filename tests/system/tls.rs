@@ -11,8 +11,9 @@ use dagmar_coordinator_core::members::NewToken;
 use dagmar_daemon::clock;
 
 use crate::support::assertions::assert_fails_with;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject, wait_until};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, poll_until, wait_until};
 use crate::tools::hosts::{FIRST, Hosts};
+use crate::tools::require;
 
 const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
 
@@ -325,4 +326,51 @@ time.sleep(60)\"";
         let output = cluster.on_coordinator_host("dagmar ls --on 127.0.0.1 --token-file c/token");
         assert_eq!(output.code, Some(0), "{output:?}");
     }
+}
+
+/// Writes more than the link can carry, and runs for longer than it may without heartbeats.
+const NOISY_EXCLUSIVE_STEP: &str = r#"
+parameters: {marks: {type: text}}
+steps:
+  noisy:
+    exclusive: true
+    command: |
+      echo start >> "$marks"
+      head -c 4000000 /dev/urandom | base64
+      sleep 35
+      echo end >> "$marks"
+"#;
+
+#[test]
+fn logs_on_a_slow_link_do_not_hold_up_heartbeats() {
+    let cluster = Cluster::start();
+    let project = &cluster.project;
+    let throttled = cluster.on_coordinator_host(
+        "ip link set lo mtu 1500 && \
+         tc qdisc add dev lo root tbf rate 500kbit burst 16k latency 300ms",
+    );
+    require(throttled.code == Some(0), "a kernel with the tbf queue");
+    let line = format!(
+        "{} --data w --task-user root",
+        cluster.join_command("worker")
+    );
+    let _worker = cluster.hosts.start(project, 0, &line);
+
+    std::fs::create_dir(project.path("noisy")).expect("the directory is writable");
+    project.write("noisy/pipeline.yaml", NOISY_EXCLUSIVE_STEP);
+    let submitted = cluster.on_coordinator_host(
+        "cd noisy && \
+         dagmar run --detach --on 127.0.0.1 --token-file ../c/token -p marks=$PWD/../marks",
+    );
+    assert_eq!(submitted.code, Some(0), "{submitted:?}");
+
+    let marks = poll_until(
+        "the step ends or restarts",
+        Duration::from_secs(120),
+        || {
+            let marks = project.read("marks");
+            (marks.lines().count() > 1).then_some(marks)
+        },
+    );
+    assert_eq!(marks, "start\nend\n");
 }

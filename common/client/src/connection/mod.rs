@@ -43,13 +43,16 @@ pub use leader_discovery::{connect_to_leader, discover_members};
 pub(crate) use local_token::read_text;
 pub use local_token::{LocalToken, no_certificate_error, token_file};
 pub use runtime_directory::runtime_directory;
+use socket2::SockRef;
 pub(crate) use tls::read_authority_hash;
 pub use tls::{SERVER_NAME, authority_hash, install_crypto_provider};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tower::ServiceExt as _;
 use tower::util::BoxService;
 pub use worker_connections::{CoordinatorConnection, LeaderRoute, WorkerConnections};
 
@@ -70,9 +73,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(4_800);
 const CONNECT_STAGGER: Duration = Duration::from_millis(200);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Workers ping less often: they are many, and their heartbeats already reveal a silent leader.
+const WORKER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The HTTP/2 window of a connection exceeds those of all its streams together. Otherwise three
 /// unread streams would block every other call on a connection that several callers share.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+/// How much data may wait in the kernel on the connection that a worker keeps open. Data that is
+/// already on its way does not count, so this does not slow down a fast link.
+const WORKER_UNSENT_BYTES_MAX: u32 = 16 << 10;
 
 /// How a caller authenticates to a coordinator.
 #[derive(Clone, Debug)]
@@ -110,9 +118,21 @@ impl Credentials {
 }
 
 /// A plaintext or TLS connection to a coordinator.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+    fn socket(&self) -> &TcpStream;
+}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl Stream for TcpStream {
+    fn socket(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl Stream for TlsStream<TcpStream> {
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0
+    }
+}
 
 /// Connects to the first address that responds, or fails within seconds. A connection that breaks
 /// later is reopened in the same way.
@@ -124,11 +144,26 @@ pub async fn connect(
     Ok(with_credentials(channel, addresses, credentials))
 }
 
-/// Like [`connect`], but the connection is opened by its first call.
-fn connect_lazily(addresses: &AddressList, credentials: &Credentials) -> Result<Connection, Error> {
-    let connector = connector(addresses.clone(), credentials.transport());
-    let channel = endpoint(&addresses.first())?.connect_with_connector_lazy(connector);
-    Ok(with_credentials(channel, addresses, credentials))
+/// The connection for the leases and logs of a worker. It is opened by its first call.
+fn worker_connection(
+    addresses: &AddressList,
+    credentials: &Credentials,
+) -> Result<Connection, Error> {
+    let connector =
+        connector(addresses.clone(), credentials.transport()).map_response(limit_unsent_bytes);
+    let channel = endpoint(&addresses.first())?
+        .http2_keep_alive_interval(WORKER_KEEPALIVE_INTERVAL)
+        .connect_with_connector_lazy(connector);
+    Ok(with_credentials(channel, addresses, credentials).for_worker())
+}
+
+/// Lets heartbeats overtake logs. HTTP/2 sends its streams in turns, but cannot reorder what the
+/// kernel has accepted. On a slow link, that could take longer to send than the leader waits.
+fn limit_unsent_bytes(stream: TokioIo<Box<dyn Stream>>) -> TokioIo<Box<dyn Stream>> {
+    let socket = stream.inner().socket();
+    // Some sandboxes lack this option, and the connection works without it.
+    let _ = SockRef::from(socket).set_tcp_notsent_lowat(WORKER_UNSENT_BYTES_MAX);
+    stream
 }
 
 fn with_credentials(

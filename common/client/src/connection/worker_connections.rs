@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use super::leader_discovery::usable_address;
 use super::{
-    Address, AddressList, CONNECT_STAGGER, Connection, Credentials, connect_lazily,
-    transport_error, unresponsive_error,
+    Address, AddressList, CONNECT_STAGGER, Connection, Credentials, transport_error,
+    unresponsive_error, worker_connection,
 };
 
 /// Longer than the timeouts of connecting, whose errors are more specific.
@@ -262,12 +262,12 @@ impl WorkerConnections {
             return Ok(open.clone());
         }
 
-        let connection = connect_lazily(&self.addresses.only(address), &self.credentials)?;
+        let connection = worker_connection(&self.addresses.only(address), &self.credentials)?;
         state.last_number += 1;
         let opened = CoordinatorConnection {
             number: state.last_number,
             address: address.clone(),
-            connection: connection.for_worker(),
+            connection,
         };
         state.open.insert(address.clone(), opened.clone());
         Ok(opened)
