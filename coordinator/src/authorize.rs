@@ -45,7 +45,7 @@ use crate::grpc::forward::{BLOB_SERVICE, forwarded_address, forwarded_credential
 use crate::grpc::handlers::is_grpc;
 use crate::grpc::memory::{RequestMemory, allowance_of, count_response, read_body};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
-use crate::grpc::watchdog::Watchdog;
+use crate::grpc::watchdog::{self, Watchdog};
 use crate::raft::access_view::AccessView;
 use crate::web;
 
@@ -406,11 +406,17 @@ impl Authorizer {
                 return Ok(());
             }
             Caller::Local => None,
-            Caller::Member(member) => match self.quotas.acquire(member, QuotaKind::Connection) {
-                Ok(permit) => Some(permit),
-                // The connection stays unauthenticated, so it is closed soon.
-                Err(_) => return Ok(()),
-            },
+            Caller::Member(member) => {
+                let limit = connection.slot.limit_per_member();
+                let permit = self
+                    .quotas
+                    .acquire_up_to(member, QuotaKind::Connection, limit);
+                let Ok(permit) = permit else {
+                    // The connection stays unauthenticated, so it is closed soon.
+                    return Ok(());
+                };
+                Some(permit)
+            }
         };
         connection.slot.admit(connection_kind(request, caller))?;
         if let Some(permit) = permit {
@@ -426,7 +432,13 @@ impl Authorizer {
         let may_idle = access.rule.may_idle;
         let check_access = move || access.check(&members.view()).map(drop);
         let connection = request.extensions().get::<ConnectionInfo>();
+        let check_interval = if may_idle && connection.is_some_and(ConnectionInfo::is_worker) {
+            watchdog::WORKER_STREAM_CHECK_INTERVAL
+        } else {
+            watchdog::CHECK_INTERVAL
+        };
         Watchdog {
+            check_interval,
             stall_timeout: self.stall_timeout.as_std(),
             may_idle,
             check_access: Box::new(check_access),

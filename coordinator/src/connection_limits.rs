@@ -56,7 +56,8 @@ impl ConnectionKind {
         }
     }
 
-    fn limit(self, descriptors: usize) -> usize {
+    /// How many connections of this kind fit, however many there are of other kinds.
+    fn reserved(self, descriptors: usize) -> usize {
         let share = (descriptors.saturating_sub(OWN_DESCRIPTORS) / SHARES).max(1);
         match self {
             ConnectionKind::Worker => 18 * share,
@@ -75,7 +76,7 @@ pub struct ConnectionLimiter {
     connections: Arc<Mutex<Connections>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Connections {
     unauthenticated: UnauthenticatedConnections,
     authenticated: BTreeMap<ConnectionKind, usize>,
@@ -89,14 +90,9 @@ impl ConnectionLimiter {
     }
 
     fn new(descriptors: usize) -> ConnectionLimiter {
-        let unauthenticated_max = ConnectionKind::Unauthenticated.limit(descriptors);
-        let connections = Connections {
-            unauthenticated: UnauthenticatedConnections::new(unauthenticated_max),
-            authenticated: BTreeMap::new(),
-        };
         ConnectionLimiter {
             descriptors,
-            connections: Arc::new(Mutex::new(connections)),
+            connections: Arc::default(),
         }
     }
 
@@ -104,7 +100,11 @@ impl ConnectionLimiter {
     /// None if the new one must be closed instead.
     pub fn acquire(&self, address: IpAddr, socket: OwnedFd) -> Option<ConnectionSlot> {
         let now = Instant::now();
-        let id = self.lock().unauthenticated.add(address, socket, now)?;
+        let mut connections = self.lock();
+        let limit = connections.unauthenticated_limit(self.descriptors);
+        let id = connections
+            .unauthenticated
+            .add(address, socket, limit, now)?;
         Some(ConnectionSlot {
             id,
             limiter: self.clone(),
@@ -117,7 +117,10 @@ impl ConnectionLimiter {
     }
 
     pub fn limit(&self, kind: ConnectionKind) -> usize {
-        kind.limit(self.descriptors)
+        match kind {
+            ConnectionKind::Unauthenticated => self.lock().unauthenticated_limit(self.descriptors),
+            _ => kind.reserved(self.descriptors),
+        }
     }
 
     pub fn is_full(&self, kind: ConnectionKind) -> bool {
@@ -136,7 +139,7 @@ impl ConnectionLimiter {
     fn limit_error(&self, kind: ConnectionKind) -> Error {
         let message = format!(
             "the coordinator has reached its limit of {} {} connections",
-            self.limit(kind),
+            kind.reserved(self.descriptors),
             kind.as_str()
         );
         let detail = format!(
@@ -157,6 +160,19 @@ impl ConnectionLimiter {
 }
 
 impl Connections {
+    /// Unauthenticated connections may also use the descriptors that other kinds leave unused, so
+    /// that a small coordinator can take a burst of callers. That locks nobody out, because a
+    /// connection needs no further descriptor when it moves to another kind.
+    fn unauthenticated_limit(&self, descriptors: usize) -> usize {
+        let unused_descriptors: usize = ConnectionKind::ALL
+            .into_iter()
+            .filter(|kind| *kind != ConnectionKind::Unauthenticated)
+            .map(|kind| kind.reserved(descriptors) - self.count(kind))
+            .sum();
+        let reserved = ConnectionKind::Unauthenticated.reserved(descriptors);
+        (reserved + unused_descriptors / 2).min(UNAUTHENTICATED_MAX)
+    }
+
     fn count(&self, kind: ConnectionKind) -> usize {
         match kind {
             ConnectionKind::Unauthenticated => self.unauthenticated.count(),
@@ -185,6 +201,12 @@ impl ConnectionSlot {
         self.admission.get().is_none()
     }
 
+    /// How many connections one member may have, so that it cannot lock out all other users, or
+    /// the transfers of all other workers.
+    pub fn limit_per_member(&self) -> usize {
+        self.limiter.limit(ConnectionKind::Client) / 2
+    }
+
     /// Gives a connection whose first byte has arrived some time to authenticate.
     pub fn protect(&self) {
         let mut connections = self.limiter.lock();
@@ -206,7 +228,9 @@ impl ConnectionSlot {
             return Ok(());
         }
 
-        let has_room = |kind| connections.count(kind) < self.limiter.limit(kind);
+        let has_room = |kind: ConnectionKind| {
+            connections.count(kind) < kind.reserved(self.limiter.descriptors)
+        };
         if kind == ConnectionKind::Admin && has_room(ConnectionKind::Client) {
             kind = ConnectionKind::Client;
         }
@@ -258,10 +282,10 @@ mod tests {
 
     #[test]
     fn all_limits_together_leave_descriptors_for_files() {
-        assert!(Worker.limit(20_000) >= 10_000);
+        assert!(Worker.reserved(20_000) >= 10_000);
         for descriptors in [256, 1_024, 20_000, 1 << 20] {
-            let limits = ConnectionKind::ALL.map(|kind| kind.limit(descriptors));
-            let used = limits.iter().sum::<usize>() + Unauthenticated.limit(descriptors);
+            let limits = ConnectionKind::ALL.map(|kind| kind.reserved(descriptors));
+            let used = limits.iter().sum::<usize>() + Unauthenticated.reserved(descriptors);
             assert!(used + OWN_DESCRIPTORS < descriptors);
         }
     }
@@ -272,6 +296,7 @@ mod tests {
         let slots = [Worker, Transfer, Client, Admin].map(|kind| fill(&limiter, kind));
         assert_eq!(slots.each_ref().map(Vec::len), [18, 4, 4, 1]);
         assert!(limiter.health_error().is_some());
+        assert_eq!(limiter.limit(Unauthenticated), 1);
 
         drop(slots);
         assert_eq!(ConnectionKind::ALL.map(|kind| limiter.count(kind)), [0; 5]);

@@ -23,9 +23,8 @@ pub struct ConnectionId {
     number: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct UnauthenticatedConnections {
-    limit: usize,
     count: usize,
     last_number: u64,
     by_address: HashMap<IpAddr, BTreeMap<u64, Connection>>,
@@ -44,22 +43,19 @@ impl Connection {
 }
 
 impl UnauthenticatedConnections {
-    pub fn new(limit: usize) -> Self {
-        UnauthenticatedConnections {
-            limit,
-            count: 0,
-            last_number: 0,
-            by_address: HashMap::new(),
-        }
-    }
-
     pub fn count(&self) -> usize {
         self.count
     }
 
     /// Returns None if the limit is reached, and no other connection may be closed for this one.
-    pub fn add(&mut self, address: IpAddr, socket: OwnedFd, now: Instant) -> Option<ConnectionId> {
-        if self.count >= self.limit {
+    pub fn add(
+        &mut self,
+        address: IpAddr,
+        socket: OwnedFd,
+        limit: usize,
+        now: Instant,
+    ) -> Option<ConnectionId> {
+        if self.count >= limit {
             let evicted = self.choose_eviction(address, now)?;
             // The connection may already be closed.
             let _ = shutdown(self.remove(evicted)?, Shutdown::Both);
@@ -137,15 +133,17 @@ mod tests {
 
     use super::*;
 
+    const LIMIT: usize = 3;
+
     fn add(all: &mut UnauthenticatedConnections, host: u8, now: Instant) -> Option<ConnectionId> {
         let (socket, _) = UnixStream::pair().unwrap();
-        all.add(IpAddr::from([10, 0, 0, host]), socket.into(), now)
+        all.add(IpAddr::from([10, 0, 0, host]), socket.into(), LIMIT, now)
     }
 
     #[test]
     fn a_flood_closes_only_its_own_oldest_connections() {
         let now = Instant::now();
-        let mut all = UnauthenticatedConnections::new(3);
+        let mut all = UnauthenticatedConnections::default();
         let ids = [2, 1, 1, 1, 1].map(|host| add(&mut all, host, now).unwrap());
         let are_open = ids.map(|id| all.remove(id).is_some());
         assert_eq!(are_open, [true, false, false, true, true]);
@@ -154,18 +152,18 @@ mod tests {
 
     #[test]
     fn the_limit_holds_over_all_addresses() {
-        let mut all = UnauthenticatedConnections::new(3);
+        let mut all = UnauthenticatedConnections::default();
         for host in 0..10 {
             assert!(add(&mut all, host, Instant::now()).is_some());
         }
-        assert_eq!(all.count(), 3);
+        assert_eq!(all.count(), LIMIT);
     }
 
     #[test]
     fn workers_behind_one_address_do_not_interrupt_each_other() {
         let now = Instant::now();
-        let mut all = UnauthenticatedConnections::new(3);
-        for _ in 0..3 {
+        let mut all = UnauthenticatedConnections::default();
+        for _ in 0..LIMIT {
             let id = add(&mut all, 1, now).unwrap();
             all.protect(id, now);
         }

@@ -40,6 +40,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a connection is checked for whether it must close.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How often the connection of a worker is checked while nothing is sent on it. There are thousands
+/// of these, and one that is idle does no harm.
+const IDLE_WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failure to accept, such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The first byte of every TLS connection.
@@ -68,11 +71,19 @@ pub struct ConnectionInfo {
 impl ConnectionInfo {
     /// Whether this is another coordinator, which may forward the calls of many members.
     pub fn is_peer(&self) -> bool {
+        self.has_certificate_of(Role::Peer)
+    }
+
+    pub fn is_worker(&self) -> bool {
+        self.has_certificate_of(Role::Worker)
+    }
+
+    fn has_certificate_of(&self, role: Role) -> bool {
         let member = self
             .certificate
             .as_ref()
             .and_then(|claims| claims.member.as_ref());
-        member.is_some_and(|member| member.role == Role::Peer)
+        member.is_some_and(|member| member.role == role)
     }
 }
 
@@ -85,7 +96,9 @@ pub struct AcceptedConnection {
     info: ConnectionInfo,
     access: PublishedAccess,
     opened_at: Instant,
-    /// The timer for the next `may_stay_open` check.
+    /// When `may_stay_open` last passed.
+    checked_at: Instant,
+    /// Wakes an idle connection for its next check.
     check_timer: Pin<Box<Sleep>>,
 }
 
@@ -222,6 +235,7 @@ impl AcceptedConnection {
             info,
             access,
             opened_at,
+            checked_at: opened_at,
             check_timer,
         }
     }
@@ -248,13 +262,19 @@ impl AcceptedConnection {
     /// that is stuck in a write might never try to read again.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         // Loop, because a timer that was reset must be polled again to wake this task.
-        while self.check_timer.as_mut().poll(context).is_ready() {
+        while self.check_timer.as_mut().poll(context).is_ready()
+            || self.checked_at.elapsed() >= CHECK_INTERVAL
+        {
             if !self.may_stay_open() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            self.check_timer
-                .as_mut()
-                .reset(Instant::now() + CHECK_INTERVAL);
+            let interval = if self.info.is_worker() {
+                IDLE_WORKER_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
+            self.checked_at = Instant::now();
+            self.check_timer.as_mut().reset(self.checked_at + interval);
         }
         Ok(())
     }

@@ -47,6 +47,16 @@ pub struct Permit {
 
 impl Quotas {
     pub fn acquire(&self, member: &Identity, kind: QuotaKind) -> Result<Permit, Error> {
+        self.acquire_up_to(member, kind, usize::MAX)
+    }
+
+    /// Like [`acquire`](Self::acquire), but lowers the member's quota to `limit_max`.
+    pub fn acquire_up_to(
+        &self,
+        member: &Identity,
+        kind: QuotaKind,
+        limit_max: usize,
+    ) -> Result<Permit, Error> {
         let (default_limit, noun) = match kind {
             QuotaKind::Stream => (CLIENT_STREAMS_MAX, "streams"),
             QuotaKind::PermanentStream => (PERMANENT_STREAMS_MAX, "lease and log streams"),
@@ -55,11 +65,12 @@ impl Quotas {
         };
 
         let has_worker_quota = member.role == Role::Worker && kind != QuotaKind::PermanentStream;
-        let limit = if has_worker_quota {
+        let quota = if has_worker_quota {
             WORKER_QUOTA
         } else {
             default_limit
         };
+        let limit = quota.min(limit_max);
 
         let key = (member.name.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);

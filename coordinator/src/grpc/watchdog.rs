@@ -23,7 +23,10 @@ use tonic::Status;
 use super::handlers::is_grpc;
 use super::quotas::Permit;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// For the lasting streams of workers, of which there are thousands. A revoked worker loses its
+/// whole connection sooner than this.
+pub const WORKER_STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Responses leave in chunks of this size, so that a slow client shows progress in a large message.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -48,6 +51,7 @@ impl OpenCalls {
 }
 
 pub struct Watchdog {
+    pub check_interval: Duration,
     /// The longest wait for a client to send or to read. The time in which a response stream has
     /// nothing to send does not count.
     pub stall_timeout: Duration,
@@ -127,7 +131,7 @@ impl Watchdog {
 
     async fn watch(self, call: Weak<Call>) {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(self.check_interval).await;
             let Some(call) = call.upgrade() else { return };
             if call.abort_status.get().is_none() {
                 let Some(status) = self.reason_to_end(&call) else {

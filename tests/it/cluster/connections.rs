@@ -1,5 +1,7 @@
 //! How many connections a worker holds, and what a coordinator does at its limits.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use dagmar_client::connection::{self, AddressList, Credentials, LocalToken, WorkerConnections};
@@ -65,6 +67,7 @@ fn a_full_coordinator_says_why_and_still_serves_probes_and_admins() {
     let addresses = AddressList::parse(&cluster.address).unwrap();
     let local = Credentials::Token(LocalToken::new(coordinator.token.trim()).unwrap());
     let viewer = Credentials::Certificate(join(&cluster, "viewer"));
+    let submitter = Credentials::Certificate(join(&cluster, "submitter"));
     let runtime = dagmar_client::runtime().unwrap();
 
     let mut workers = Vec::new();
@@ -73,13 +76,23 @@ fn a_full_coordinator_says_why_and_still_serves_probes_and_admins() {
         runtime.block_on(worker.find_leader()).unwrap();
         workers.push(worker);
     }
-    let mut viewers = Vec::new();
-    let refusal = loop {
-        let connection = runtime.block_on(connection::connect(&addresses, &viewer));
+    let connect = |credentials: &Credentials| {
+        let connection = runtime.block_on(connection::connect(&addresses, credentials));
         let mut service = ClusterServiceClient::new(connection.unwrap());
         match runtime.block_on(service.list_members(v1::ListMembersRequest {})) {
-            Ok(_) => viewers.push(service),
-            Err(status) => break from_status(&status).report(),
+            Ok(_) => Ok(service),
+            Err(status) => Err(from_status(&status).report()),
+        }
+    };
+    let mut clients = vec![connect(&local).unwrap()];
+    for _ in 0..15 {
+        clients.push(connect(&viewer).unwrap());
+    }
+    clients.push(connect(&submitter).expect("one user cannot lock out another"));
+    let refusal = loop {
+        match connect(&submitter) {
+            Ok(client) => clients.push(client),
+            Err(refusal) => break refusal,
         }
     };
     assert!(
@@ -102,6 +115,22 @@ fn a_full_coordinator_says_why_and_still_serves_probes_and_admins() {
     assert_eq!(output.code, Some(0), "{output:?}");
 
     workers.clear();
-    viewers.clear();
+    clients.clear();
     coordinator.wait_for(HEALTH, 1.0);
+}
+
+#[test]
+fn a_coordinator_with_few_descriptors_serves_a_burst_of_new_connections() {
+    let cluster = cluster_with_few_descriptors();
+    let burst = [(); 40].map(|()| TcpStream::connect(&cluster.address).unwrap());
+    // Connections are accepted in order, so after this answer all of them are counted.
+    assert_eq!(Endpoint::of(&cluster).get("/livez").0, 200);
+
+    for mut stream in burst {
+        let request = b"GET /livez HTTP/1.0\r\nhost: localhost\r\n\r\n";
+        stream.write_all(request).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains("200 OK"), "{response}");
+    }
 }
