@@ -12,7 +12,7 @@ use crate::rules::EntryContext;
 use crate::rules::lease_expiry::LeaseExpiry;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
-use crate::state::run::{MemoryIncrease, ReadyQueue};
+use crate::state::run::MemoryIncrease;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
 const INITIAL_MEMORY_BYTES: u64 = 1 << 30;
@@ -150,7 +150,7 @@ impl State {
         let queues = &mut run.queues;
         let existing = queues.iter().position(|queue| queue.class == class);
         let queue = existing.unwrap_or_else(|| {
-            queues.push(ReadyQueue::new(class));
+            queues.add(class);
             queues.len() - 1
         });
         self.add_to_classes(lease.slot);

@@ -16,7 +16,6 @@ use crate::rules::EntryContext;
 use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
 use crate::state::State;
 use crate::state::lease::LeaseRow;
-use crate::state::run::ReadyQueue;
 use crate::state::worker::Readiness;
 
 /// A live lease of a worker, as it was when `snapshot_leases` listed it.
@@ -222,7 +221,7 @@ impl State {
             .find(|queue| queue.class == lease.class);
         if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
             queue.isolated = Some(index);
-            run.queues.push(ReadyQueue::new(isolated));
+            run.queues.add(isolated);
             self.add_to_classes(lease.slot);
         }
     }

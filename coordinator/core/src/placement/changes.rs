@@ -29,7 +29,9 @@ impl RunRow {
         if self.queues.len() <= EXACTLY_LISTED_CLASSES_MAX {
             return exact;
         }
-        match self.queues.iter().find_map(|queue| queue.key) {
+        match self.queues.listed_key() {
+            // However few leases a run has, replacing one that has ended must not change its key.
+            Some(listed) if listed + 1 == exact => listed,
             Some(listed) if listed.abs_diff(exact) <= self.leases / LISTING_TOLERANCE => listed,
             _ => exact,
         }
@@ -105,10 +107,14 @@ impl State {
             slot,
         };
 
-        for queue in &mut run.queues {
+        if run.queues.listed_key() != may_run.then_some(leases) {
+            run.queues.note_new_key();
+        }
+        while let Some(index) = run.queues.next_to_review() {
+            self.census.queues.note_change(slot, index);
+            let queue = &mut run.queues[index];
             let key = (may_run && queue.len > 0).then_some(leases);
-            let has_new_trials = std::mem::take(&mut queue.is_changed) && key.is_some();
-            if key == queue.key && !has_new_trials {
+            if key.is_none() && queue.key.is_none() {
                 continue;
             }
 
@@ -153,7 +159,8 @@ impl State {
     pub(crate) fn remove_from_classes(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         let mut left = Vec::new();
-        for queue in &mut run.queues {
+        for (index, queue) in run.queues.iter_mut().enumerate() {
+            self.census.queues.note_change(slot, index);
             let class = &mut self.scheduler.classes[queue.class];
             if let Some(leases) = queue.key.take() {
                 class.waiting.remove(&WaitingRun {

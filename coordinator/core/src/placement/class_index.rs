@@ -16,7 +16,7 @@ use super::class::WaitStatus;
 use super::quota::Allocation;
 use super::room::Room;
 use super::summary_tree::{Summary, SummaryTree};
-use super::{ClassNo, remove_from_group};
+use super::{ClassNo, SchedulingClass, remove_from_group};
 use crate::state::State;
 
 pub(super) type ClassTree = SummaryTree<ClassNo, ClassSummary>;
@@ -47,6 +47,8 @@ pub(super) struct ServingOrder {
 /// other field has the lowest value, unless it says otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ClassSummary {
+    lowest_number: ClassNo,
+    highest_number: ClassNo,
     pub is_unsearched: bool,
     pub is_blocked: bool,
     /// Quota is set aside for the class.
@@ -79,6 +81,13 @@ impl ClassSummary {
         self.holds_quota || free.covers(self.smallest_allocation())
     }
 
+    /// False if this class is certainly not among the summarised ones.
+    pub fn may_include(&self, number: ClassNo, class: &SchedulingClass) -> bool {
+        (self.lowest_number..=self.highest_number).contains(&number)
+            && self.allocation.covers(class.allocation())
+            && Room::needed_by(class).covers(&self.need)
+    }
+
     pub fn smallest_allocation(&self) -> Allocation {
         Allocation {
             cpu_millis: self.need.cpu_millis,
@@ -99,6 +108,8 @@ impl Summary for ClassSummary {
     }
 
     fn merge(&mut self, other: &Self) {
+        self.lowest_number = self.lowest_number.min(other.lowest_number);
+        self.highest_number = self.highest_number.max(other.highest_number);
         self.is_unsearched |= other.is_unsearched;
         self.is_blocked |= other.is_blocked;
         self.holds_quota |= other.holds_quota;
@@ -197,6 +208,8 @@ impl State {
         let account = self.scheduler.account(&class.namespace);
         let is_protected = class.protected_worker().is_some();
         Some(ClassSummary {
+            lowest_number: class_no,
+            highest_number: class_no,
             is_unsearched: class.status == WaitStatus::Unsearched,
             is_blocked: class.status == WaitStatus::Blocked,
             holds_quota: account.quota_reserved_for == Some(class_no),

@@ -75,9 +75,7 @@ impl State {
             .keys()
             .cloned()
             .collect();
-        for namespace in &waiting {
-            self.enforce_reservation_limit(namespace);
-        }
+        self.enforce_reservation_limits(&waiting);
         self.index_candidates();
 
         let mut round = Round {
@@ -114,7 +112,6 @@ impl State {
     }
 
     fn index_candidates(&mut self) {
-        self.review_changed_workers();
         let scheduler = &mut self.scheduler;
         // Claims are made anew in each round, so the room of the previous ones is on offer again.
         scheduler
@@ -135,6 +132,9 @@ impl State {
             self.protect_overdue(namespace, offered);
             self.reserve_quota(namespace);
         }
+        // A namespace gives up reservations for others only now, so that the next round offers it
+        // the room that they kept. During this round, its turn might have been over already.
+        self.enforce_reservation_limits(waiting);
     }
 
     fn take_turns(&mut self, waiting: &[Namespace], round: &mut Round, out: &mut ApplyOutput) {

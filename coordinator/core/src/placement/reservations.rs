@@ -8,6 +8,10 @@
 //!   step of equal priority is about to overtake them.
 //! - An overdue class is also *protected*: it gets one reservation that holds against all priorities.
 //!
+//! All namespaces together reserve at most a quarter of the workers, and share that number evenly.
+//! Each may always have one reservation, though. Otherwise its large steps would have to wait for the
+//! longest step of another team.
+//!
 //! A namespace has few reservations, and one of them may wait for a step that runs for days. So at
 //! the limit, a protected class yields to an overtaken one when its *turn* is over. Each of its turns
 //! is twice as long as the last, so that one of them is long enough.
@@ -24,11 +28,12 @@ use dagmar_common::time::{LogTime, Span};
 use super::class::{ALL_PRIORITIES, Reservation, ReservedWorker};
 use super::class_index::ClassSummary;
 use super::quota::Allocation;
+use super::room::Room;
 use super::worker_index::WorkerLoad;
 use super::{ClassNo, Scheduler};
 use crate::state::State;
 
-/// A namespace may reserve one in this many of its workers.
+/// One in this many workers may be reserved, both in the cluster and among those of a namespace.
 const WORKERS_PER_RESERVATION: usize = 4;
 
 /// The reservations of a namespace. They are derived from the rows of the workers.
@@ -60,23 +65,51 @@ impl Scheduler {
         }
     }
 
-    /// The number of workers that a namespace may reserve.
+    /// The number of workers that all namespaces together may reserve.
+    pub fn cluster_reservation_limit(&self) -> usize {
+        self.workers.schedulable / WORKERS_PER_RESERVATION
+    }
+
+    /// The number of workers that a namespace may reserve now.
     pub fn reservation_limit(&self, namespace: &Namespace) -> usize {
-        (self.workers.count(namespace).schedulable / WORKERS_PER_RESERVATION).max(1)
+        let own_limit = self.workers.count(namespace).schedulable / WORKERS_PER_RESERVATION;
+        own_limit.min(self.reservation_share(namespace)).max(1)
+    }
+
+    /// A namespace's part of the cluster's limit. Those that hold less than an equal part keep what
+    /// they have, and the others divide the rest.
+    fn reservation_share(&self, namespace: &Namespace) -> usize {
+        let mut held_by_others: Vec<usize> = self
+            .reservations
+            .iter()
+            .filter(|(other, _)| *other != namespace)
+            .map(|(_, held)| held.workers.len())
+            .collect();
+        held_by_others.sort_unstable();
+
+        let mut left = self.cluster_reservation_limit();
+        let mut sharers = held_by_others.len() + 1;
+        for held in held_by_others {
+            if held > left / sharers {
+                break;
+            }
+            left -= held;
+            sharers -= 1;
+        }
+        left / sharers
     }
 
     /// Protected classes get half of the limit, so that urgent steps can still reserve the rest.
     fn may_protect_another(&self, namespace: &Namespace) -> bool {
-        self.reservations[namespace].protected < self.reservation_limit(namespace).div_ceil(2)
+        let protected = self.reservations[namespace].protected;
+        protected == 0 || protected < self.reservation_limit(namespace).div_ceil(2)
     }
 
     /// The reservation that has to end for a new one; None while the namespace is below its limit.
     fn next_to_displace(&self, namespace: &Namespace) -> Option<ReservedWorker> {
         let reserved = &self.reservations[namespace].workers;
-        if reserved.len() < self.reservation_limit(namespace) {
-            return None;
-        }
-        reserved.first().copied()
+        let weakest = *reserved.first()?;
+        (reserved.len() >= self.reservation_limit(namespace)).then_some(weakest)
     }
 }
 
@@ -334,17 +367,24 @@ impl State {
         }
     }
 
-    /// Ends the weakest reservations of a namespace that is over its limit, because workers left.
-    pub(super) fn enforce_reservation_limit(&mut self, namespace: &Namespace) {
-        while let Some(weakest) = self.scheduler.reservations[namespace]
-            .workers
-            .first()
-            .copied()
-            && self.scheduler.reservations[namespace].workers.len()
-                > self.scheduler.reservation_limit(namespace)
-        {
-            self.unreserve(namespace, weakest.worker);
+    /// Ends the weakest reservations of the namespaces that are over their limits, because workers
+    /// have left, or because other namespaces have taken their shares.
+    pub(super) fn enforce_reservation_limits(&mut self, namespaces: &[Namespace]) {
+        for namespace in namespaces {
+            let reserved = &self.scheduler.reservations[namespace].workers;
+            // One reservation is always allowed.
+            if reserved.len() <= 1 {
+                continue;
+            }
+
+            let limit = self.scheduler.reservation_limit(namespace);
+            let excess = reserved.len().saturating_sub(limit);
+            let weakest: Vec<ReservedWorker> = reserved.iter().take(excess).copied().collect();
+            for reservation in weakest {
+                self.unreserve(namespace, reservation.worker);
+            }
         }
+        self.review_changed_workers();
     }
 
     /// Ends the reservations of a worker whose holders would not start there any more, for example
@@ -391,6 +431,24 @@ impl State {
             self.scheduler.candidates.insert(worker);
             self.scheduler.workers.add_candidate(worker);
         }
+    }
+
+    /// False if the namespace's reservation of a worker leaves none of the summarised classes enough
+    /// of the `free` room. Without this test, every class ahead of the holder would try the worker.
+    pub(super) fn may_fit_beside_reservation(
+        &self,
+        namespace: &Namespace,
+        classes: &ClassSummary,
+        worker: WorkerNo,
+        free: Room,
+    ) -> bool {
+        let Some(reservation) = self.workers.get(worker).reserved_for.get(namespace) else {
+            return true;
+        };
+        let holder = &self.scheduler.classes[reservation.class];
+        classes.order.priority() > reservation.up_to
+            || free.beside(holder).covers(&classes.need)
+            || classes.may_include(reservation.class, holder)
     }
 
     /// The number of trials of a class for which the reservation of its namespace leaves room on a

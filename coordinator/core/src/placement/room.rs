@@ -148,6 +148,11 @@ impl Room {
         self.memory = self
             .memory
             .saturating_sub(class.placement.whole_amount(MEMORY));
+
+        // Whole GPUs are kept, so a part of a shared one may still be free.
+        let kept_gpus = class.placement.whole_amount(GPUS).saturating_mul(WHOLE_GPU);
+        let largest_share = self.gpu_millis.min(WHOLE_GPU - 1);
+        self.gpu_millis = self.gpu_millis.saturating_sub(kept_gpus).max(largest_share);
         self
     }
 

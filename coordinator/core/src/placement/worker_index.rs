@@ -32,6 +32,8 @@ pub(crate) struct WorkerIndex {
     by_profile: BTreeMap<Profile, BTreeSet<WorkerNo>>,
     /// The workers that list each namespace. Those that serve all namespaces are under None.
     counts: BTreeMap<Option<Namespace>, WorkerCount>,
+    /// The number of workers that take new leases, whichever namespaces they serve.
+    pub(super) schedulable: usize,
 }
 
 /// Everything that decides which trials a worker takes while it is idle.
@@ -261,6 +263,7 @@ impl WorkerIndex {
     }
 
     fn add_profile(&mut self, worker: WorkerNo, profile: Profile) {
+        self.schedulable += usize::from(profile.is_schedulable);
         for key in profile.count_keys() {
             let count = self.counts.entry(key).or_default();
             count.all += 1;
@@ -277,6 +280,7 @@ impl WorkerIndex {
         let Some(profile) = self.profiles.remove(&worker) else {
             return;
         };
+        self.schedulable -= usize::from(profile.is_schedulable);
         for key in profile.count_keys() {
             let count = self.counts.entry(key.clone()).or_default();
             count.all -= 1;

@@ -78,11 +78,14 @@ impl State {
     /// False if none of the summarised classes fits on any candidate.
     fn may_fit_candidate(&self, namespace: &Namespace, classes: &ClassSummary) -> bool {
         let candidates = &self.scheduler.workers.candidates;
-        let fits_beside_claims = |worker| {
+        let fits_beside_others = |worker| {
             let mut room = candidates
                 .get(worker)
                 .map(|load| load.free)
                 .unwrap_or_default();
+            if !self.may_fit_beside_reservation(namespace, classes, worker, room) {
+                return false;
+            }
             for claimant in self.claimants(namespace, worker) {
                 room = room.beside(claimant);
             }
@@ -90,7 +93,7 @@ impl State {
         };
         candidates.any(
             |load| self.may_start_on(load, namespace, classes),
-            fits_beside_claims,
+            fits_beside_others,
         ) || candidates.any(
             |load| self.may_queue_on(load, namespace, classes),
             |worker| self.may_prefetch(namespace, worker),

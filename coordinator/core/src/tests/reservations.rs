@@ -9,7 +9,7 @@ use dagmar_common::time::{LogTime, Span, WallTime};
 
 use super::builder::{Step, graph, task};
 use super::harness::{Harness, hello, outcome};
-use super::quotas::many;
+use super::quotas::{many, named};
 use crate::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use crate::effect::{ApplyOutput, Effect};
 use crate::query::{UnschedulableReason, WaitReason};
@@ -150,6 +150,34 @@ fn a_quarter_of_the_workers_is_reserved_at_most_but_always_one() {
         cluster.submit(&many(100, urgent));
         cluster.run_for(Span::from_secs(6));
         assert_eq!(cluster.reserved_workers(), reserved);
+    }
+}
+
+#[test]
+fn namespaces_share_a_quarter_of_the_cluster_but_each_may_reserve_one_worker() {
+    // All 16 workers are partly busy, so each team's small step overtakes its large ones.
+    let mut harness = Harness::empty();
+    harness.apply(vec![Command::leader_up()]);
+    for id in 0..16 {
+        harness.apply(vec![Command::Hello(hello(WorkerId(id), 1, 2))]);
+    }
+    harness.submit_to("other", &many(16, |step| step.cpus(1_100)));
+
+    let mut steps = many(6, |step| step.cpus(2_000).priority(1));
+    steps.push(task("small").non_idempotent().cpus(100));
+    let teams = ["a", "b", "c", "d", "e"];
+    let expected = [
+        [4, 0, 0, 0, 0],
+        [2, 2, 0, 0, 0],
+        [1, 2, 1, 0, 0],
+        [1, 1, 1, 1, 0],
+        [1, 1, 1, 1, 1],
+    ];
+    for (team, expected) in teams.into_iter().zip(expected) {
+        harness.submit_to(team, &steps);
+        let reservations = &harness.state.scheduler.reservations;
+        let held = teams.map(|team| reservations[&named(team)].workers.len());
+        assert_eq!(held, expected);
     }
 }
 

@@ -37,6 +37,7 @@ impl State {
         for &slot in &self.runs.lists.changed {
             census.recount_run(slot, self.runs.slots.get(slot).as_deref());
         }
+        census.recount_changed_queues(|slot| self.runs.slots.get(slot).as_deref());
         for &fence in &self.leases.changed {
             census.recount_lease(fence, self.leases.get(fence));
         }
@@ -47,7 +48,11 @@ impl State {
         let mut census = QueueCensus::default();
         for (slot, run) in self.runs.unarchived() {
             census.recount_run(slot, Some(run));
+            for index in 0..run.queues.len() {
+                census.note_change(slot, index);
+            }
         }
+        census.recount_changed_queues(|slot| self.runs.slots.get(slot).as_deref());
         for (fence, lease) in self.leases.iter() {
             census.recount_lease(fence, Some(lease));
         }

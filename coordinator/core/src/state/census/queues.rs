@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::Fence;
-use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
 use crate::placement::ClassNo;
@@ -19,8 +18,12 @@ pub(crate) struct QueueCensus {
     pub classes: BTreeMap<ClassNo, ClassQueue>,
     /// The runs that have ended and are not archived, as their end time and their slot.
     pub ended_runs: BTreeSet<(WallTime, u32)>,
-    /// By slot. A run that adds to no count is left out.
-    counted_runs: BTreeMap<u32, CountedRun>,
+    /// The end times in `ended_runs`, by slot.
+    counted_ends: BTreeMap<u32, WallTime>,
+    /// Empty queues are left out.
+    counted_queues: BTreeMap<QueueId, CountedQueue>,
+    /// The queues that have to be counted again. There are none between entries.
+    changed_queues: BTreeSet<QueueId>,
     counted_prefetches: BTreeMap<Fence, ClassNo>,
 }
 
@@ -44,43 +47,50 @@ struct QueueHead {
     run_slot: u32,
 }
 
-/// A run as it was last counted.
-#[derive(Debug, PartialEq, Eq)]
-enum CountedRun {
-    Waiting(Vec<CountedQueue>),
-    Ended(WallTime),
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    run_slot: u32,
+    /// The position among the queues of the run.
+    index: usize,
 }
 
+/// A queue as it was last counted.
 #[derive(Debug, PartialEq, Eq)]
 struct CountedQueue {
     class: ClassNo,
     len: u64,
-    /// None if the queue is empty, or the run may not start steps.
+    /// None if the run may not start steps.
     head: Option<QueueHead>,
 }
 
 impl QueueCensus {
-    /// Counts the run that is now in a slot, if any, in place of what was there before.
+    /// Records whether the run that is now in a slot, if any, has ended.
     pub fn recount_run(&mut self, slot: u32, run: Option<&RunRow>) {
-        let before = self.counted_runs.remove(&slot);
-        let after = run.and_then(|run| CountedRun::of(slot, run));
-        if let Some(CountedRun::Ended(at)) = before {
+        if let Some(at) = self.counted_ends.remove(&slot) {
             self.ended_runs.remove(&(at, slot));
         }
-        if let Some(CountedRun::Ended(at)) = after {
+        if let Some(run) = run.filter(|run| !run.is_live()) {
+            let at = run.ended.unwrap_or(run.submitted);
+            self.counted_ends.insert(slot, at);
             self.ended_runs.insert((at, slot));
         }
+    }
 
-        let old = before.as_ref().map(CountedRun::queues).unwrap_or_default();
-        let new = after.as_ref().map(CountedRun::queues).unwrap_or_default();
-        for queue in differing(old, new) {
-            self.change_class(queue.class, |class| class.subtract(queue));
+    pub fn note_change(&mut self, run_slot: u32, index: usize) {
+        self.changed_queues.insert(QueueId { run_slot, index });
+    }
+
+    /// Counts the queues that have changed. `run_in` finds the run that is now in a slot.
+    pub fn recount_changed_queues<'a>(&mut self, run_in: impl Fn(u32) -> Option<&'a RunRow>) {
+        while let Some(id) = self.changed_queues.pop_first() {
+            if let Some(old) = self.counted_queues.remove(&id) {
+                self.change_class(old.class, |class| class.subtract(&old));
+            }
+            if let Some(new) = run_in(id.run_slot).and_then(|run| CountedQueue::of(id, run)) {
+                self.change_class(new.class, |class| class.include(&new));
+                self.counted_queues.insert(id, new);
+            }
         }
-        for queue in differing(new, old) {
-            self.change_class(queue.class, |class| class.include(queue));
-        }
-        self.counted_runs
-            .extend(after.map(|counted| (slot, counted)));
     }
 
     /// Counts a lease that may have changed. One that has ended has no row.
@@ -133,46 +143,18 @@ impl ClassQueue {
     }
 }
 
-/// The queues that differ from the one at the same position in `others`. A run may have a thousand
-/// queues, of which a step changes one or two.
-fn differing<'a>(
-    queues: &'a [CountedQueue],
-    others: &[CountedQueue],
-) -> impl Iterator<Item = &'a CountedQueue> {
-    queues
-        .iter()
-        .enumerate()
-        .filter(|(index, queue)| others.get(*index) != Some(queue))
-        .map(|(_, queue)| queue)
-}
-
-impl CountedRun {
-    fn queues(&self) -> &[CountedQueue] {
-        match self {
-            CountedRun::Waiting(queues) => queues,
-            CountedRun::Ended(_) => &[],
-        }
-    }
-
-    fn of(run_slot: u32, run: &RunRow) -> Option<Self> {
-        if run.status != RunStatus::Running {
-            return Some(CountedRun::Ended(run.ended.unwrap_or(run.submitted)));
-        }
-
-        let mut queues = Vec::new();
-        for queue in &run.queues {
+impl CountedQueue {
+    fn of(id: QueueId, run: &RunRow) -> Option<Self> {
+        let queue = run.queues.get(id.index)?;
+        let head = QueueHead {
+            sequence: run.nodes.get(queue.first_row()?).ready_sequence(),
+            run_slot: id.run_slot,
+        };
+        Some(CountedQueue {
+            class: queue.class,
+            len: queue.len.into(),
             // A queue has a key only while its run may start steps.
-            let head = queue.key.and(queue.first_row()).map(|first_row| QueueHead {
-                sequence: run.nodes.get(first_row).ready_sequence(),
-                run_slot,
-            });
-            queues.push(CountedQueue {
-                class: queue.class,
-                len: queue.len.into(),
-                head,
-            });
-        }
-        let has_trials = queues.iter().any(|queue| queue.len > 0);
-        has_trials.then_some(CountedRun::Waiting(queues))
+            head: queue.key.is_some().then_some(head),
+        })
     }
 }

@@ -27,6 +27,11 @@ impl State {
         let mut expected: Vec<SchedulingClass> = classes.map(SchedulingClass::freeze).collect();
         for (slot, run) in self.runs.unarchived() {
             holds!(!run.is_touched, "run {} is touched", run.number);
+            holds!(
+                run.queues.is_reviewed(),
+                "the scheduler has missed a change in the queues of run {}",
+                run.number
+            );
             let may_run = run.is_live() && run.may_start();
             for (index, queue) in run.queues.iter().enumerate() {
                 let key = (may_run && queue.len > 0).then(|| run.listing_key());
@@ -90,6 +95,12 @@ impl State {
             );
         }
 
+        let total: usize = by_namespace.values().map(BTreeSet::len).sum();
+        let one_each = by_namespace.len();
+        holds!(
+            total <= self.scheduler.cluster_reservation_limit().max(one_each),
+            "the cluster has too many reservations: {by_namespace:?}"
+        );
         for (namespace, listed) in self.scheduler.reservations.iter() {
             let reserved = by_namespace.remove(namespace).unwrap_or_default();
             let protected = reserved

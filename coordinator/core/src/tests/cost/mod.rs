@@ -23,10 +23,12 @@ mod sessions;
 use std::collections::BTreeSet;
 
 use bincode::error::{AllowedEnumVariants, DecodeError};
+use dagmar_common::lease::TrialStatus;
+use dagmar_common::limits::RESERVE_AFTER;
 
 use self::callgrind::Profile;
 use self::cluster::Cluster;
-use self::population::Dimension;
+use self::population::{Dimension, task_in};
 use crate::command::Command;
 
 type Case = fn(&mut Cluster);
@@ -57,6 +59,30 @@ fn a_list_of_namespaces_or_shapes_grows_with_nothing_else() {
 #[test]
 fn operations_on_the_whole_cluster_do_not_grow_with_its_age() {
     assert_no_scans(WHOLE_CLUSTER_CASES, &[Dimension::RemovedWorkers]);
+}
+
+#[test]
+fn a_step_costs_the_same_however_many_shapes_wait_for_its_worker() {
+    let case: Case = |cluster| {
+        let shapes = cluster.state.scheduler.classes.len() as u32;
+        let step = |name: &str| task_in("contested", name).non_idempotent();
+        let worker = cluster.add_workers("contested", 1)[0];
+        cluster.submit(&[step("first"), step("starving").priority(-1)]);
+        let steps = (1..shapes).map(|number| step(&format!("s{number}")).cpus(1_000 - number));
+        cluster.submit(&Vec::from_iter(steps));
+        cluster.pass_with_heartbeats(RESERVE_AFTER);
+
+        for name in [
+            "the last step in the queue gets its reserved worker",
+            "a run with many shapes starts a step",
+            "that run replaces its step",
+        ] {
+            cluster.measure(name, |cluster| {
+                cluster.end_step(worker, TrialStatus::Succeeded)
+            });
+        }
+    };
+    assert_no_scans(&[&[case]], &[Dimension::Shapes]);
 }
 
 #[test]

@@ -1,0 +1,120 @@
+//! The queues in which the ready steps of a run wait for a worker.
+//!
+//! A run has one queue for each scheduling class, which is a set of tasks with equal requirements.
+//! There may be thousands, of which a step changes one or two. So changes are noted here, and the
+//! scheduler reviews only those queues.
+
+use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut};
+
+use super::node::{NONE, from_link};
+use crate::placement::ClassNo;
+
+/// Ready nodes of one run and one class, first come first served.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadyQueue {
+    pub class: ClassNo,
+    pub head: u32,
+    pub tail: u32,
+    pub len: u32,
+    /// The `RunRow::listing_key` under which the class lists this run as waiting; None if it does
+    /// not list it. While an entry is applied, the run's current key may differ.
+    pub key: Option<u32>,
+    /// The queue for this class's isolated trials, once one was needed.
+    pub isolated: Option<u32>,
+}
+
+/// All queues of a run. The two sets hold positions in `all`, and are not stored in snapshots.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReadyQueues {
+    all: Vec<ReadyQueue>,
+    /// The queues that had trials when the scheduler last reviewed them. They all have the same key.
+    filled: BTreeSet<usize>,
+    /// The queues that the scheduler has yet to review. There are none between entries.
+    changed: BTreeSet<usize>,
+}
+
+impl ReadyQueue {
+    pub fn new(class: ClassNo) -> Self {
+        ReadyQueue {
+            class,
+            head: NONE,
+            tail: NONE,
+            len: 0,
+            key: None,
+            isolated: None,
+        }
+    }
+
+    /// The number of trials with which the queue waits in its class.
+    pub fn listed_len(&self) -> u32 {
+        if self.key.is_some() { self.len } else { 0 }
+    }
+
+    pub fn first_row(&self) -> Option<u32> {
+        from_link(self.head)
+    }
+
+    pub fn last_row(&self) -> Option<u32> {
+        from_link(self.tail)
+    }
+}
+
+impl ReadyQueues {
+    pub fn restored(all: Vec<ReadyQueue>) -> Self {
+        ReadyQueues {
+            filled: (0..all.len()).filter(|index| all[*index].len > 0).collect(),
+            changed: BTreeSet::new(),
+            all,
+        }
+    }
+
+    /// Adds an empty queue at the end.
+    pub fn add(&mut self, class: ClassNo) {
+        self.all.push(ReadyQueue::new(class));
+    }
+
+    /// The key under which the classes list the run; None if no class lists it.
+    pub fn listed_key(&self) -> Option<u32> {
+        self.all[*self.filled.first()?].key
+    }
+
+    pub fn note_change(&mut self, index: usize) {
+        self.changed.insert(index);
+    }
+
+    /// Notes that every queue with trials needs a new key.
+    pub fn note_new_key(&mut self) {
+        self.changed.extend(&self.filled);
+    }
+
+    /// Returns the position of a changed queue, which then counts as reviewed.
+    pub fn next_to_review(&mut self) -> Option<usize> {
+        let index = self.changed.pop_first()?;
+        if self.all[index].len > 0 {
+            self.filled.insert(index);
+        } else {
+            self.filled.remove(&index);
+        }
+        Some(index)
+    }
+
+    #[cfg(any(test, debug_assertions))]
+    pub fn is_reviewed(&self) -> bool {
+        self.changed.is_empty() && self.filled == Self::restored(self.all.clone()).filled
+    }
+}
+
+impl Deref for ReadyQueues {
+    type Target = [ReadyQueue];
+
+    fn deref(&self) -> &[ReadyQueue] {
+        &self.all
+    }
+}
+
+impl DerefMut for ReadyQueues {
+    fn deref_mut(&mut self) -> &mut [ReadyQueue] {
+        &mut self.all
+    }
+}
