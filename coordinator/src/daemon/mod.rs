@@ -82,8 +82,9 @@ const STORE_FILE: &str = "store";
 /// How often the daemon checks that its driver is still running.
 const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A caller that does not respond to pings is disconnected.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// A caller that does not respond to pings is disconnected. Pings are rare, because a follower has
+/// an idle connection from every worker. The leader notices a silent worker by its heartbeats.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Threads for blocking work, started on demand: several times the quota of one client, so that
 /// the others are served while it uses all of that.

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The time between the returns of two workers.
-const SPACING: Duration = Duration::from_millis(2);
+const SPACING: Duration = Duration::from_millis(3);
 /// Further workers share their delays with others. That keeps every delay below 30 seconds, which is
 /// half of the shortest time after which a worker can be declared lost.
-const DISTINCT_DELAYS: u32 = 15_000;
+const DISTINCT_DELAYS: u32 = 10_000;
 
 #[derive(Clone, Default)]
 pub struct ReconnectDelays(Arc<Mutex<Positions>>);
@@ -75,6 +75,6 @@ mod tests {
             workers.push(delays.assign());
         }
         let assigned: BTreeSet<u64> = workers.iter().map(ReconnectDelay::as_millis).collect();
-        assert_eq!(assigned, [0, 2, 4].into());
+        assert_eq!(assigned, [0, 3, 6].into());
     }
 }

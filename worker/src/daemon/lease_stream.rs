@@ -209,7 +209,7 @@ async fn run_stream(
 
     let is_forwarded = responses.metadata().contains_key(FORWARDED_HEADER);
     let _background = spawn_background_tasks(link, via.connection.clone(), is_forwarded);
-    let mut last_heard_at = Instant::now();
+    let mut last_heard_at = None;
     let reading = read_responses(link, responses.into_inner(), stream, &mut last_heard_at);
     let result = tokio::select! {
         // Dropping the sender also makes the leader end the responses, which is no loss.
@@ -220,6 +220,11 @@ async fn run_stream(
     };
     link.events.send(DaemonEvent::Closed(stream));
 
+    // A leader that opens a stream and does not answer its hello is busy. A new connection would
+    // only add a handshake to its work.
+    let Some(last_heard_at) = last_heard_at else {
+        return result.and(Ok(StreamEnd::Lost));
+    };
     // The leader may be alive although it is silent, if a firewall has forgotten the connection.
     if last_heard_at.elapsed() >= WORKER_HEARTBEAT_TIMEOUT.as_std() {
         link.connections.replace(&via.address);
@@ -286,13 +291,12 @@ async fn read_responses(
     link: &ClusterLink,
     mut responses: Streaming<v1::LeaseResponse>,
     stream: StreamNo,
-    last_heard_at: &mut Instant,
+    last_heard_at: &mut Option<Instant>,
 ) -> Result<(), Error> {
     let join = &link.join;
     // A message that starts a trial can refer to tasks and parameters that were sent earlier on the
     // same stream. The decoder remembers them.
     let mut decoder = StartDecoder::default();
-    let mut is_accepted = false;
     loop {
         let response = match responses.message().await {
             Ok(Some(response)) => response,
@@ -305,11 +309,11 @@ async fn read_responses(
                 return Ok(());
             }
         };
-        *last_heard_at = Instant::now();
+        let is_first_response = last_heard_at.is_none();
+        *last_heard_at = Some(Instant::now());
 
         // Until the coordinator answers the hello, it may still refuse this worker.
-        if !is_accepted {
-            is_accepted = true;
+        if is_first_response {
             tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
             systemd::status(format_args!("connected to {}", join.endpoints));
         }

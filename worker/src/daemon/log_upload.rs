@@ -34,6 +34,9 @@ use super::{DaemonEvent, EventSender};
 /// How often to check for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Multiplies the worker's own delay before a retry. A coordinator that restarts needs a handshake
+/// with every worker, which costs more than the hello for which that delay is meant.
+const RETRY_DELAY_FACTOR: u32 = 3;
 /// How often a worker without new output asks how much of the earlier output is stored.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_INTERVAL: Duration = Duration::from_secs(2);
@@ -152,7 +155,7 @@ pub async fn upload(link: Arc<ClusterLink>, connection: Connection, target: Opti
         is_first_attempt = false;
 
         // A new lease stream ends the wait, because it may mean that this coordinator is back.
-        let wait = link.with_jitter(backoff) + link.delay();
+        let wait = link.with_jitter(backoff) + link.delay() * RETRY_DELAY_FACTOR;
         let _ = timeout(wait, lease_opened.changed()).await;
     }
 }
