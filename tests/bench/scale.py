@@ -230,8 +230,10 @@ class Cluster(contextlib.ExitStack):
             for name, total in totals.items():
                 share = (total + number) // processes
                 arguments.append(f"--{name.replace('_', '-')}={share}")
-            if "workers" in totals:
-                arguments.append(f"--source-address=127.0.1.{number + 1}")
+            # The workers of the first process share one address. The others get several, because
+            # binding a socket is slow once an address has few free ports.
+            if number > 0:
+                arguments += [f"--source-address=127.0.{number}.{host}" for host in range(1, 9)]
             self.generators.append(self.spawn(f"load{number}", *arguments))
 
         def is_measuring():
