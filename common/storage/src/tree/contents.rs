@@ -2,7 +2,7 @@
 //!
 //! A large file is a blob of its own. A small one is a byte range in a *pack*, a blob of
 //! concatenated files. The store verifies only whole blobs, so a packed file is checked against its
-//! hash here, unless this process has packed it itself.
+//! hash here, or against a checksum if this process has packed it itself.
 //!
 //! A pack can be missing although its files are available. When a run is exported and needs only
 //! part of a pack, those files are extracted into blobs of their own, but their `FileLocation`
@@ -158,9 +158,12 @@ fn read_from_pack(
     let FileContent { hash, size, .. } = *content;
     // The limit keeps a forged size from causing a huge allocation.
     let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
-    let has_hash = |bytes: &[u8]| own_packs::contain(content) || Digest::of(bytes) == hash;
+    let is_intact = |bytes: &[u8]| match own_packs::checksum(content) {
+        Some(checksum) => crc32c::crc32c(bytes) == checksum,
+        None => Digest::of(bytes) == hash,
+    };
     match pack_file.read_exact_at(&mut bytes, offset.into()) {
-        Ok(()) if bytes.len() as u64 == size && has_hash(&bytes) => Ok(bytes),
+        Ok(()) if bytes.len() as u64 == size && is_intact(&bytes) => Ok(bytes),
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(read_error(pack)(error)),
         // The pack ends too early, or the bytes there have another size or hash.
         _ => Err(invalid(format!("pack {pack} does not contain file {hash}"))),

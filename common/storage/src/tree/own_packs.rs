@@ -3,7 +3,8 @@
 //! A listing may be forged, so a reader normally hashes each file that it takes from a pack. That is
 //! not needed if this process has built the pack, and the listing agrees with what it put there. A
 //! pack is named by its hash and is verified when it is opened, so this knowledge never gets stale,
-//! and holds for every store.
+//! and holds for every store. A checksum, which is much cheaper than a hash, still detects damage
+//! that happens later.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -22,11 +23,11 @@ struct OwnPacks {
     files: usize,
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PackedFile {
     pub offset: u32,
     pub size: u64,
     pub hash: Digest,
+    pub checksum: u32,
 }
 
 fn own_packs() -> MutexGuard<'static, OwnPacks> {
@@ -44,18 +45,16 @@ pub(super) fn remember(pack: Digest, mut files: Vec<PackedFile>) {
     packs.by_hash.insert(pack, files.into());
 }
 
-/// Whether this process has put exactly this content at its location.
-pub(super) fn contain(content: &FileContent) -> bool {
+/// The CRC-32C of this content, if this process has put exactly this content at its location.
+pub(super) fn checksum(content: &FileContent) -> Option<u32> {
     let FileLocation::Packed { pack, offset } = &content.location else {
-        return false;
+        return None;
     };
-    let claimed = PackedFile {
-        offset: *offset,
-        size: content.size,
-        hash: content.hash,
-    };
-    own_packs()
-        .by_hash
-        .get(&pack.blob)
-        .is_some_and(|files| files.binary_search(&claimed).is_ok())
+    let packs = own_packs();
+    let files = packs.by_hash.get(&pack.blob)?;
+    let index = files
+        .binary_search_by_key(offset, |file| file.offset)
+        .ok()?;
+    let file = &files[index];
+    (file.size == content.size && file.hash == content.hash).then_some(file.checksum)
 }

@@ -538,6 +538,9 @@ fn own_packs_hide_neither_an_edit_nor_a_forged_listing_nor_corruption() {
     forged.hash = Digest::of(b"other");
     assert!(read(&forged).is_err());
 
+    let mut holds_pack_open = ContentReader::new(&fixture.store);
+    holds_pack_open.read(content).unwrap();
     fs::write(fixture.store.path(content.blob().unwrap()), "wrongother").unwrap();
+    assert!(holds_pack_open.read(content).is_err());
     assert!(read(content).is_err());
 }

@@ -285,7 +285,7 @@ impl Job<'_> {
         // Reading a file that this process has packed needs no hash, and comparing is much faster
         // than hashing.
         if found.is_file()
-            && own_packs::contain(content)
+            && own_packs::checksum(content).is_some()
             && let Ok(expected) = self.reader.read(content)
         {
             return regular_file::open(location)

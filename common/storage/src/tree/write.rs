@@ -259,8 +259,12 @@ impl<'a> TreeWriter<'a> {
             let pack = self.packs.len() as u32;
             let offset = start as u32;
             self.slots.insert(hash, Slot { pack, offset });
-            self.files_in_open_pack
-                .push(PackedFile { offset, size, hash });
+            self.files_in_open_pack.push(PackedFile {
+                offset,
+                size,
+                hash,
+                checksum: crc32c::crc32c(&self.open_pack[start..]),
+            });
             if self
                 .pack_size
                 .ends_after(self.open_pack.len() as u64, hash, size)
