@@ -44,6 +44,9 @@ const EXCLUSIVE_DIRECT_SEARCH_PERIOD: Duration = Duration::from_millis(2_500);
 /// Exclusive steps are stopped unless their worker is back soon, so such a worker divides its delay
 /// by this.
 const EXCLUSIVE_DELAY_DIVISOR: u32 = 10;
+/// The first delay has already spread out the workers of a large cluster. If the last of them waited
+/// as long again after one failed attempt, they could be declared lost.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 /// How often a worker whose stream is forwarded tries to reach the leader itself.
 const DIRECT_ROUTE_INTERVAL: Duration = Duration::from_secs(15);
 /// How often a connected worker checks whether its certificate needs renewal.
@@ -107,8 +110,10 @@ pub async fn stay_connected(link: &Arc<ClusterLink>) {
         let Some(timing) = reconnect_timing(link).await else {
             return;
         };
-        if result != Ok(StreamEnd::Replaced) {
-            sleep(timing.delay).await;
+        match result {
+            Ok(StreamEnd::Replaced) => {}
+            Ok(StreamEnd::Lost) => sleep(timing.delay).await,
+            Err(_) => sleep(timing.retry_delay()).await,
         }
         sleep(link.with_jitter(backoff)).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -122,9 +127,16 @@ pub async fn stay_connected(link: &Arc<ClusterLink>) {
 
 /// How quickly a worker returns to the leader.
 struct ReconnectTiming {
-    /// The wait before each attempt, in addition to the backoff.
+    /// The wait before the first attempt, in addition to the backoff.
     delay: Duration,
     direct_search_period: Duration,
+}
+
+impl ReconnectTiming {
+    /// The wait before each further attempt.
+    fn retry_delay(&self) -> Duration {
+        self.delay.min(RETRY_DELAY_MAX)
+    }
 }
 
 /// None if the daemon's loop has ended.
@@ -159,7 +171,7 @@ async fn find_direct_route(
             return route;
         }
         // The pause grows slowly, so that a quick election is noticed quickly.
-        sleep(timing.delay + link.with_jitter(BACKOFF_MIN.max(elapsed / 3))).await;
+        sleep(timing.retry_delay() + link.with_jitter(BACKOFF_MIN.max(elapsed / 3))).await;
     }
 }
 

@@ -45,7 +45,6 @@ pub(super) enum Job {
     ResizeCaches,
 }
 
-#[expect(clippy::large_enum_variant, reason = "most results are the large ones")]
 pub(super) enum JobResult {
     Prepared(
         StartTrial,
