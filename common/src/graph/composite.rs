@@ -60,8 +60,11 @@ pub enum CompositeMode {
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
         project_defaults: ProjectDefaults,
-        /// The sections generated so far, oldest first. There can be several, such as one for each
-        /// item of an enclosing map. The number of a frame is the index of its section here.
+        /// Whether the step that returns `parameter` can instead add one frame for each task that
+        /// it calls, while it runs. Those frames are numbered in the order of the calls.
+        has_calls: bool,
+        /// The sections compiled so far, oldest first. There can be several, such as one for each
+        /// item of an enclosing map. The frame of a generated one has its index here as its number.
         sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. With `has_default`, the last
@@ -92,6 +95,16 @@ pub struct Branch {
 pub struct DynamicSection {
     pub source_digest: Digest,
     pub body: SectionNo,
+    pub role: SectionRole,
+}
+
+/// Which frames run a [`DynamicSection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SectionRole {
+    /// The only frame of its composite, after a step has returned the section.
+    Generated,
+    /// Any number of calls, each with its own arguments.
+    Definition,
 }
 
 /// The key of the only frame of a nested or dynamic section.
@@ -195,7 +208,7 @@ impl Composite {
         }
     }
 
-    /// The section of any frame except a reducer's.
+    /// The section of any frame except that of a reducer or a call.
     pub fn body(&self, frame: u32) -> SectionNo {
         match &self.mode {
             CompositeMode::Map { body, .. }
@@ -214,6 +227,9 @@ impl Composite {
                 REDUCER_FRAME_KEY.into()
             }
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => frame.to_string().into(),
+            CompositeMode::Dynamic { .. } if self.is_definition(section) => {
+                frame.to_string().into()
+            }
             CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => NESTED_FRAME_KEY.into(),
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
@@ -225,7 +241,8 @@ impl Composite {
     /// The inverse of [`Self::frame_key`]: the number and the section of each frame with this key.
     ///
     /// Only a dynamic composite can have more than one, because all of its generated sections share
-    /// a key. The frame of a reducer is given as `REDUCER_FRAME` (`u32::MAX`).
+    /// a key, and a call can run any of its definitions. The frame of a reducer is
+    /// given as `REDUCER_FRAME` (`u32::MAX`).
     pub fn frames_with_key(&self, key: &str) -> Vec<(u32, SectionNo)> {
         let with_body = |frame: u32| (frame, self.body(frame));
         match &self.mode {
@@ -236,10 +253,19 @@ impl Composite {
                 Vec::from_iter(key.parse::<u32>().ok().map(with_body))
             }
             CompositeMode::Nested { body, .. } if key == NESTED_FRAME_KEY => vec![(0, *body)],
-            CompositeMode::Dynamic { sections, .. } if key == NESTED_FRAME_KEY => {
-                (0..sections.len() as u32).map(with_body).collect()
+            CompositeMode::Dynamic { sections, .. } => {
+                let call = key.parse::<u32>().ok();
+                let mut frames = Vec::new();
+                for (index, section) in (0..).zip(sections) {
+                    let frame = match section.role {
+                        SectionRole::Generated => (key == NESTED_FRAME_KEY).then_some(index),
+                        SectionRole::Definition => call,
+                    };
+                    frames.extend(frame.map(|frame| (frame, section.body)));
+                }
+                frames
             }
-            CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => Vec::new(),
+            CompositeMode::Nested { .. } => Vec::new(),
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
                 let index = branches.iter().position(|branch| branch.name == key);
@@ -248,15 +274,55 @@ impl Composite {
         }
     }
 
-    /// The frame of the section that was compiled from this value.
+    /// The frame of the generated section that was compiled from this value.
     pub fn dynamic_frame(&self, source: Digest) -> Option<u32> {
-        let CompositeMode::Dynamic { sections, .. } = &self.mode else {
-            return None;
-        };
-        let index = sections
-            .iter()
-            .position(|section| section.source_digest == source);
-        index.map(|index| index as u32)
+        self.find_compiled(source, SectionRole::Generated)
+    }
+
+    /// The section for calls that was compiled from this value.
+    pub fn definition(&self, source: Digest) -> Option<SectionNo> {
+        let index = self.find_compiled(source, SectionRole::Definition)?;
+        Some(self.compiled_sections()[index as usize].body)
+    }
+
+    /// The index of a section among those that were compiled at run time.
+    pub fn find_compiled(&self, source: Digest, role: SectionRole) -> Option<u32> {
+        let mut sections = self.compiled_sections().iter();
+        let index =
+            sections.position(|section| section.source_digest == source && section.role == role)?;
+        Some(index as u32)
+    }
+
+    /// Whether `body` is a section that the calls of this composite run.
+    pub fn is_definition(&self, body: SectionNo) -> bool {
+        // Each new section is appended to the graph, so their numbers ascend.
+        let sections = self.compiled_sections();
+        let found = sections.binary_search_by_key(&body, |section| section.body);
+        found.is_ok_and(|index| sections[index].role == SectionRole::Definition)
+    }
+
+    fn compiled_sections(&self) -> &[DynamicSection] {
+        match &self.mode {
+            CompositeMode::Dynamic { sections, .. } => sections,
+            _ => &[],
+        }
+    }
+
+    /// True for the section of a dynamic function that can wait for tasks.
+    pub fn has_calls(&self) -> bool {
+        self.calls_parameter().is_some()
+    }
+
+    /// The output in which that function returns its steps, or null if it has made calls instead.
+    pub fn calls_parameter(&self) -> Option<&str> {
+        match &self.mode {
+            CompositeMode::Dynamic {
+                parameter,
+                has_calls: true,
+                ..
+            } => Some(parameter),
+            _ => None,
+        }
     }
 
     /// True if frames are numbered: the items of a map, or the iterations of a loop.

@@ -7,7 +7,8 @@
 use thiserror::Error;
 
 use super::{
-    Composite, CompositeMode, DynamicSection, Graph, NodeKind, Task, propagate_between_tasks,
+    Composite, CompositeMode, DynamicSection, Graph, NodeKind, SectionRole, Task,
+    propagate_between_tasks,
 };
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
@@ -89,6 +90,7 @@ impl Graph {
         &mut self,
         (parent, node): (SectionNo, NodeNo),
         source_digest: Digest,
+        role: SectionRole,
         mut generated: Graph,
     ) -> Result<(), DynamicSectionError> {
         let deepest = (0..generated.sections.len() as u32)
@@ -115,6 +117,7 @@ impl Graph {
         sections.push(DynamicSection {
             source_digest,
             body,
+            role,
         });
         // `graft` does not renumber parents. The new root, which has none, goes below `node`.
         for section in &mut generated.sections {
@@ -188,7 +191,7 @@ fn append_later_rows<T: Clone>(table: &mut Vec<T>, longer: &[T]) {
 }
 
 impl Composite {
-    fn for_each_section_mut(&mut self, mut change: impl FnMut(&mut SectionNo)) {
+    pub(super) fn for_each_section_mut(&mut self, mut change: impl FnMut(&mut SectionNo)) {
         match &mut self.mode {
             CompositeMode::Map { body, reducer, .. } => {
                 change(body);

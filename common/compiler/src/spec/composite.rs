@@ -177,6 +177,7 @@ impl<'t> CompositeReader<'_, 't> {
         let cache_defaults = self.defaults.caching.clone();
         let mode = ModeSpec::Dynamic {
             parameter,
+            has_calls: self.fields.boolean("calls", report).unwrap_or(false),
             arguments,
             data_folder,
             secrets,
@@ -189,6 +190,15 @@ impl<'t> CompositeReader<'_, 't> {
     }
 
     fn read_named_section(&self, report: &mut Report<'_>) -> Option<ModeAndBranches<'t>> {
+        if let Some(calls) = self.fields.get("calls") {
+            report
+                .error(
+                    DiagnosticCode::Calls,
+                    calls.key.span,
+                    "`calls` needs `from`",
+                )
+                .help("remove `calls`");
+        }
         let name = self.required("use", report)?.text(report)?;
         let arguments = self.arguments(report);
         let sections = self.defaults.sections;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{CompositeMode, Function, Graph, StepArgument, TaskCommand};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 
-use super::{check, format_section, graph};
+use super::{check, format_section, graph, messages};
 use crate::diagnostic::Report;
 use crate::source::Source;
 use crate::{compile_file, compile_into};
@@ -284,6 +284,27 @@ fn the_options_of_a_map_are_validated() {
         assert!(
             matches!(&*found, [only] if only.contains(expected)),
             "{keys}: {found:#?}"
+        );
+    }
+}
+
+#[test]
+fn a_section_with_calls_depends_only_on_its_function() {
+    let pipeline = |keys: &str| {
+        format!(
+            "steps:\n  other: {{command: echo}}\n  plan: {{command: echo, needs: [], returns: [made]}}\n  \
+             work: {{type: section, from: made, calls: true, {keys}}}\n"
+        )
+    };
+    assert_eq!(messages(&pipeline("needs: [plan]")), [""; 0]);
+    for keys in [
+        "needs: [plan, other]",
+        "needs: [plan], with: {x: 1}",
+        "needs: [plan], when: 1 < 2",
+    ] {
+        assert!(
+            messages(&pipeline(keys)).concat().contains("E0158"),
+            "{keys}"
         );
     }
 }

@@ -3,7 +3,7 @@
 use dagmar_common::graph::MapItems;
 use dagmar_common::graph::{
     Backoff, CompositeMode, ExecutionGuarantees, Function, ParameterKind, Placement, Resources,
-    Shell, TaskCommand,
+    SectionRole, Shell, TaskCommand,
 };
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -166,6 +166,7 @@ fn tasks_keep_every_key() {
         amounts: vec![pair("gpus", 1), pair("memory", 2_000_000_000)],
         requires: vec![("zone".to_owned(), "a".to_owned())],
         priority: 0,
+        nodes: None,
     };
     assert_eq!(
         graph.tasks.last().map(|task| &task.placement),
@@ -375,7 +376,12 @@ fn a_generated_section_does_not_limit_the_steps_of_later_ones() {
     let node = outer.section(SectionNo(0)).find("s").unwrap();
     let generated = graph("steps: {first: {command: x}}");
     outer
-        .add_dynamic_section((SectionNo(0), node), Digest::of(b"plan"), generated)
+        .add_dynamic_section(
+            (SectionNo(0), node),
+            Digest::of(b"plan"),
+            SectionRole::Generated,
+            generated,
+        )
         .unwrap();
 
     let (first, _) = outer.steps().next().unwrap();

@@ -1,0 +1,40 @@
+//! The two nodes of a dynamic function that can wait for tasks: its step, and the section with
+//! `calls: true` in which those tasks run.
+//!
+//! Such a section starts while the step still runs, so nothing but that step may decide whether it
+//! runs. The compiler refuses any other shape. In a graph from elsewhere, it makes no calls.
+
+use super::{EdgeKind, Graph, NodeKind};
+use crate::ids::{NodeNo, SectionNo};
+
+impl Graph {
+    /// The node in which the calls of the step `owner` run, if it can make any.
+    pub fn calls_section(&self, number: SectionNo, owner: NodeNo) -> Option<NodeNo> {
+        let section = self.section(number);
+        let NodeKind::Task(task) = section.kind(owner) else {
+            return None;
+        };
+        let returns = &self.task(task).returns;
+        for (edge, node) in section.edges(owner).iter() {
+            if let NodeKind::Composite(composite) = section.kind(node)
+                && let Some(parameter) = self.composite(composite).calls_parameter()
+                && returns.iter().any(|output| output.name == parameter)
+                && matches!(edge, EdgeKind::Next | EdgeKind::Needs)
+                && section.incoming(node) == 1
+                && self.condition(number, node).is_none()
+                && !self.is_finalizer(number, owner)
+                && self.composite(composite).frame_names().is_empty()
+            {
+                return Some(node);
+            }
+        }
+        None
+    }
+
+    /// The inverse of [`Self::calls_section`]. It searches the whole section.
+    pub fn function_of(&self, section: SectionNo, node: NodeNo) -> Option<NodeNo> {
+        self.section(section)
+            .nodes()
+            .find(|owner| self.calls_section(section, *owner) == Some(node))
+    }
+}
