@@ -7,6 +7,7 @@
 
 use std::collections::btree_map::Entry;
 
+use dagmar_common::graph::SectionRole;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
@@ -158,7 +159,14 @@ impl State {
             .section_source(row)
             .map(|value| Digest::of(value.raw_json().as_bytes()))
             .ok_or(ContentError::UnexpectedSection)?;
-        if run.dynamic_frame(row, source).is_some() {
+        let role = match run.group_with_calls(row) {
+            Some(_) => SectionRole::Definition,
+            None => SectionRole::Generated,
+        };
+        let composite = run
+            .composite_at(row)
+            .ok_or(ContentError::UnexpectedSection)?;
+        if composite.find_compiled(source, role).is_some() {
             // Another item has asked for the same section.
             return Ok(());
         }
@@ -169,10 +177,11 @@ impl State {
         let depth = run.frames.get(run.nodes.get(row).frame).indices.len();
         let bytes = section.footprint + footprint::of_derived_tables(&section.graph, depth);
         self.check_room(&namespace, bytes, Threshold::RefuseAll)?;
-        let classes = self.intern_classes(&namespace, &section.graph.tasks, entry.now)?;
+        let classes =
+            self.intern_classes(&namespace, &section.graph, depth as u32 + 1, entry.now)?;
 
         self.runs.change_graph(slot, |graph| {
-            graph.extend(node, source, section, &self.ruleset)
+            graph.extend(node, source, role, section, &self.ruleset)
         })?;
         let mut turn = self.turn(slot, entry, out);
         turn.run.add_queues(&classes);

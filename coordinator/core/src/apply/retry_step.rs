@@ -83,18 +83,19 @@ impl State {
             };
 
             state.runs.get_mut(slot).retried_by.extend(by.clone());
-            state.restart_with_plan(entry, slot, target, plan, units, out);
+            state.import_plan(entry, slot, plan, units, out);
+            state.turn(slot, entry, out).restart(target);
+            state.enqueue_run(slot);
             Reply::Done
         })
     }
 
-    /// Restarts `target`. The records of the plan become imported steps of the run, from which the
+    /// The records of the plan become imported steps of the run, from which the
     /// restarted nodes take their earlier results and attempts.
-    fn restart_with_plan(
+    pub(super) fn import_plan(
         &mut self,
         entry: EntryContext,
         slot: u32,
-        target: RestartTarget,
         plan: RetryPlan,
         units: &mut u32,
         out: &mut ApplyOutput,
@@ -116,8 +117,6 @@ impl State {
         turn.charge(added.footprint());
         let imported = Arc::make_mut(turn.run.imported.get_or_insert_default());
         imported.records.extend(added.records);
-        turn.restart(target);
-        self.enqueue_run(slot);
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.
@@ -133,7 +132,10 @@ impl State {
         let mut planner = RetryPlanner::new(&run.graph.graph, selection);
         // Planning takes two passes over the records: the first finds how the steps ended, and the
         // second collects the records to reuse.
-        let entries = run.records_of(self, target);
+        let mut entries = run.records_of(self, target);
+        for row in run.ended_with(target) {
+            entries.extend(run.records_of(self, RestartTarget::Step(row)));
+        }
         for entry in entries.iter() {
             planner.push(entry);
         }

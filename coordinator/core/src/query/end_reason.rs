@@ -36,6 +36,14 @@ impl RunRow {
             let path = self.graph.graph.path(section, no, indices);
             self.decision_errors.get(&*path).map_or("", |error| error)
         };
+        if summary.end_reason == EndReason::Normal
+            && let Some(calls) = group().and_then(|group| group.calls.as_ref())
+            && let Some(call) = calls.first_diverging_call
+        {
+            return format!(
+                "warning: the function started again and took another path; call {call} is its first new one"
+            );
+        }
         if !summary.status.has_ended() {
             return match location {
                 FrameLocation::Open { first } => {
@@ -80,7 +88,7 @@ impl RunRow {
                 Some(group) => format!("no branch for {}", sanitize(group.items.raw_json())),
                 None => String::new(),
             },
-            EndReason::FailFast => "stopped by `fail_fast`".into(),
+            EndReason::FailFast => self.describe_halt(section, indices).into(),
             EndReason::Disabled => "disabled: `enabled` is false".into(),
             EndReason::Bypassed | EndReason::ConditionFalse => "condition is false".into(),
             EndReason::ApprovalDecided => self
@@ -89,7 +97,10 @@ impl RunRow {
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
             EndReason::SectionError => format!("cannot run section: {}", error()),
-            EndReason::BindError | EndReason::WaitEnded => error().to_owned(),
+            EndReason::BindError
+            | EndReason::RequestRefused
+            | EndReason::Deadlock
+            | EndReason::WaitEnded => error().to_owned(),
             EndReason::ItemsError => format!("cannot list the items: {}", error()),
             EndReason::FailuresAllowed => group().map_or_else(String::new, |group| {
                 let failed = group.failed_frame_count();
@@ -101,6 +112,26 @@ impl RunRow {
             EndReason::Reused => String::new(),
             EndReason::OutcomeUnknown => "may have run, and must not run twice".into(),
         }
+    }
+
+    /// Why the steps of a frame were stopped although their run was not.
+    fn describe_halt(&self, mut section: SectionNo, mut indices: &[u32]) -> &'static str {
+        while let Some((parent, node)) = self.graph.graph.section(section).parent()
+            && let Some((frame, outer_indices)) = indices.split_last()
+        {
+            if let Some(location) = self.locate_frame(parent, outer_indices)
+                && let Some(group) = self.group_of(parent, node, &self.node_summary(location, node))
+                && group.is_frame_cancelled(*frame)
+            {
+                return match group.calls {
+                    Some(_) => "the call was cancelled",
+                    None => "the item was dropped",
+                };
+            }
+            section = parent;
+            indices = outer_indices;
+        }
+        "stopped by `fail_fast`"
     }
 
     /// The last decision on an approval step.

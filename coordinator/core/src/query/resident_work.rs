@@ -126,6 +126,10 @@ impl RunRow {
         let Some(group) = node.group() else {
             return true;
         };
+        // A function that still runs can call anything.
+        if self.groups.get(group).calls.is_some() {
+            return true;
+        }
         // `may_call` visits the open frames anyway, so only the future ones matter here.
         self.future_sections(self.groups.get(group))
             .any(|section| index.nodes(function, section).next().is_some())
@@ -141,6 +145,11 @@ impl RunRow {
             _ => (group.next + 1).min(group.count),
         };
         let frames = (group.next..end).chain(group.retried.iter().copied());
-        frames.map(move |frame| self.body(group, frame))
+        let gains_items =
+            group.calls.is_none() && group.added.as_ref().is_some_and(|added| !added.is_closed);
+        frames
+            .chain(group.first_queued())
+            .map(move |frame| self.body(group, frame))
+            .chain(gains_items.then_some(group.body))
     }
 }

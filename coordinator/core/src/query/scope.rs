@@ -40,7 +40,7 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
         let group = run.groups.get(frame.group);
         let node = run.nodes.get(group.node);
         let found = frame_value(run, group, frame, name)
-            .or_else(|| node.view.get(name).map(|(_, value)| value.clone()));
+            .or_else(|| group.view.get(name).map(|(_, value)| value.clone()));
         if found.is_some() {
             return found;
         }
@@ -76,6 +76,15 @@ pub(crate) fn of_node(run: &RunRow, row: u32) -> Scope {
     }
 }
 
+/// The scope that the frames of a group inherit. A composite that starts early gains values when
+/// the step before it ends, and its frames must not depend on whether they open before that.
+fn of_group(run: &RunRow, group: &GroupRow) -> Scope {
+    Scope {
+        overlay: group.view.clone(),
+        base: Some(frame_scope(run, run.nodes.get(group.node).frame)),
+    }
+}
+
 /// The scope of a step that has `with`: its arguments, and the artifacts that it can see.
 pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Scope {
     let node = run.nodes.get(row);
@@ -87,7 +96,7 @@ pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Sco
         let shared = group
             .scope
             .artifacts
-            .get_or_init(|| of_node(run, group.node).only_artifacts());
+            .get_or_init(|| of_group(run, group).only_artifacts());
         Scope::stack(frame_values(run, frame).artifacts(), shared.clone())
     };
 
@@ -107,7 +116,7 @@ fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
     let shared = group
         .scope
         .all
-        .get_or_init(|| Arc::new(of_node(run, group.node)));
+        .get_or_init(|| Arc::new(of_group(run, group)));
     Arc::new(Scope {
         overlay: frame_values(run, frame),
         base: Some(shared.clone()),
@@ -211,9 +220,8 @@ fn item_bindings<'a>(
     group: &'a GroupRow,
     frame: &FrameRow,
 ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-    let span = frame.item_start as usize..frame.item_end as usize;
     items
-        .map(|items| items.bindings(&group.items.raw_json()[span]))
+        .map(|items| items.bindings(group.item_text(frame)))
         .into_iter()
         .flatten()
 }

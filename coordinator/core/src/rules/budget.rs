@@ -115,12 +115,14 @@ impl RunTurn<'_> {
     ///
     /// This cannot deadlock: a map without an open item never waits, and an item reserves all that is
     /// nested in it, so every open item can end.
-    pub(super) fn reserve_frame(&mut self, group: u32) -> bool {
-        let steps = self.run.steps_of_further_item(self.run.groups.get(group));
+    pub(super) fn reserve_frame(&mut self, group: u32, item: u32) -> bool {
+        let steps = self
+            .run
+            .steps_of_further_frame(self.run.groups.get(group), item);
         if steps == 0 {
             return true;
         }
-        if !self.has_room_for_items() {
+        if self.run.groups.get(group).open > 0 && !self.has_room_for_items() {
             self.run.throttled_maps.insert(group);
             return false;
         }
@@ -130,8 +132,10 @@ impl RunTurn<'_> {
     }
 
     /// Undoes [`RunTurn::reserve_frame`]. The caller has already subtracted the frame from `open`.
-    pub(super) fn release_frame(&mut self, group: u32) {
-        let steps = self.run.steps_of_further_item(self.run.groups.get(group));
+    pub(super) fn release_frame(&mut self, group: u32, item: u32) {
+        let steps = self
+            .run
+            .steps_of_further_frame(self.run.groups.get(group), item);
         if steps > 0 {
             self.run.open_steps -= steps;
             self.usage[&self.run.namespace].open_steps -= steps;
@@ -174,6 +178,15 @@ impl RunTurn<'_> {
 }
 
 impl RunRow {
+    /// Like [`Self::steps_of_further_item`], but also for a call. The enclosing frame has paid for
+    /// no call, because its section was not known then.
+    pub fn steps_of_further_frame(&self, group: &GroupRow, item: u32) -> u64 {
+        if group.calls.is_some() {
+            return self.graph.frame_costs(self.body(group, item)).open_steps;
+        }
+        self.steps_of_further_item(group)
+    }
+
     /// The open steps that one more frame would add to those that the group has open now.
     ///
     /// The cost of a frame includes the sections nested in it once. So the enclosing frame has paid

@@ -46,12 +46,40 @@ impl RunTurn<'_> {
     pub(super) fn start_group(&mut self, row: u32, composite: CompositeNo) {
         let graph = self.run.graph.clone();
         let definition = graph.graph.composite(composite);
+        if definition.is_stream() {
+            return self.start_stream(row, composite);
+        }
+        // A function that could have made calls has made none, and has returned no steps either.
+        if definition.has_calls()
+            && self
+                .run
+                .section_source(row)
+                .is_some_and(|source| source.raw_json() == "null")
+        {
+            return self.end_node(row, NodeStatus::Succeeded, EndReason::Normal);
+        }
         let frames = match initial_frames(self.run, row, definition) {
             Ok(Some(frames)) => frames,
             Ok(None) => return self.request_content(row),
             Err(reason) => return self.end_node(row, NodeStatus::Failed, reason),
         };
-        self.charge(frames.footprint(definition));
+        let failure = frames.failure;
+        let group = self.add_group(row, composite, definition.body(frames.first), frames);
+        match failure {
+            Some(reason) => self.end_group(group, NodeStatus::Failed, reason),
+            None => self.run.agenda.push(AgendaItem::OpenFrames { group }),
+        }
+    }
+
+    /// Gives the composite at `row` its group, and marks it as running.
+    pub(super) fn add_group(
+        &mut self,
+        row: u32,
+        composite: CompositeNo,
+        body: SectionNo,
+        frames: InitialFrames,
+    ) -> u32 {
+        self.charge(frames.footprint(self.run.graph.graph.composite(composite)));
         self.units += (frames.end - frames.first) / self.ruleset.edges_per_unit;
 
         let node = self.run.nodes.get(row);
@@ -64,7 +92,7 @@ impl RunTurn<'_> {
         let mut group_row = GroupRow {
             node: row,
             composite,
-            body: definition.body(frames.first),
+            body,
             items: frames.items,
             item_cursors: Default::default(),
             cursor: frames.cursor,
@@ -91,6 +119,9 @@ impl RunTurn<'_> {
             range_by_item: Default::default(),
             merge: MergeState::default(),
             outputs: ValueView::default(),
+            added: None,
+            calls: None,
+            stream: None,
         };
         // Steps count as waiting before their frames open, so that progress shows the real total.
         let steps = self.run.unopened_steps(&group_row);
@@ -101,10 +132,7 @@ impl RunTurn<'_> {
         node.set_group(group);
         node.status = NodeStatus::Leased;
         self.report_status(row, old_status, NodeStatus::Leased);
-        match frames.failure {
-            Some(reason) => self.end_group(group, NodeStatus::Failed, reason),
-            None => self.run.agenda.push(AgendaItem::OpenFrames { group }),
-        }
+        group
     }
 
     /// Opens the next frame, if there is one and the limits allow it.
@@ -118,7 +146,7 @@ impl RunTurn<'_> {
         }
 
         if let Some(next) = self.next_frame(group)
-            && self.reserve_frame(group)
+            && self.reserve_frame(group, next.item)
         {
             return self.open_nested_frame(group, &next);
         }
@@ -131,18 +159,22 @@ impl RunTurn<'_> {
     }
 
     fn open_nested_frame(&mut self, group: u32, next: &NextFrame) {
-        let row = self.run.groups.get_mut(group);
         let item = next.item;
-        let is_retried = item != row.next;
-        if is_retried {
-            row.retried.retain(|other| *other != item);
-        } else {
+        self.dequeue_frame(group, item);
+        self.report_backlog(group);
+        if self.run.groups.get(group).calls.is_some() {
+            self.inherit_artifacts(group, item);
+        }
+        let row = self.run.groups.get_mut(group);
+        if item == row.next {
             row.next += 1;
+        } else {
+            row.retried.retain(|other| *other != item);
         }
 
         row.open += 1;
         row.cursor = next.cursor;
-        let is_halted = row.is_halted;
+        let is_halted = row.is_halted || row.is_frame_cancelled(item);
         let node = row.node;
         let indices: Arc<[u32]> = row
             .indices
@@ -173,14 +205,15 @@ impl RunTurn<'_> {
     fn next_frame(&self, group: u32) -> Option<NextFrame> {
         let max_open_frames = self.max_open_frames(group);
         let row = self.run.groups.get(group);
-        if row.open >= max_open_frames {
+        if row.open >= max_open_frames || self.run.is_stream_suspended(row) {
             return None;
         }
 
         let is_map = self.run.composite(row).is_map();
         let list = row.items.raw_json();
-        if let Some(&item) = row.retried.first() {
-            let (start, end) = if is_map {
+        if let Some(item) = row.retried.first().copied().or(row.first_queued()) {
+            // An added frame has its item to itself, instead of a part of a list.
+            let (start, end) = if is_map && row.added.is_none() {
                 row.item_span(item)?
             } else {
                 (0, list.len() as u32)
@@ -217,7 +250,7 @@ impl RunTurn<'_> {
     fn bind_item(&mut self, frame: u32) {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
-        let item = &group.items.raw_json()[row.item_start as usize..row.item_end as usize];
+        let item = group.item_text(row);
         let mut bytes = item.len();
         if item.len() > SHORT_ITEM_BYTES_MAX
             && let Some(items) = self.run.composite(group).items()
@@ -238,7 +271,9 @@ impl RunTurn<'_> {
         composite.max_parallel().unwrap_or_else(|| {
             // `capacity` is in milli-CPUs.
             let two_per_cpu = u32::try_from(self.capacity / 500).unwrap_or(u32::MAX);
-            two_per_cpu.max(self.ruleset.map_frames_open)
+            // With `concurrency`, a CPU serves that many items at once.
+            let wanted = two_per_cpu.saturating_mul(self.run.graph.highest_concurrency);
+            wanted.max(self.ruleset.map_frames_open)
         })
     }
 
@@ -250,6 +285,7 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let group = row.group;
         let flags = row.flags;
+        let item = row.item;
         self.free_frame(frame);
 
         // A frame that stopped itself after a failure has failed; it was not cancelled.
@@ -258,22 +294,20 @@ impl RunTurn<'_> {
         let row = self.run.groups.get_mut(group);
         row.open -= 1;
         row.ended += 1;
-        row.failed += u32::from(is_failed);
-        row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
-        self.release_frame(group);
+        if !row.is_dropped(item) {
+            row.failed += u32::from(is_failed);
+            row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
+        }
+        self.feed_result(group, item);
+        self.release_frame(group, item);
         if has_next_iteration {
             self.add_frame(group);
         }
 
-        let row = self.run.groups.get_mut(group);
-        if !row.is_opening && row.phase == Phase::Running {
-            if row.next < row.count || !row.retried.is_empty() {
-                row.is_opening = true;
-                self.run.agenda.push(AgendaItem::OpenFrames { group });
-            } else if row.all_ended() {
-                self.run.agenda.push(AgendaItem::GroupEnded { group });
-            }
+        if self.run.groups.get(group).calls.is_some() {
+            self.on_call_ended(group, item, flags);
         }
+        self.advance_group(group);
     }
 
     /// Drops the values of an ended frame, and offers its rows to the next frame of its section.
@@ -370,7 +404,10 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
         let is_item = self.run.composite(group).is_map() && !group.is_reducer(row.item);
-        is_item && !row.flags.has(FrameFlags::DISTINCT) && self.run.imported.is_none()
+        is_item
+            && group.added.is_none()
+            && !row.flags.has(FrameFlags::DISTINCT)
+            && self.run.imported.is_none()
     }
 
     /// The block of the last range in the frame's group, if its nodes ended like those of `frame`.
@@ -418,6 +455,7 @@ impl RunTurn<'_> {
     /// Drops all frames that are not open yet. Their steps are skipped after `fail_fast`, and
     /// otherwise cancelled.
     pub(super) fn truncate_group(&mut self, group: u32) {
+        self.cancel_queued_frames(group);
         let steps = self.run.unopened_steps(self.run.groups.get(group));
         let row = self.run.groups.get_mut(group);
         let dropped = row.count - row.next;
@@ -443,9 +481,18 @@ impl RunTurn<'_> {
     /// Ends the composite once all of its frames have ended.
     pub(super) fn on_frames_ended(&mut self, group: u32) {
         let row = self.run.groups.get(group);
-        if row.phase != Phase::Running {
+        // This can be scheduled twice, and a reducer may have been added in between.
+        if row.phase != Phase::Running || !row.all_ended() {
             return;
         }
+        if row.calls.is_some() {
+            return self.end_calls(group);
+        }
+        if let Some(end) = self.forced_end_of_stream(group) {
+            return self.end_group(group, end.status, end.reason);
+        }
+
+        let row = self.run.groups.get(group);
         let (status, reason) = self.run.final_status(row);
         let is_loop = self.run.composite(row).is_loop();
         let makes_lists = self.run.makes_lists(row);
@@ -480,7 +527,14 @@ impl RunTurn<'_> {
         row.merge = MergeState::default();
         let node = row.node;
         self.run.throttled_maps.remove(&group);
-        self.end_node(node, status, reason);
+        // A composite that has started early can still end because of the step before it.
+        let cause = match reason {
+            EndReason::UpstreamFailed | EndReason::UpstreamSkipped => {
+                self.run.nodes.get(node).skip_cause()
+            }
+            _ => None,
+        };
+        self.end_node_with_cause(node, status, reason, cause);
     }
 }
 
@@ -536,7 +590,7 @@ impl InitialFrames {
         footprint::GROUP + indexes + footprint::of_new_view(&self.inputs) + branch_value as u64
     }
 
-    fn range(first: u32, end: u32) -> Self {
+    pub fn range(first: u32, end: u32) -> Self {
         let items = Value::from_raw_json("");
         let inputs = ValueView::default();
         InitialFrames {
@@ -738,6 +792,9 @@ impl RunRow {
 
     /// The section of a frame.
     pub fn body(&self, group: &GroupRow, frame: u32) -> SectionNo {
+        if let Some(added) = group.added_frame(frame) {
+            return added.body;
+        }
         let composite = self.composite(group);
         if composite.is_dynamic() {
             return group.body;
@@ -750,6 +807,9 @@ impl RunRow {
 
     /// The value from which the section of the composite at `row` is compiled.
     pub fn section_source(&self, row: u32) -> Option<Value> {
+        if let Some(group) = self.group_with_calls(row) {
+            return self.calls(group).document_to_compile().cloned();
+        }
         match &self.composite_at(row)?.mode {
             CompositeMode::Dynamic { parameter, .. } => scope::find(self, row, parameter),
             _ => None,
@@ -762,11 +822,6 @@ impl RunRow {
         ItemsRequest::new(self.composite_at(row)?.items()?, |name| {
             scope::find(self, row, name)
         })
-    }
-
-    /// The frame in which the composite at `row` runs the section that was compiled from `source`.
-    pub fn dynamic_frame(&self, row: u32, source: Digest) -> Option<u32> {
-        self.composite_at(row)?.dynamic_frame(source)
     }
 
     pub fn composite_at(&self, row: u32) -> Option<&Composite> {
@@ -783,6 +838,7 @@ impl RunRow {
 
     pub fn frame_noun(&self, group: &GroupRow) -> &'static str {
         match self.mode(group) {
+            _ if group.calls.is_some() => "call",
             CompositeMode::Map { .. } => "item",
             CompositeMode::Loop { .. } => "iteration",
             CompositeMode::Parallel { .. }
@@ -799,7 +855,8 @@ impl RunRow {
         let steps_of = |frame: u32| steps[composite.body(frame).0 as usize];
         if composite.branches().is_empty() {
             let body = self.body(group, group.next);
-            u64::from(group.count - group.next) * steps[body.0 as usize]
+            let queued = group.added.as_ref().map_or(0, |added| added.queued_steps);
+            queued + u64::from(group.count - group.next) * steps[body.0 as usize]
         } else {
             (group.next..group.count).map(steps_of).sum()
         }

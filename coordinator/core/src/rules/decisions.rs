@@ -78,6 +78,12 @@ impl RunTurn<'_> {
         if !matches!(decision, NodeDecision::WaitUntil(_)) {
             self.clear_decision_request(row);
         }
+        if let Some(group) = self.run.group_with_calls(row) {
+            return self.on_definition_decided(group, decision);
+        }
+        if self.decide_stream(row, &decision) {
+            return;
+        }
         match decision {
             NodeDecision::WaitUntil(time) => self.wait_until(row, time),
             NodeDecision::Error(error) if self.run.waits.contains_key(&row) => {

@@ -29,8 +29,10 @@ impl RunTurn<'_> {
         let section = row.section;
         let group = row.group;
         let remaining = row.remaining_nodes;
-        let composite_fails_fast =
-            group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
+        // The failure of a call is for its function to handle.
+        let composite_fails_fast = group != NONE
+            && self.run.groups.get(group).calls.is_none()
+            && self.run.composite(self.run.groups.get(group)).fail_fast;
         let section_fails_fast = self
             .run
             .graph
@@ -53,6 +55,10 @@ impl RunTurn<'_> {
         let item = row.item;
         if group == NONE || self.run.groups.get(group).is_reducer(item) {
             return false;
+        }
+
+        if self.run.groups.get(group).stream.is_some() {
+            return self.count_failing_stream_item(group, item);
         }
 
         let composite = graph.graph.composite(self.run.groups.get(group).composite);
@@ -107,7 +113,7 @@ impl RunTurn<'_> {
             .push(AgendaItem::HaltFrames { group, frame: 0 });
     }
 
-    fn halt_frame(&mut self, frame: u32) {
+    pub(super) fn halt_frame(&mut self, frame: u32) {
         self.run.frames.get_mut(frame).flags.set(FrameFlags::HALTED);
         self.run
             .agenda
@@ -195,7 +201,9 @@ impl RunTurn<'_> {
         }
         node.flags.set(NodeFlags::CANCELLING);
         let fence = dagmar_common::ids::Fence(node.fence);
-        if let Some(lease) = self.leases.live(fence) {
+        if let Some(gang) = self.run.gangs.get_mut(&row) {
+            gang.stop(self.out);
+        } else if let Some(lease) = self.leases.live(fence) {
             self.out.effects.push(Effect::Cancel {
                 worker: lease.worker,
                 fence,

@@ -173,7 +173,9 @@ impl RunTurn<'_> {
         if frame_row.flags.has(FrameFlags::IN_FINALIZER) {
             // Time limits and `fail_fast` halt a finalizer composite like any other.
             let group = self.run.groups.get(frame_row.group);
-            return !group.is_halted && self.runs_after_stop(group.node);
+            return !group.is_halted
+                && !group.is_frame_cancelled(frame_row.item)
+                && self.runs_after_stop(group.node);
         }
 
         let Some(finalizer) = self.run.finalizer(row) else {

@@ -74,6 +74,9 @@ impl RunTurn<'_> {
                 if self.apply_join(target_row, join, rest).is_break() {
                     return;
                 }
+            } else {
+                // A stream can start while the edge from the step that feeds it is still pending.
+                self.wake_stream(target_row);
             }
 
             if let Some(rest) = rest {
@@ -180,6 +183,14 @@ impl RunTurn<'_> {
         // The node may end at once and push agenda items. The scan waits beneath them, so that the
         // graph is walked depth first and the agenda stays as short as the longest path.
         self.run.agenda.extend(rest_of_scan);
+        // The section of a function that has made calls is running already.
+        if let Some(group) = self.run.group_with_calls(row) {
+            self.close_calls(group);
+            return ControlFlow::Break(());
+        }
+        if self.join_stream(row, &join) {
+            return ControlFlow::Break(());
+        }
         match join {
             JoinResult::Run => self.run_node(row),
             JoinResult::NotReached => {
@@ -197,10 +208,12 @@ impl RunTurn<'_> {
         self.run.is_plain_task(self.run.kind(row))
             && self.run.condition(row).is_none()
             && self.reusable_record(row).is_none()
+            && self.run.refusal_inside_stream(row).is_none()
     }
 
     /// Starts a node whose join decided that it runs.
     pub(super) fn run_node(&mut self, row: u32) {
+        self.restore_calls(row);
         if let Some(record) = self.reusable_record(row) {
             return self.reuse(row, &record);
         }
@@ -224,6 +237,10 @@ impl RunTurn<'_> {
         self.units += self.run.binding_units(row, self.ruleset);
         if let Err(error) = self.run.check_binding(row) {
             self.record_reason(row, error.to_string().into());
+            return self.end_node(row, NodeStatus::Failed, EndReason::BindError);
+        }
+        if let Some(refusal) = self.run.refusal_inside_stream(row) {
+            self.record_reason(row, refusal.into());
             return self.end_node(row, NodeStatus::Failed, EndReason::BindError);
         }
         if self.run.stop.is_some() {
@@ -320,7 +337,7 @@ impl NodeRow {
         self.flags.set(NodeFlags::UPSTREAM_FAILED);
     }
 
-    fn join_result(&self) -> JoinResult {
+    pub(super) fn join_result(&self) -> JoinResult {
         let has_unmet_needs = self.flags.has(NodeFlags::NEEDS_UNMET);
         if self.flags.has(NodeFlags::EDGE_TAKEN) && !has_unmet_needs {
             JoinResult::Run

@@ -12,6 +12,7 @@ use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::time::{Span, WallTime};
 
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::lease::LeaseRow;
 use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::trial::{TrialDetails, TrialRow};
@@ -133,6 +134,9 @@ impl RunTurn<'_> {
         if guarantees.at_most_once && expiry.had_started() {
             return AfterExpiry::End(NodeStatus::Failed, EndReason::OutcomeUnknown);
         }
+        if self.run.refused_steps.contains(&row) {
+            return AfterExpiry::End(NodeStatus::Failed, EndReason::RequestRefused);
+        }
         let node = self.run.nodes.get_mut(row);
         node.crashes = node.crashes.saturating_add(u8::from(expiry.is_crash()));
         if u32::from(node.crashes) >= limit {
@@ -184,16 +188,20 @@ impl RunTurn<'_> {
                     ..LogRange::default()
                 }),
                 last_lines: Arc::default(),
+                ranks: Box::default(),
             })),
             usage: None,
         };
 
         if self.has_max_lost_attempts(row, lost.number) {
             let newest = self.run.trials.get_mut(node.last_trial);
+            let total =
+                self.run.footprint + footprint::of_trial(&lost) - footprint::of_trial(newest);
             *newest = TrialRow {
                 previous: newest.previous,
                 ..lost
             };
+            self.set_footprint(total);
         } else {
             self.add_trial(row, lost);
         }

@@ -72,8 +72,11 @@ impl RunTurn<'_> {
         self.count_ended_step(row);
         self.clear_finalizer_timer(row);
         self.release_wait(row);
+        self.remove_inbox(row);
         self.run.memory_increases.remove(&row);
         self.run.avoidances.remove(&row);
+        self.run.accepted_requests.remove(&row);
+        self.run.refused_steps.remove(&row);
         let section = self.run.graph.graph.section(section_no);
         if remaining == 0 {
             self.run
@@ -98,6 +101,11 @@ impl RunTurn<'_> {
     ) {
         self.drop_outputs_if_abandoned(&mut outcome);
         let row = lease.node;
+        // The process may have ended before it was stopped, but its result lacks the refused work.
+        let is_refused = self.run.refused_steps.contains(&row);
+        if is_refused {
+            outcome.status = TrialStatus::Cancelled;
+        }
         if lease.is_live {
             self.run.leases -= 1;
             self.touch();
@@ -135,6 +143,7 @@ impl RunTurn<'_> {
         self.add_trial(row, trial);
 
         match trial_status {
+            _ if is_refused => self.end_node(row, NodeStatus::Failed, EndReason::RequestRefused),
             _ if is_unanswered => self.poll_again(row),
             TrialStatus::Succeeded => self.end_node(row, NodeStatus::Succeeded, EndReason::Normal),
             TrialStatus::Cancelled => self.end_node(row, NodeStatus::Cancelled, EndReason::Normal),
@@ -184,6 +193,7 @@ impl RunTurn<'_> {
             outputs: outcome.outputs,
             log: outcome.log,
             last_lines: outcome.last_lines,
+            ranks: Box::default(),
         }))
     }
 
@@ -239,10 +249,23 @@ impl RunTurn<'_> {
             && self.run.nodes.get(row).flags.has(NodeFlags::DECIDING)
     }
 
+    /// Fails a ready step that can never get a lease. Another attempt would not get one either.
+    pub fn fail_deadlocked(&mut self, row: u32, reason: Arc<str>) {
+        // A step inside nested functions is found once for each of them.
+        if self.run.nodes.get(row).status == NodeStatus::Ready {
+            self.record_reason(row, reason);
+            self.end_waiting(row, NodeStatus::Failed, EndReason::Deadlock);
+        }
+    }
+
     /// Ends a node that waits for a worker or a timer.
     pub(super) fn end_waiting(&mut self, row: u32, status: NodeStatus, reason: EndReason) {
         let fence = Fence(self.run.nodes.get(row).fence);
         self.stop_waiting(row);
+        // This stream has only asked for its condition early. It ends when its last edge does.
+        if self.run.is_ahead_of_owner(row) {
+            return;
+        }
         self.leases.remove(fence);
         self.end_node(row, status, reason);
     }

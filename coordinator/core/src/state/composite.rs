@@ -13,8 +13,11 @@ use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 use dagmar_common::{json_list, map_items};
 
+use super::added_frames::{AddedFrames, FrameInput};
+use super::calls::Calls;
 use super::cow_table::{Column, Freeze};
 use super::node::NONE;
+use super::stream::StreamItems;
 
 /// The frames of one composite node. Those before `next` are open or have ended; later ones cost
 /// nothing.
@@ -23,7 +26,7 @@ pub(crate) struct GroupRow {
     /// The row of its composite node; valid until that node's frame has ended.
     pub node: u32,
     pub composite: CompositeNo,
-    /// The section of its first frame.
+    /// The section of its first frame. Calls have their own, and this is the one around them.
     pub body: SectionNo,
     /// Map: the list; the text of item `next` starts at `cursor`. Conditional: the value that chose
     /// the branch.
@@ -49,7 +52,7 @@ pub(crate) struct GroupRow {
     pub ended: u32,
     pub failed: u32,
     pub cancelled: u32,
-    /// The items that have failed or are certain to; only for a map with `allow_failures`.
+    /// The items that have failed or are certain to; only with `allow_failures` or `stream`.
     pub failing_items: BTreeSet<u32>,
     pub phase: Phase,
     /// An `OpenFrames` item is on the agenda.
@@ -74,6 +77,13 @@ pub(crate) struct GroupRow {
     pub merge: MergeState,
     /// The merged values.
     pub outputs: ValueView,
+    /// The frames of a composite that gains them while it runs. `count` and `next` are then both
+    /// one past the highest of their numbers, until a reducer is added.
+    pub added: Option<Box<AddedFrames>>,
+    /// Set if those frames are the calls of a dynamic function.
+    pub calls: Option<Box<Calls>>,
+    /// Set if those frames are the items of a stream.
+    pub stream: Option<Box<StreamItems>>,
 }
 
 /// The scope shared by all items of a map, so that a worker builds that part of their environment
@@ -141,12 +151,17 @@ impl Freeze for GroupRow {
 
 impl GroupRow {
     pub fn all_ended(&self) -> bool {
-        self.ended == self.count - self.first
+        let may_grow = self.added.as_ref().is_some_and(|added| !added.is_closed);
+        !may_grow
+            && self.ended == self.frame_count() + self.dropped_count() + u32::from(self.is_reducing)
     }
 
-    /// The number of frames known so far, excluding a reducer's frame.
+    /// The number of frames known so far, excluding a reducer's and those that a stream has dropped.
     pub fn frame_count(&self) -> u32 {
-        self.count - self.first - u32::from(self.is_reducing)
+        match &self.added {
+            Some(added) => added.frames.len() as u32 - self.dropped_count(),
+            None => self.count - self.first - u32::from(self.is_reducing),
+        }
     }
 
     /// The number of frames that have succeeded, excluding a reducer's frame.
@@ -156,7 +171,7 @@ impl GroupRow {
         } else {
             // A frame can count as both failed and cancelled.
             self.ended
-                .saturating_sub(self.failed + self.cancelled)
+                .saturating_sub(self.failed + self.cancelled + self.dropped_count())
                 .min(self.frame_count())
         }
     }
@@ -183,6 +198,9 @@ impl GroupRow {
 
     /// An item of a map as users see it.
     pub fn displayed_item(&self, item: u32) -> Option<Value> {
+        if let Some(added) = self.added_frame(item) {
+            return added.item().map(map_items::with_names);
+        }
         let (start, end) = self.item_span(item)?;
         let text = &self.items.raw_json()[start as usize..end as usize];
         Some(map_items::with_names(&Value::from_raw_json(text)))
@@ -200,6 +218,11 @@ impl GroupRow {
     /// The initial values of a frame, excluding its item; in a loop, the results of earlier
     /// iterations.
     pub fn initial_values(&self, frame: u32, is_loop: bool) -> ValueView {
+        if let Some(added) = self.added_frame(frame)
+            && let FrameInput::Arguments(arguments) = &added.input
+        {
+            return arguments.clone();
+        }
         let previous = if is_loop { frame.checked_sub(1) } else { None };
         match previous.and_then(|previous| self.range_starting_at(previous)) {
             Some(range) => range.result.clone(),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::graph::{Graph, NodeKind, SecretSource, Task};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::lease::OutputValue;
+use dagmar_common::lease::{CallKey, CallOutcome, NamedValue, OutputValue, StepRequest};
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 
@@ -20,14 +20,23 @@ pub(crate) const RUN: u64 = 4_096;
 pub(crate) const GROUP: u64 = 896;
 /// An item in the indexes of its map, and its label in the run log.
 pub(crate) const ITEM: u64 = 24;
+/// The key and the position of an item of a stream.
+pub(crate) const STREAM_ITEM: u64 = 128;
 pub(crate) const RANGE: u64 = 40;
 /// An index in the path of a frame or a group.
 pub(crate) const INDEX: u64 = 4;
 /// An entry of a map or a view, without its texts.
 pub(crate) const ENTRY: u64 = 96;
+/// A call or a streamed item in the tables of its group, without its values.
+pub(crate) const ADDED_FRAME: u64 = 96;
+/// The empty tables for the calls of a function.
+pub(crate) const CALLS: u64 = 1_024;
 /// A staged payload without its bytes.
 pub(crate) const PAYLOAD: u64 = 4_096;
 
+/// The row of a call, and its entries in the indexes.
+const CALL: u64 = 512;
+const CALL_KEY: u64 = 32;
 const FRAME: u64 = 112;
 const NODE: u64 = 56;
 const NODE_SUMMARY: u64 = 24;
@@ -35,6 +44,7 @@ const NODE_SUMMARY: u64 = 24;
 const PENDING_NODE: u64 = 384;
 const TRIAL: u64 = 80;
 const TRIAL_USAGE: u64 = 48;
+const RANK: u64 = 80;
 const TRIAL_DETAILS: u64 = 128;
 /// A string in a list, without its text.
 const NAME: u64 = 48;
@@ -173,6 +183,45 @@ pub(crate) fn of_outputs(outputs: &[OutputValue]) -> u64 {
         .sum()
 }
 
+pub(crate) fn of_named_values(values: &[NamedValue]) -> u64 {
+    values
+        .iter()
+        .map(|named| of_value(&named.name, &named.value))
+        .sum()
+}
+
+/// The footprint of a call without its arguments.
+pub(crate) fn of_call(producers: &[CallKey]) -> u64 {
+    CALL + CALL_KEY * producers.len() as u64
+}
+
+pub(crate) fn of_call_outcome(outcome: &CallOutcome) -> u64 {
+    match outcome {
+        CallOutcome::Succeeded(values) => of_named_values(values),
+        CallOutcome::Failed(failure) | CallOutcome::Unknown(failure) => {
+            ENTRY + (failure.step.len() + failure.reason.len() + failure.last_lines.len()) as u64
+        }
+        CallOutcome::Cancelled => 0,
+    }
+}
+
+/// The room that a request of a running step needs; None if it adds no work.
+pub(crate) fn of_request(request: &StepRequest) -> Option<u64> {
+    match request {
+        StepRequest::Define {
+            document: value, ..
+        }
+        | StepRequest::Yield(value) => Some(of_value("", value)),
+        StepRequest::Call(call) => {
+            Some(of_call(&call.producers) + of_named_values(&call.arguments))
+        }
+        StepRequest::Cancel(_)
+        | StepRequest::EndOfItems
+        | StepRequest::Wait
+        | StepRequest::Resume => None,
+    }
+}
+
 /// The footprint of a trial without its view. Details count even if they are shared, because a
 /// snapshot does not share them.
 pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
@@ -182,6 +231,7 @@ pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
     }
     if let Some(details) = &trial.details {
         footprint += TRIAL_DETAILS + details.last_lines.len() as u64 + of_outputs(&details.outputs);
+        footprint += RANK * details.ranks.len() as u64;
     }
     footprint
 }

@@ -18,14 +18,17 @@ use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
 
+use super::calls::AcceptedRequests;
 use super::composite::GroupRow;
 use super::cow_table::{Column, Freeze};
 use super::frame::FrameRow;
+use super::gang::Gang;
 use super::graph::SharedGraph;
 use super::imported::ImportedSteps;
 use super::node::{NodeFlags, NodeRow, NodeSummary, to_link};
 use super::ready_queues::ReadyQueues;
 use super::run_quota::RunQuotaStatus;
+use super::stream::StreamInbox;
 use super::trial::TrialRow;
 use crate::cow_map::CowMap;
 
@@ -72,12 +75,18 @@ pub(crate) struct RunRow {
     pub child_results: BTreeMap<Arc<str>, Value>,
     /// The items that the leader has computed for maps, by the digest of their request.
     pub lists: BTreeMap<Digest, Value>,
+    /// What the maps with `stream` have received, by the rows of their nodes.
+    pub streams: CowMap<u32, StreamInbox>,
     /// The waits that have started, and the tasks that are being polled.
     pub waits: BTreeMap<u32, ActiveWait>,
     /// Errors from evaluating a condition or compiling a section, and how waits ended, by step path.
     pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,
     /// Time limits of finalizers after a stop: the timer of each node.
     pub finalizer_timers: BTreeMap<u32, u32>,
+    /// The requests that steps have made to add work, by the row of each step that has not ended.
+    pub accepted_requests: BTreeMap<u32, AcceptedRequests>,
+    /// The steps whose trials are being stopped because a request was refused. They then fail.
+    pub refused_steps: BTreeSet<u32>,
     /// Set by a second cancel, which also ends finalizers.
     pub is_force_cancelled: bool,
     /// The user who has paused the run.
@@ -88,6 +97,8 @@ pub(crate) struct RunRow {
     pub memory_increases: BTreeMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
     pub avoidances: BTreeMap<u32, Avoidance>,
+    /// The running attempts of steps with `nodes`, by row.
+    pub gangs: BTreeMap<u32, Gang>,
     /// The workers that have run each function with `reuse`, the most recent first.
     pub resident_workers: BTreeMap<Arc<str>, Vec<WorkerNo>>,
     /// The log entries that started and ended the run.
@@ -225,6 +236,10 @@ pub(crate) enum AgendaItem {
         frame: u32,
         from: u32,
     },
+    /// Turn what a map with `stream` has received into frames.
+    AdvanceStream {
+        node: u32,
+    },
     /// Start the finalizers of a frame, from this one on.
     StartFinalizers {
         frame: u32,
@@ -297,6 +312,9 @@ impl RunRow {
     /// The dot path of a group's composite.
     pub fn composite_path(&self, group: u32) -> String {
         let row = self.groups.get(group);
+        if let Some(calls) = &row.calls {
+            return calls.path.to_string();
+        }
         let graph = &self.graph.graph;
         match graph.section(row.body).parent() {
             Some((section, node)) => graph.path(section, node, &row.indices),

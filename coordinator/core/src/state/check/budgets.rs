@@ -32,6 +32,12 @@ impl RunRow {
             open_steps +=
                 u64::from(group.open.saturating_sub(1)) * self.steps_of_further_item(group);
         }
+        for (group, item) in self.open_frames.keys() {
+            let group = self.groups.get(*group);
+            if group.calls.is_some() {
+                open_steps += self.steps_of_further_frame(group, *item);
+            }
+        }
 
         holds!(
             self.open_steps == open_steps,

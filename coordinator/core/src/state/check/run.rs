@@ -45,6 +45,7 @@ impl RunRow {
         }
 
         self.check_queues(ready)?;
+        self.check_streams()?;
         holds!(
             self.awaiting_approval.is_subset(&self.deciding),
             "an approval has no ticket"
@@ -132,7 +133,10 @@ impl RunRow {
             );
             remaining += u32::from(!node.status.has_ended());
             let all_edges_ended = node.ended_edges == section.incoming(no);
-            if node.status != NodeStatus::Waiting {
+            let starts_early = node
+                .group()
+                .is_some_and(|group| self.groups.get(group).added.is_some());
+            if node.status != NodeStatus::Waiting && !starts_early {
                 holds!(
                     all_edges_ended,
                     "{name} in frame {number} started before its edges ended"
@@ -211,6 +215,13 @@ impl RunRow {
                 "group {number} has {} frames open",
                 open_frames[number]
             );
+            let is_consistent = group.phase == Phase::Running || group.all_ended();
+            holds!(is_consistent, "group {number} ended early");
+            if let Some(added) = &group.added {
+                self.check_added_frames(number as u32, added)?;
+                continue;
+            }
+
             // Each frame that was ever opened is still open, awaits a retry, or is in a range.
             let recorded: u32 = group.ranges.iter().map(|range| range.count).sum();
             let retried = group.retried.len() as u32;
@@ -229,8 +240,6 @@ impl RunRow {
                 "group {number}: {} frames ended",
                 group.ended
             );
-            let is_consistent = group.phase == Phase::Running || group.all_ended();
-            holds!(is_consistent, "group {number} ended early");
             let is_running = self.is_group_of(group.node, number as u32) && is_live(group.phase);
             let view = &self.nodes.get(group.node).view;
             holds!(

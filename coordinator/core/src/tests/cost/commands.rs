@@ -3,7 +3,7 @@
 use dagmar_common::context::RunContext;
 use dagmar_common::delivery::DeliveryChange;
 use dagmar_common::graph::{self, Partitioning};
-use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, WorkerId};
+use dagmar_common::ids::{ClusterId, Digest, Fence, LogIndex, RunId, WorkerId};
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::member::{Grants, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
@@ -25,6 +25,7 @@ use crate::retry::RetryPlanner;
 use crate::status::Reconciler;
 use crate::tests::authorization::{invitation, member_command, revocation, root};
 use crate::tests::builder::{graph, task};
+use crate::tests::calls::{calls_of, command, function_graph};
 use crate::tests::harness::hello;
 use crate::tests::quotas::named;
 use dagmar_common::record::retry::RetrySelection;
@@ -33,6 +34,7 @@ pub const BOUNDED: &[Case] = &[
     submissions,
     staged_submission,
     decisions,
+    calls,
     control_of_a_run,
     retries,
     control_of_workers,
@@ -106,6 +108,38 @@ fn decisions(cluster: &mut Cluster) {
         outcome: Err("no such alias".to_owned()),
     };
     cluster.measure_command("the answer about references", supply);
+}
+
+fn calls(cluster: &mut Cluster) {
+    let function = function_graph(task_in(IDLE, "f"));
+    let submit = Command::Submit(SubmitRun {
+        graph: Payload::Inline(graph::encode(&function)),
+        ..cluster.submission(&[task("f")])
+    });
+    cluster.apply(submit);
+    let run = cluster.state.last_run;
+    let fence = Fence(cluster.state.leases.last_fence);
+    let worker = cluster
+        .state
+        .workers
+        .id(cluster.state.lease(fence).unwrap().worker);
+    cluster.measure_command(
+        "a first call",
+        command(worker, fence, 0, calls_of("one", &[1])),
+    );
+
+    let definition = graph::encode(&graph(&[task_in(IDLE, "t")]));
+    let decided = Command::Decided {
+        run,
+        node: 1,
+        ticket: cluster.state.decision_request(run, 1).unwrap().ticket,
+        decision: NodeDecision::Section(Payload::Inline(definition)),
+    };
+    cluster.measure_command("a compiled definition", decided);
+    cluster.measure_command(
+        "a further call",
+        command(worker, fence, 2, calls_of("one", &[2])),
+    );
 }
 
 fn control_of_a_run(cluster: &mut Cluster) {
@@ -275,9 +309,17 @@ fn namespaces(cluster: &mut Cluster) {
             namespace: DEFAULT,
             name: "database".to_owned(),
             size,
+            rate: "150/s".parse().ok(),
         };
         cluster.measure_command(name, set_pool);
     }
+
+    let observed = Command::ObservePool(crate::command::ObservedPool {
+        name: "database".to_owned(),
+        size: Some(2),
+        used_elsewhere: 1,
+    });
+    cluster.measure_command("observing a pool", observed);
 }
 
 fn members(cluster: &mut Cluster) {

@@ -1,0 +1,229 @@
+//! Applies the requests with which a running step adds calls or items to its run (decision 0158).
+//!
+//! A worker resends requests until it learns that they were accepted, so duplicates are normal. So
+//! are requests from a process that was given up for lost, and whose step runs elsewhere by now.
+
+use dagmar_common::ids::{Fence, WorkerId};
+use dagmar_common::lease::{CallOutcome, StepRequest, StepRequests};
+use dagmar_common::member::Role;
+use dagmar_common::record::retry::RetrySelection;
+use thiserror::Error;
+
+use crate::effect::{ApplyOutput, Reply};
+use crate::exceeded::LimitExceeded;
+use crate::members::MemberKind;
+use crate::retry::{RetryPlan, RetryPlanner};
+use crate::rules::EntryContext;
+use crate::rules::calls::CallError;
+use crate::rules::retry_step::RestartTarget;
+use crate::rules::streams::StreamError;
+use crate::state::added_frames::FrameProgress;
+use crate::state::budget::Threshold;
+use crate::state::calls::{AcceptedRequests, CallRerun};
+use crate::state::run::RunRow;
+use crate::state::{State, footprint};
+
+/// Why a request is refused, which fails its step.
+#[derive(Debug, Error)]
+enum RequestError {
+    #[error(
+        "cannot add work to the run, because its submitter `{0}` may no longer start runs here; \
+         somebody who may can retry it"
+    )]
+    NotPermitted(String),
+    #[error("cannot add work to the run: {0}")]
+    Limit(#[from] LimitExceeded),
+    #[error("this step cannot yield items, because no map with `stream` reads its list")]
+    NotAProducer,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+}
+
+/// The trial from which requests come.
+#[derive(Clone, Copy)]
+struct Requester {
+    fence: Fence,
+    slot: u32,
+    row: u32,
+}
+
+impl State {
+    pub(super) fn on_step_requests(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerId,
+        StepRequests {
+            fence,
+            first,
+            requests,
+        }: StepRequests,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        // A lease leaves the table when its step ends or is granted again. Until then even an
+        // expired one counts, because its outcome would, and that relies on its requests.
+        let lease = self
+            .worker_no(worker)
+            .and_then(|worker| self.own_lease(worker, fence));
+        let Some(lease) = lease else {
+            return Reply::Dropped;
+        };
+        let slot = lease.slot;
+        let row = lease.node;
+        if self.runs.get(slot).nodes.get(row).fence != fence.0 {
+            return Reply::Dropped;
+        }
+
+        // After a gap nothing is accepted. The report tells the worker where to continue.
+        let accepted = self.runs.get(slot).accepted_request_count(row);
+        if let Some(duplicates) = accepted.checked_sub(first) {
+            let count = accepted.max(first + requests.len() as u64);
+            let run = self.runs.get_mut(slot);
+            run.accepted_requests
+                .insert(row, AcceptedRequests { fence, count });
+
+            let requester = Requester { fence, slot, row };
+            for request in requests.into_iter().skip(duplicates as usize) {
+                *units += 1;
+                if let Err(error) = self.apply_request(entry, requester, request, units, out) {
+                    self.turn(slot, entry, out)
+                        .fail_owner(row, error.to_string());
+                }
+            }
+        }
+
+        self.turn(slot, entry, out).report_progress(row);
+        self.rerun_calls(entry, units, out);
+        self.enqueue_run(slot);
+        Reply::Done
+    }
+
+    fn apply_request(
+        &mut self,
+        entry: EntryContext,
+        Requester { fence, slot, row }: Requester,
+        request: StepRequest,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) -> Result<(), RequestError> {
+        // The requests of a step that is being stopped count as accepted all the same, because its
+        // worker holds back the outcome until they are.
+        let has_ended = self.runs.get(slot).nodes.get(row).status.has_ended();
+        if has_ended || self.turn(slot, entry, out).expects_cancellation(row) {
+            return Ok(());
+        }
+        if let Some(bytes) = footprint::of_request(&request) {
+            let run = self.runs.get(slot);
+            self.check_submitter(run)?;
+            self.check_room(&run.namespace, bytes, Threshold::RefuseAll)?;
+        }
+
+        let mut turn = self.turn(slot, entry, out);
+        match request {
+            StepRequest::Define {
+                definition,
+                document,
+            } => turn.on_define(row, definition, document)?,
+            StepRequest::Call(call) => turn.on_call(row, call)?,
+            StepRequest::Cancel(key) => turn.on_cancel_call(row, key)?,
+            StepRequest::Yield(_) | StepRequest::EndOfItems if !turn.run.produces_items(row) => {
+                return Err(RequestError::NotAProducer);
+            }
+            StepRequest::Yield(item) => turn.on_yield(row, &item)?,
+            StepRequest::EndOfItems => turn.on_end_of_items(row),
+            StepRequest::Wait | StepRequest::Resume => {
+                // Any other step has nothing to wait for, and would only evade its quota.
+                if turn.run.added_work(row).is_some() {
+                    self.set_waiting(fence, request == StepRequest::Wait);
+                }
+                return Ok(());
+            }
+        }
+        *units += turn.units;
+        Ok(())
+    }
+
+    /// Fails if the member who has submitted the run could not submit it now. A function can go on
+    /// making calls for ever, and would otherwise be a way around a revocation.
+    fn check_submitter(&self, run: &RunRow) -> Result<(), RequestError> {
+        let context = &run.context.fields;
+        let Some(submitter) = &context.submitter else {
+            return Ok(());
+        };
+        // A local caller has no role, and a deployed pipeline outlives the rights of its author.
+        if submitter.role.is_empty() || context.is_triggered() {
+            return Ok(());
+        }
+        // The holder of a certificate from an external authority need not be registered.
+        let Some(member) = self.members.named(&submitter.name) else {
+            return Ok(());
+        };
+
+        let has_role = match member.kind {
+            MemberKind::User => member.grants.role_in(&run.namespace) >= Some(Role::Submitter),
+            // Their roles can come from a certificate or a login, which the run does not keep.
+            MemberKind::External(_) | MemberKind::Sso(_) | MemberKind::Fleet(_) => true,
+        };
+        if member.is_revoked || !has_role {
+            return Err(RequestError::NotPermitted(submitter.name.clone()));
+        }
+        Ok(())
+    }
+
+    /// Restarts the failed and cancelled calls that their functions have made again. As in the
+    /// retry of a run, the steps in them that have succeeded keep their results.
+    pub(super) fn rerun_calls(
+        &mut self,
+        entry: EntryContext,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) {
+        for rerun in std::mem::take(&mut out.call_reruns) {
+            let CallRerun { slot, group, frame } = rerun;
+            let run = self.runs.get(slot);
+            let call = run.calls(group).row(frame);
+            // This is requested again when the new definition has been compiled.
+            if call.next_definition.is_some() {
+                continue;
+            }
+            // Later in the same entry, the call may have been cancelled or restarted.
+            if !call.is_wanted
+                || call.end.is_some()
+                || run.frame_progress(group, frame) != FrameProgress::Ended
+            {
+                continue;
+            }
+
+            if let Some(plan) = self.plan_rerun(rerun) {
+                self.import_plan(entry, slot, plan, units, out);
+                self.turn(slot, entry, out).queue_call(group, frame);
+            } else {
+                let outcome = CallOutcome::Failed(run.call_failure(group, frame));
+                self.turn(slot, entry, out)
+                    .deliver_call(group, frame, outcome);
+            }
+            self.enqueue_run(slot);
+        }
+    }
+
+    /// None if the call cannot run again without repeating a step that has `idempotent: false`.
+    fn plan_rerun(&self, CallRerun { slot, group, frame }: CallRerun) -> Option<RetryPlan> {
+        let run = self.runs.get(slot);
+        let row = run.groups.get(group);
+        let indices = row.indices.iter().copied().chain([frame]).collect();
+        let mut planner = RetryPlanner::new(&run.graph.graph, RetrySelection::Failed)
+            .within(run.body(row, frame), indices);
+
+        let entries = run.records_of(self, RestartTarget::Item { group, item: frame });
+        for entry in &entries {
+            planner.push(entry);
+        }
+        let mut plan = planner.finish().ok()?;
+        for entry in entries {
+            plan.push(entry).ok()?;
+        }
+        Some(plan)
+    }
+}

@@ -1,0 +1,272 @@
+//! The calls of a dynamic function: adding, joining, cancelling and delivering them.
+//!
+//! The function's step is the *owner* of the section that follows it. Each call is one *frame* of
+//! that section, identified here by its number, and a *group* is the row that tracks those frames.
+//! The function alone decides what the failure of a call means, so none fails the section.
+//! Decision 0158 gives the reasons for these rules.
+
+mod definitions;
+mod section;
+
+use std::sync::Arc;
+
+use dagmar_common::error::sanitize;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Call, CallKey, CallOutcome, NamedValue};
+use dagmar_common::parameter;
+use dagmar_common::scope::{Rank, ValueView};
+use thiserror::Error;
+
+use crate::rules::RunTurn;
+use crate::state::added_frames::{FrameInput, FrameProgress};
+use crate::state::calls::{CallEnd, CallRerun, CallRow};
+use crate::state::footprint;
+use crate::state::frame::FrameFlags;
+
+/// Why a request of a function is refused.
+#[derive(Debug, Error)]
+pub(crate) enum CallError {
+    #[error("this step cannot call tasks; only a `@dg.dynamic` function can")]
+    NotAFunction,
+    #[error("a call names a definition that the function has not sent")]
+    UnknownDefinition,
+    #[error("a request names a call that the function has not made")]
+    UnknownCall,
+    #[error("`{}` is not a valid name for the argument of a call", sanitize(.0))]
+    InvalidArgumentName(Arc<str>),
+    #[error("cannot run a call: {0}")]
+    InvalidDefinition(Arc<str>),
+    #[error(
+        "`{step}` has `idempotent: false`, so its call needs `key=`; without one it could run twice \
+         if the function starts again"
+    )]
+    KeyRequired { step: String },
+}
+
+impl RunTurn<'_> {
+    /// Adds a call of the function at `owner`, or joins the one that has the same key.
+    pub fn on_call(&mut self, owner: u32, call: Call) -> Result<(), CallError> {
+        let group = self.ensure_calls_group(owner)?;
+        let definition = self.check_call(group, &call)?;
+
+        let caller = self.run.caller(owner);
+        let calls = self.run.calls_mut(group);
+        if calls.latest_caller != caller {
+            calls.latest_caller = caller;
+            calls.unrepeated = calls.rows.len() as u32;
+        }
+        if let Some(frame) = calls.frame_by_key.get(&call.key).copied() {
+            return self.join_call(group, frame, definition, &call);
+        }
+
+        let frame = calls.next_frame;
+        // A function that has caught up with its predecessor is expected to make new calls.
+        if calls.unrepeated > 0 {
+            calls.first_diverging_call.get_or_insert(frame);
+        }
+        let row = CallRow {
+            key: call.key,
+            definition,
+            next_definition: None,
+            arguments: self.charged_arguments(&call.arguments),
+            producers: call.producers,
+            has_explicit_key: call.has_explicit_key,
+            caller,
+            is_wanted: true,
+            is_abandoned: false,
+            reserved_delivery: None,
+            end: None,
+        };
+        self.insert_call(group, frame, row);
+        self.start_call(group, frame)
+    }
+
+    /// Checks what a call names, and returns the digest of its definition's document.
+    fn check_call(&self, group: u32, call: &Call) -> Result<Digest, CallError> {
+        for argument in &call.arguments {
+            // Other names would pass for artifacts, or for records of the engine.
+            if !parameter::is_name(&argument.name) {
+                return Err(CallError::InvalidArgumentName(argument.name.clone()));
+            }
+        }
+
+        let calls = self.run.calls(group);
+        if !call
+            .producers
+            .iter()
+            .all(|key| calls.frame_by_key.contains_key(key))
+        {
+            return Err(CallError::UnknownCall);
+        }
+        let definition = calls.definitions.get(&call.definition);
+        definition.copied().ok_or(CallError::UnknownDefinition)
+    }
+
+    fn charged_arguments(&mut self, arguments: &[NamedValue]) -> ValueView {
+        self.charge(footprint::of_named_values(arguments));
+        let mut view = ValueView::default();
+        for argument in arguments {
+            view = view.with(&argument.name, Rank::MIN, argument.value.clone());
+        }
+        view
+    }
+
+    fn insert_call(&mut self, group: u32, frame: u32, row: CallRow) {
+        self.charge(footprint::of_call(&row.producers));
+        let calls = self.run.calls_mut(group);
+        calls.next_frame = calls.next_frame.max(frame + 1);
+        calls.frame_by_key.insert(row.key, frame);
+        calls.rows.insert(frame, row);
+    }
+
+    /// Handles a known call. It keeps running or keeps its outcome, or else runs again.
+    fn join_call(
+        &mut self,
+        group: u32,
+        frame: u32,
+        definition: Digest,
+        call: &Call,
+    ) -> Result<(), CallError> {
+        let calls = self.run.calls_mut(group);
+        let caller = calls.latest_caller;
+        if calls.row(frame).caller != caller {
+            calls.unrepeated -= 1;
+        }
+
+        let row = calls.row_mut(frame);
+        let runs_again = match row.outcome_for(caller) {
+            Some(outcome) => *outcome == CallOutcome::Cancelled,
+            None => row.end.is_some() || !row.is_wanted,
+        };
+        row.caller = caller;
+        row.is_abandoned = false;
+        if !runs_again {
+            return Ok(());
+        }
+
+        row.is_wanted = true;
+        if let Some(withdrawn) = row.end.take() {
+            calls.deliveries.remove(&withdrawn.delivery);
+        }
+        // The key can stay while the values change: it may be the user's own, or name a producer
+        // that has run again.
+        let arguments = self.charged_arguments(&call.arguments);
+        self.charge(footprint::of_call(&call.producers));
+        let row = self.run.calls_mut(group).row_mut(frame);
+        row.next_definition = Some(definition);
+        row.arguments = arguments;
+        row.producers.clone_from(&call.producers);
+        self.start_call(group, frame)
+    }
+
+    /// Makes a call run, unless it has to wait for its definition to be compiled.
+    fn start_call(&mut self, group: u32, frame: u32) -> Result<(), CallError> {
+        let row = self.run.calls(group).row(frame);
+        let definition = row.next_definition.unwrap_or(row.definition);
+        let Some(body) = self.run.compiled_definition(group, definition) else {
+            let calls = self.run.calls_mut(group);
+            let uncompiled = calls
+                .uncompiled
+                .get_mut(&definition)
+                .ok_or(CallError::UnknownDefinition)?;
+            uncompiled.calls.push(frame);
+            return Ok(());
+        };
+        let row = self.run.calls_mut(group).row_mut(frame);
+        row.definition = definition;
+        row.next_definition = None;
+        if !row.has_explicit_key {
+            self.require_idempotent(body)?;
+        }
+
+        match self.run.frame_progress(group, frame) {
+            FrameProgress::NotOpened => self.queue_call(group, frame),
+            FrameProgress::Ended => self.request_rerun(group, frame),
+            // An open frame is still being cancelled. `on_call_ended` will run it again.
+            FrameProgress::Open(_) | FrameProgress::Queued => {}
+        }
+        Ok(())
+    }
+
+    /// Running an ended call again is planned like a retry, which needs more of the state than the
+    /// rules have. So `apply` does it, before the entry ends.
+    fn request_rerun(&mut self, group: u32, frame: u32) {
+        self.out.call_reruns.push(CallRerun {
+            slot: self.slot,
+            group,
+            frame,
+        });
+    }
+
+    /// Queues the frame of a call. If the call is not wanted, the frame only puts it on record.
+    pub fn queue_call(&mut self, group: u32, frame: u32) {
+        let Some(body) = self.run.call_body(group, frame) else {
+            return;
+        };
+        let row = self.run.calls(group).row(frame);
+        let input = FrameInput::Arguments(row.arguments.clone());
+        if row.is_wanted {
+            self.queue_frame(group, frame, body, input);
+        } else {
+            self.queue_cancelled_frame(group, frame, body, input);
+        }
+    }
+
+    pub fn on_cancel_call(&mut self, owner: u32, key: CallKey) -> Result<(), CallError> {
+        let group = self.run.calls_group(owner).ok_or(CallError::UnknownCall)?;
+        let frames = &self.run.calls(group).frame_by_key;
+        let frame = *frames.get(&key).ok_or(CallError::UnknownCall)?;
+        let is_cancelled = self.cancel_call(group, frame);
+        // An open frame is delivered when its steps have stopped.
+        if is_cancelled && self.run.frame_of_item(group, frame).is_none() {
+            self.deliver_call(group, frame, CallOutcome::Cancelled);
+        }
+        Ok(())
+    }
+
+    /// Returns false if the call has an outcome, or is cancelled already.
+    fn cancel_call(&mut self, group: u32, frame: u32) -> bool {
+        let row = self.run.calls(group).row(frame);
+        if !row.is_wanted || row.end.is_some() || row.reserved_delivery.is_some() {
+            return false;
+        }
+        self.run.calls_mut(group).row_mut(frame).is_wanted = false;
+        self.cancel_frame(group, frame);
+        true
+    }
+
+    /// Handles the end of a call's frame, which has been recorded.
+    pub(super) fn on_call_ended(&mut self, group: u32, frame: u32, flags: FrameFlags) {
+        let owner = self.run.calls(group).owner;
+        let is_owner_ending =
+            self.run.nodes.get(owner).status.has_ended() || self.expects_cancellation(owner);
+        // A function that is being stopped must not learn that its calls were. It could handle that
+        // and return a partial result, which a retry of the run would keep.
+        if is_owner_ending && flags.has(FrameFlags::CANCELLED) {
+            return;
+        }
+
+        let outcome = self.run.call_outcome(group, frame, flags);
+        let was_made_again = self.run.groups.get(group).is_frame_cancelled(frame)
+            && self.run.calls(group).row(frame).is_wanted;
+        if outcome == CallOutcome::Cancelled && was_made_again {
+            self.request_rerun(group, frame);
+        } else {
+            self.deliver_call(group, frame, outcome);
+        }
+    }
+
+    /// Adds the end of a call to the list that every attempt of the function reads.
+    pub fn deliver_call(&mut self, group: u32, frame: u32, outcome: CallOutcome) {
+        self.charge(footprint::of_call_outcome(&outcome));
+        let calls = self.run.calls_mut(group);
+        let reserved = calls.row_mut(frame).reserved_delivery.take();
+        let delivery = reserved.unwrap_or(calls.next_delivery);
+        calls.next_delivery = calls.next_delivery.max(delivery + 1);
+        calls.deliveries.insert(delivery, frame);
+        calls.row_mut(frame).end = Some(CallEnd { delivery, outcome });
+
+        let owner = calls.owner;
+        self.report_progress(owner);
+    }
+}

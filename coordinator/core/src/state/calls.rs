@@ -1,0 +1,203 @@
+//! The calls of a dynamic function, and the requests with which a running step adds work.
+//!
+//! The function's step is the *owner* of a section beside it, in which each call is one numbered
+//! frame. These rows outlive the owner's attempts, so a function that starts again finds its calls.
+//! A *definition* is the section that a call runs, and a *delivery* reports how a call has ended.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::{CallKey, CallOutcome};
+use dagmar_common::scope::ValueView;
+use dagmar_common::value::Value;
+
+use super::run::RunRow;
+use crate::cow_map::CowMap;
+
+/// How far `apply` has come in the numbered requests of a step's latest attempt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AcceptedRequests {
+    pub fence: Fence,
+    pub count: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Calls {
+    /// The row of the function's step; valid until the section has ended.
+    pub owner: u32,
+    /// The dot path of the section.
+    pub path: Arc<str>,
+    /// The calls by the numbers of their frames.
+    pub rows: CowMap<u32, CallRow>,
+    pub frame_by_key: CowMap<CallKey, u32>,
+    pub next_frame: u32,
+    /// The frames by the numbers of their deliveries. A call that runs again leaves a gap.
+    pub deliveries: CowMap<u64, u32>,
+    pub next_delivery: u64,
+    /// The digest of each definition's document, by the name that the function has given it. The
+    /// graph is shared with other steps, so it must not go by a name that a process chooses.
+    pub definitions: CowMap<Digest, Digest>,
+    /// The definitions that the leader has yet to compile, by the digests of their documents.
+    pub uncompiled: BTreeMap<Digest, UncompiledDefinition>,
+    /// The entry of `uncompiled` that the leader has been asked for.
+    pub compiling: Option<Digest>,
+    /// The attempt that has made the latest call.
+    pub latest_caller: Caller,
+    /// The number of known calls that this attempt has not made yet.
+    pub unrepeated: u32,
+    /// The first new call that an attempt made before it had repeated all known ones.
+    pub first_diverging_call: Option<u32>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct UncompiledDefinition {
+    pub document: Value,
+    /// The frames of the calls that wait for it.
+    pub calls: Vec<u32>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct CallRow {
+    pub key: CallKey,
+    /// The digest of the definition's document.
+    pub definition: Digest,
+    /// Replaces `definition` once it is compiled. A call that runs again can have another one under
+    /// the same key, for example with more memory.
+    pub next_definition: Option<Digest>,
+    pub arguments: ValueView,
+    /// The calls whose results are among the arguments.
+    pub producers: Vec<CallKey>,
+    pub has_explicit_key: bool,
+    /// The latest attempt that has made the call.
+    pub caller: Caller,
+    /// False once the call is cancelled, until the function makes it again.
+    pub is_wanted: bool,
+    /// Whether the function has succeeded in an attempt that did not make this call.
+    pub is_abandoned: bool,
+    /// Set while the call gets back the result that it had before the run was retried. Its end will
+    /// be delivered under this number, which keeps the original order.
+    pub reserved_delivery: Option<u64>,
+    pub end: Option<CallEnd>,
+}
+
+/// One trial of the function's step. The default stands for those before a retry of the run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub fence: Option<Fence>,
+    /// The failures of the step before this trial. A lost trial does not count as one.
+    pub failed_attempts: u8,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct CallEnd {
+    pub delivery: u64,
+    pub outcome: CallOutcome,
+}
+
+/// An ended call that the function has made again, and that runs again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallRerun {
+    /// The index of its run in the run table.
+    pub slot: u32,
+    pub group: u32,
+    pub frame: u32,
+}
+
+impl Calls {
+    pub fn row(&self, frame: u32) -> &CallRow {
+        match self.rows.get(&frame) {
+            Some(row) => row,
+            None => unreachable!("frame {frame} is not a call"),
+        }
+    }
+
+    pub fn row_mut(&mut self, frame: u32) -> &mut CallRow {
+        match self.rows.get_mut(&frame) {
+            Some(row) => row,
+            None => unreachable!("frame {frame} is not a call"),
+        }
+    }
+
+    /// The document that the leader has been asked to compile.
+    pub fn document_to_compile(&self) -> Option<&Value> {
+        Some(&self.uncompiled.get(&self.compiling?)?.document)
+    }
+}
+
+impl CallRow {
+    pub fn has_succeeded(&self) -> bool {
+        self.end
+            .as_ref()
+            .is_some_and(|end| matches!(end.outcome, CallOutcome::Succeeded(_)))
+    }
+
+    /// The outcome that `reader` is told. None if the call has not ended, or will run again when
+    /// `reader` makes it.
+    pub fn outcome_for(&self, reader: Caller) -> Option<&CallOutcome> {
+        let outcome = &self.end.as_ref()?.outcome;
+        let is_valid = match outcome {
+            CallOutcome::Succeeded(_) | CallOutcome::Unknown(_) => true,
+            // A lost function must see the same failure again, in order to take the same path. One
+            // that has failed is retried in the hope of another outcome.
+            CallOutcome::Failed(_) => self.caller.failed_attempts == reader.failed_attempts,
+            // The reason to cancel, such as a timeout, may not arise in another attempt.
+            CallOutcome::Cancelled => self.caller == reader,
+        };
+        is_valid.then_some(outcome)
+    }
+}
+
+impl RunRow {
+    /// The row of the section in which the calls of the step at `owner` run, if it can make any.
+    pub fn calls_section(&self, owner: u32) -> Option<u32> {
+        let frame = self.frames.get(self.nodes.get(owner).frame);
+        let node = self
+            .graph
+            .graph
+            .calls_section(frame.section, frame.node(owner))?;
+        Some(frame.row(node))
+    }
+
+    /// The group of that section, once the step has started to make calls.
+    pub fn calls_group(&self, owner: u32) -> Option<u32> {
+        self.group_with_calls(self.calls_section(owner)?)
+    }
+
+    /// The group of the node at `row`, if that is a section in which calls run.
+    pub fn group_with_calls(&self, row: u32) -> Option<u32> {
+        let group = self.nodes.get(row).group()?;
+        self.groups.get(group).calls.is_some().then_some(group)
+    }
+
+    pub fn calls(&self, group: u32) -> &Calls {
+        match &self.groups.get(group).calls {
+            Some(calls) => calls,
+            None => unreachable!("group {group} has no calls"),
+        }
+    }
+
+    pub fn calls_mut(&mut self, group: u32) -> &mut Calls {
+        match &mut self.groups.get_mut(group).calls {
+            Some(calls) => calls,
+            None => unreachable!("group {group} has no calls"),
+        }
+    }
+
+    /// The latest trial of the step at `owner`.
+    pub fn caller(&self, owner: u32) -> Caller {
+        let node = self.nodes.get(owner);
+        Caller {
+            fence: Some(Fence(node.fence)),
+            failed_attempts: node.failed_attempts,
+        }
+    }
+
+    /// The number of requests that were accepted from the latest trial of the step at `owner`.
+    pub fn accepted_request_count(&self, owner: u32) -> u64 {
+        match self.accepted_requests.get(&owner) {
+            Some(accepted) if accepted.fence.0 == self.nodes.get(owner).fence => accepted.count,
+            _ => 0,
+        }
+    }
+}

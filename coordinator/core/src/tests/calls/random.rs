@@ -1,0 +1,126 @@
+//! Nested functions that call, cancel, fail and get lost at random, while the agenda lags behind.
+//! The harness checks the invariants of the state, and its snapshots, after every entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::{CallKey, CallOutcome, ExitReason, StepRequest, TrialStatus};
+
+use super::{RUN, calls_of, command, key, progress, start};
+use crate::command::Command;
+use crate::tests::builder::task;
+use crate::tests::harness::{Harness, WORKER, outcome};
+use crate::tests::random::{Rng, seeds};
+
+const DEFINITIONS: [&str; 4] = ["one", "two", "once", "nested"];
+
+struct Scenario {
+    harness: Harness,
+    rng: Rng,
+    /// The steps that have succeeded, and those that may have run and must not run twice.
+    finished: BTreeSet<String>,
+    /// The successes that each function has been told, in order.
+    successes: BTreeMap<String, Vec<CallKey>>,
+}
+
+impl Scenario {
+    fn act(&mut self, fence: Fence) {
+        let start = &self.harness.running[&fence];
+        let path = start.name.path.to_string();
+        let is_function = start.added_work.is_some();
+        match self.rng.below(if is_function { 24 } else { 5 }) {
+            0 if path == "f" => self.harness.settle(),
+            0 => self.end(fence, TrialStatus::Succeeded),
+            1 => self.end(fence, TrialStatus::Failed(ExitReason::Code(1))),
+            // Unless the coordinator has asked for it, this is the loss of the trial.
+            2 | 3 => self.end(fence, TrialStatus::Cancelled),
+            4..=7 => self.harness.settle(),
+            _ => self.make_call(fence, path),
+        }
+    }
+
+    fn make_call(&mut self, fence: Fence, path: String) {
+        let progress = progress(&self.harness, fence);
+        let succeeded = progress
+            .deliveries
+            .iter()
+            .filter(|delivery| matches!(delivery.outcome, CallOutcome::Succeeded(_)));
+        let told: Vec<CallKey> = succeeded.map(|delivery| delivery.key).collect();
+        let earlier = self.successes.entry(path).or_default();
+        assert!(
+            told.iter()
+                .zip(&*earlier)
+                .all(|(now, before)| now == before)
+        );
+        if told.len() > earlier.len() {
+            *earlier = told;
+        }
+
+        let number = self.rng.below(6) as u8;
+        let mut requests = calls_of(
+            DEFINITIONS[usize::from(number) % DEFINITIONS.len()],
+            &[number],
+        );
+        if self.rng.below(3) == 0 {
+            requests.push(StepRequest::Cancel(key(number)));
+        }
+        self.harness
+            .apply(vec![command(WORKER, fence, progress.accepted, requests)]);
+    }
+
+    fn end(&mut self, fence: Fence, status: TrialStatus) {
+        let start = self.harness.running.remove(&fence).unwrap();
+        let path = start.name.path.to_string();
+        assert!(!self.finished.contains(&path), "{path} ran again");
+        let is_unknown = status == TrialStatus::Cancelled && start.task.guarantees.at_most_once;
+        if status == TrialStatus::Succeeded || is_unknown {
+            self.finished.insert(path);
+        }
+        let outcomes = vec![outcome(fence, status, &[("document", "null")])];
+        self.harness.apply(vec![Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        }]);
+    }
+
+    fn random_trial(&mut self) -> Option<Fence> {
+        if self.harness.running.is_empty() {
+            self.harness.settle();
+        }
+        let index = self.rng.below(self.harness.running.len().max(1) as u64);
+        self.harness.running.keys().nth(index as usize).copied()
+    }
+}
+
+#[test]
+fn no_finished_step_runs_again_and_every_run_ends() {
+    for seed in 0..seeds() * 2 {
+        println!("seed {seed}");
+        let mut harness = start(task("f").attempts(5));
+        if seed % 2 == 0 {
+            harness.change_ruleset(|ruleset| {
+                ruleset.entry_units = 8;
+                ruleset.run_open_steps = 6;
+            });
+        }
+        let mut scenario = Scenario {
+            harness,
+            rng: Rng(seed << 32),
+            finished: BTreeSet::new(),
+            successes: BTreeMap::new(),
+        };
+
+        for _ in 0..100 {
+            if let Some(fence) = scenario.random_trial() {
+                scenario.act(fence);
+            }
+        }
+        if seed % 3 == 0 && scenario.harness.ended.is_empty() {
+            scenario.harness.cancel(RUN);
+        }
+        while let Some(fence) = scenario.random_trial() {
+            scenario.end(fence, TrialStatus::Succeeded);
+        }
+        assert!(scenario.harness.ended.contains_key(&RUN));
+    }
+}
