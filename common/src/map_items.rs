@@ -12,9 +12,11 @@ use thiserror::Error;
 use crate::artifact::{PathPattern, PathPatternError};
 use crate::data::{self, DataRef, FileContent, TreeRef, display_path};
 use crate::error::Error;
-use crate::graph::{Dimension, DimensionValues, ItemSource, MapItems};
+use crate::graph::{Dimension, DimensionValues, ItemFill, ItemSource, MapItems, StepArgument};
 use crate::ids::{Digest, Sha256};
-use crate::limits::{MAP_BATCH_BYTES_MAX, MAP_ITEMS_BYTES_MAX, MATRIX_COMBINATIONS_MAX};
+use crate::limits::{
+    FAILED_ITEMS_BYTES_MAX, MAP_BATCH_BYTES_MAX, MAP_ITEMS_BYTES_MAX, MATRIX_COMBINATIONS_MAX,
+};
 use crate::value::Value;
 use crate::{json_list, large_value, python_objects};
 
@@ -64,6 +66,14 @@ pub enum ItemsError {
         MAP_BATCH_BYTES_MAX >> 20
     )]
     BatchTooLong,
+    #[error(
+        "`fill` cannot keep the positions of the results, because the list of the failed items \
+         exceeds {} MiB; catch the error in the task and return a placeholder instead",
+        FAILED_ITEMS_BYTES_MAX >> 20
+    )]
+    TooManyFailures,
+    #[error("`fill` needs a result from every item that has succeeded, but some have none")]
+    MissingResults,
     #[error(transparent)]
     Catalog(#[from] Error),
 }
@@ -115,6 +125,10 @@ impl ItemsRequest {
                 }
             }
         }
+        if let Some(fill) = &self.items.fill {
+            add(self.values[&fill.failures].raw_json());
+            add(self.fill_value(fill).raw_json());
+        }
         hash.finish()
     }
 
@@ -128,9 +142,54 @@ impl ItemsRequest {
             ItemSource::Parameter(name) => self.elements(name, &self.values[name], catalog)?,
             ItemSource::Matrix(dimensions) => self.cross_product(dimensions, catalog)?,
         };
+        let list = match &self.items.fill {
+            Some(fill) => self.filled(&list, fill, catalog)?,
+            None => list,
+        };
         match self.items.batch {
             Some(size) => batches(&list, size),
             None => Ok(list),
+        }
+    }
+
+    /// The results of a map, with the value of `fill` at the position of each failed item.
+    fn filled(
+        &self,
+        results: &str,
+        fill: &ItemFill,
+        catalog: &dyn ItemCatalog,
+    ) -> Result<String, ItemsError> {
+        let failures = self.elements(&fill.failures, &self.values[&fill.failures], catalog)?;
+        // A list of this length was cut off, so it lacks some positions.
+        if failures.len() >= FAILED_ITEMS_BYTES_MAX {
+            return Err(ItemsError::TooManyFailures);
+        }
+
+        let mut results = json_list::items(results);
+        let mut list = ListWriter::default();
+        let mut position = 0;
+        // The entries are in ascending order of `index`, which is their first field.
+        for failure in json_list::items(&failures) {
+            let index: u32 = json_list::field_values(failure)
+                .next()
+                .and_then(|text| text.parse().ok())
+                .ok_or(ItemsError::MissingResults)?;
+            for _ in position..index {
+                list.push(results.next().ok_or(ItemsError::MissingResults)?)?;
+            }
+            list.push(self.fill_value(fill).raw_json())?;
+            position = index.saturating_add(1);
+        }
+        for result in results {
+            list.push(result)?;
+        }
+        Ok(list.finish())
+    }
+
+    fn fill_value<'a>(&'a self, fill: &'a ItemFill) -> &'a Value {
+        match &fill.value {
+            StepArgument::Value { value, .. } => value,
+            StepArgument::Parameter { from, .. } => &self.values[from],
         }
     }
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use thiserror::Error;
 
 use super::Task;
@@ -17,7 +18,7 @@ use crate::template::{Template, TemplateError, TemplateValues, ValueLookup};
 use crate::value::Value;
 
 /// One entry of `with`: a literal, or a parameter of the step's scope.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum StepArgument {
     Value { name: String, value: Value },
     Parameter { name: String, from: String },

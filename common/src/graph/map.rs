@@ -9,6 +9,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
+use super::StepArgument;
 use crate::artifact::PathPattern;
 use crate::value::Value;
 use crate::{json_list, parameter};
@@ -24,6 +25,17 @@ pub struct MapItems {
     /// The parameter that holds the whole item. Only a matrix without `batch` may omit it, because
     /// its steps get a parameter for each key.
     pub iterate_as: Option<String>,
+    /// Items start while the step that writes the list is still running.
+    pub stream: bool,
+    pub fill: Option<ItemFill>,
+}
+
+/// For a stream over the results of another map: the item that stands for each of its failures.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ItemFill {
+    /// The parameter in which the other map lists its failed items.
+    pub failures: String,
+    pub value: StepArgument,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -66,16 +78,27 @@ impl MapItems {
             glob: None,
             batch: None,
             iterate_as: Some(iterate_as.to_owned()),
+            stream: false,
+            fill: None,
         }
     }
 
-    /// The parameter whose elements are the items. None with a matrix, `glob` or `batch`.
+    /// The parameter that will hold the whole list of a stream; None for any other map.
+    pub fn streamed_list(&self) -> Option<&str> {
+        match &self.source {
+            ItemSource::Parameter(name) if self.stream => Some(name),
+            _ => None,
+        }
+    }
+
+    /// The parameter whose elements are the items. None with a matrix, `glob`, `batch` or `fill`.
     pub fn plain_source(&self) -> Option<&str> {
         match self {
             MapItems {
                 source: ItemSource::Parameter(name),
                 glob: None,
                 batch: None,
+                fill: None,
                 ..
             } => Some(name),
             _ => None,
@@ -95,7 +118,13 @@ impl MapItems {
                 DimensionValues::Parameter(name) => Some(name.as_str()),
                 DimensionValues::List(_) => None,
             });
-        single.into_iter().chain(dimensions)
+        let failures = self.fill.as_ref().map(|fill| fill.failures.as_str());
+        let fill = self.fill.as_ref().and_then(|fill| fill.value.source());
+        single
+            .into_iter()
+            .chain(dimensions)
+            .chain(failures)
+            .chain(fill)
     }
 
     /// The parameters in which steps receive an item and its parts.
@@ -165,6 +194,12 @@ impl MapItems {
         if self.batch == Some(0) {
             return Err("batch is zero");
         }
+        if self.stream && (self.streamed_list().is_none() || self.glob.is_some()) {
+            return Err("a stream does not iterate over a list");
+        }
+        if self.fill.is_some() && !self.stream {
+            return Err("only a stream can have a fill");
+        }
         Ok(())
     }
 }
@@ -195,7 +230,20 @@ impl fmt::Display for MapItems {
         if let Some(size) = self.batch {
             write!(f, ", in batches of {size}")?;
         }
+        if self.stream {
+            f.write_str(", as a stream")?;
+        }
         Ok(())
+    }
+}
+
+/// As in a pipeline file: `$fallback`, or `null`.
+impl fmt::Display for ItemFill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.value {
+            StepArgument::Parameter { from, .. } => write!(f, "${from}"),
+            StepArgument::Value { value, .. } => f.write_str(value.raw_json()),
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! become numbers, and the checks that involve several steps run. A section is the set of steps
 //! under one `steps` key. A composite is a step that contains sections, such as a map or a loop.
 
+mod calls;
 mod chains;
 mod cycle;
 mod finalizers;
@@ -14,11 +15,13 @@ mod output_conflicts;
 mod python_values;
 mod references;
 mod result_references;
+mod streams;
 mod symbols;
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 
+use calls::CallsStep;
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
     ProjectDefaults, Section, SectionBuilder, StepDescription, Task, ValueDefaults,
@@ -26,6 +29,7 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;
+use streams::StreamStep;
 use symbols::SymbolTable;
 
 use crate::diagnostic::{DiagnosticCode, Report};
@@ -51,6 +55,8 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         },
         tasks: TaskInterner::default(),
         references: Vec::new(),
+        calls: Vec::new(),
+        streams: Vec::new(),
     };
     map_inputs::check(&spec.root, &spec.parameters, report);
     let parameter_names = Vec::from_iter(spec.parameters.iter().map(|parameter| parameter.name));
@@ -81,6 +87,8 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     propagate_between_tasks(&mut lowering.graph.tasks);
     // The remaining passes follow values between steps, so they need the finished graph.
     let mut graph = lowering.graph.finish();
+    streams::check(&mut graph, &lowering.streams, report);
+    calls::check(&graph, &lowering.calls, report);
     python_values::annotate(&mut graph, report);
     references::check(&graph, &lowering.references, report);
     if let Some(name) = result_reference.flatten() {
@@ -93,6 +101,8 @@ struct Lowering {
     graph: Graph,
     tasks: TaskInterner,
     references: Vec<StepReferences>,
+    calls: Vec<CallsStep>,
+    streams: Vec<StreamStep>,
 }
 
 impl Lowering {
@@ -120,6 +130,21 @@ impl Lowering {
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
             let kind = self.lower_kind(step.kind, report);
             let node = section.node(step.name.value, kind, is_head);
+            if self.graph.streamed_list(kind).is_some() {
+                self.streams.push(StreamStep {
+                    section: number,
+                    node,
+                    span: step.name.span,
+                });
+            }
+            if matches!(kind, NodeKind::Composite(composite) if self.graph.composite(composite).has_calls())
+            {
+                self.calls.push(CallsStep {
+                    section: number,
+                    node,
+                    span: step.name.span,
+                });
+            }
             if !step.references.is_empty() {
                 self.references.push(StepReferences {
                     section: number,
@@ -323,6 +348,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
         ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },
         ModeSpec::Dynamic {
             parameter,
+            has_calls,
             arguments,
             data_folder,
             secrets,
@@ -332,6 +358,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             conversion,
         } => CompositeMode::Dynamic {
             parameter,
+            has_calls,
             arguments,
             data_folder,
             secrets,

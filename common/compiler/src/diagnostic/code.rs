@@ -194,6 +194,15 @@ codes! {
     fix: "Write five fields, such as `0 6 * * MON-FRI`, and an IANA time zone, such as \
           `Europe/Oslo`.";
 
+    /// A map with `stream` has no step that can stream its list, or its items need something that
+    /// exists only after that step has ended.
+    Stream = "E0157",
+    fix: "Follow the help of the message, or remove `stream`.";
+
+    /// A section with `calls` depends on more than the task that returns its `from`.
+    Calls = "E0158",
+    fix: "Let the section need only that task, and move its other `needs`, `when` and `with` there.";
+
     /// A file pattern is malformed, or points outside the step's working directory.
     CatalogPath = "E0160",
     fix: "Use a relative path or glob pattern, such as `data/*.csv`.";

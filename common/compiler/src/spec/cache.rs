@@ -194,13 +194,7 @@ fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: 
 }
 
 fn warn_of_unkeyed_variables(function: &Function, fields: &Fields<'_>, report: &mut Report<'_>) {
-    let texts = match function {
-        Function::Process(TaskCommand::Script { text, .. }) => std::slice::from_ref(text),
-        Function::Process(TaskCommand::Argv(argv)) => argv.as_slice(),
-        _ => return,
-    };
-
-    let is_used = |name: &&str| texts.iter().any(|text| expands(text, name));
+    let is_used = |name: &&str| command_expands(function, name);
     let Some(name) = UNKEYED_VARIABLES.into_iter().find(is_used) else {
         return;
     };
@@ -212,7 +206,16 @@ fn warn_of_unkeyed_variables(function: &Function, fields: &Fields<'_>, report: &
         .help(help);
 }
 
-/// Whether a script contains `$name` or `${name}`.
+/// Whether the text of a command contains `$name` or `${name}`.
+pub(crate) fn command_expands(function: &Function, name: &str) -> bool {
+    let texts = match function {
+        Function::Process(TaskCommand::Script { text, .. }) => std::slice::from_ref(text),
+        Function::Process(TaskCommand::Argv(argv)) => argv.as_slice(),
+        _ => return false,
+    };
+    texts.iter().any(|text| expands(text, name))
+}
+
 fn expands(script: &str, name: &str) -> bool {
     let continues_name = |next: char| next.is_ascii_alphanumeric() || next == '_';
     script.split('$').skip(1).any(|rest| {

@@ -6,8 +6,11 @@
 use std::collections::HashMap;
 
 use dagmar_common::artifact::PathPattern;
-use dagmar_common::graph::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
+use dagmar_common::graph::{
+    Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems,
+};
 
+use super::arguments;
 use super::composite::{CompositeReader, read_parameter_name};
 use super::field_reader::{Field, Fields, describe_value};
 use super::parameter::check_parameter_name;
@@ -64,6 +67,8 @@ pub(super) fn read<'t>(
     let batch = batch
         .and_then(|field| field.unsigned(1, u32::MAX.into(), report))
         .map(|size| size as u32);
+    let stream = read_stream(fields, report);
+    let fill = read_fill(fields, stream, report);
 
     // Only an invalid source discards the map. After any other error it is kept, so that later
     // stages still check its branch.
@@ -73,9 +78,52 @@ pub(super) fn read<'t>(
             glob,
             batch,
             iterate_as,
+            stream,
+            fill,
         },
         used_parameters,
     ))
+}
+
+fn read_stream(fields: &Fields<'_>, report: &mut Report<'_>) -> bool {
+    if fields.boolean("stream", report) != Some(true) {
+        return false;
+    }
+    let conflicts = [
+        ("matrix", "let the producer yield the combinations"),
+        ("glob", "let the producer yield the files"),
+        ("index_as", "make the index a part of each item"),
+    ];
+    for (key, remedy) in conflicts {
+        if let Some(field) = fields.non_empty(key) {
+            let message = format!("`stream` and `{key}` cannot be combined");
+            report
+                .error(DiagnosticCode::Stream, field.key.span, message)
+                .help(format!("{remedy}, or remove `stream`"));
+        }
+    }
+    true
+}
+
+fn read_fill(fields: &Fields<'_>, is_stream: bool, report: &mut Report<'_>) -> Option<ItemFill> {
+    let field = fields.get("fill")?;
+    if !is_stream {
+        report
+            .error(
+                DiagnosticCode::Stream,
+                field.key.span,
+                "`fill` needs `stream: true`",
+            )
+            .help(
+                "set both on the map that iterates over the results of a map with `allow_failures`",
+            );
+        return None;
+    }
+    Some(ItemFill {
+        // `compile::streams` puts the other map's `failures_as` here, once the edges are known.
+        failures: FailureAllowance::DEFAULT_FAILURES_AS.to_owned(),
+        value: arguments::read_entry("fill", field, report)?,
+    })
 }
 
 fn read_matrix<'t>(

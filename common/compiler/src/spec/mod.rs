@@ -9,6 +9,7 @@ mod cache;
 mod catalog;
 mod command;
 mod composite;
+mod concurrency;
 mod confusables;
 mod defaults;
 pub(crate) mod duration;
@@ -18,6 +19,7 @@ mod foreign_templates;
 pub(crate) mod key_tables;
 pub(crate) mod magnus_requests;
 mod map_items;
+mod nodes;
 mod notebook;
 mod parameter;
 pub(crate) mod pass_env;
@@ -35,6 +37,7 @@ mod step;
 mod unknown_keys;
 mod wait;
 
+pub(crate) use cache::command_expands;
 use dagmar_common::graph::{
     CacheDefaults, FailureAllowance, Graph, MapItems, PassedVariables, PipelineSettings,
     SecretSource, StepArgument, Task, ValueConversion, Wait,
@@ -158,6 +161,7 @@ pub(crate) enum ModeSpec<'t> {
     /// The only mode without a branch: a step generates the section.
     Dynamic {
         parameter: String,
+        has_calls: bool,
         arguments: Vec<StepArgument>,
         data_folder: Option<String>,
         executor: Option<Plugin>,

@@ -15,6 +15,7 @@ mod random;
 mod references;
 mod rendering;
 mod settings;
+mod streams;
 mod waits;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};

@@ -1,0 +1,265 @@
+//! Checks the maps with `stream: true`, and connects their `fill` to the map before them.
+//!
+//! The items of such a map run before its *owner*, the step that writes its list, has ended. They
+//! can be dropped afterwards, and they see no output of the owner. Whatever would make that change
+//! the result is refused here, as far as it is declared. A run checks the rest (decision 0159).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::{
+    Composite, CompositeMode, Graph, NestedStep, NodeKind, STREAMS_PER_PRODUCER_MAX,
+};
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::output::OutputKind;
+use dagmar_common::parameter;
+use thiserror::Error;
+
+use crate::condition::{self, References};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::SourceSpan;
+use crate::spec::command_expands;
+
+/// A map with `stream`, and where the file names it.
+pub(super) struct StreamStep {
+    pub section: SectionNo,
+    pub node: NodeNo,
+    pub span: SourceSpan,
+}
+
+#[derive(Debug, Error)]
+enum Refusal {
+    #[error("no step directly before it can stream `{0}`")]
+    NoOwner(String),
+    #[error("`fill` needs a map with `allow_failures` directly before it")]
+    NothingToFill,
+    #[error("`{0}` has `idempotent: false`, and could run for an item that is dropped later")]
+    NotIdempotent(String),
+    #[error("`{0}` uses `$DAGMAR_ITEM`, but the position of an item is only known at the end")]
+    ReadsIndex(String),
+    #[error("its `when` depends on how other steps end")]
+    ConditionOnStates,
+    #[error("`{step}` uses `{name}`, which exists only after `{owner}` has ended")]
+    NamesOutput {
+        step: String,
+        name: String,
+        owner: String,
+    },
+    #[error("`{step}` would receive `{name}`, which exists only after `{owner}` has ended")]
+    ReceivesOutput {
+        step: String,
+        name: String,
+        owner: String,
+    },
+    #[error("`{step}` could read the artifacts of `{owner}`, which exist only after it has ended")]
+    ReadsArtifacts { step: String, owner: String },
+}
+
+impl Refusal {
+    fn help(&self) -> String {
+        let remedy = match self {
+            Refusal::NoOwner(_) => &format!(
+                "add to `needs` the task that has only this list under `returns`, or the map \
+                 without a reducer that collects it (one step feeds at most \
+                 {STREAMS_PER_PRODUCER_MAX} streams)"
+            ),
+            Refusal::NothingToFill => return "remove `fill`".to_owned(),
+            Refusal::NotIdempotent(_) => "move that step to a later map",
+            Refusal::ReadsIndex(_) => "make the index a part of each item",
+            Refusal::ConditionOnStates => "move the condition to the step that writes the list",
+            Refusal::NamesOutput { .. } => "make what it needs a part of each item",
+            Refusal::ReceivesOutput { .. } => "list the inputs of that step under `with`",
+            Refusal::ReadsArtifacts { .. } => "return each file as a part of its item",
+        };
+        format!("{remedy}, or remove `stream`")
+    }
+}
+
+pub(super) fn check(graph: &mut Graph, steps: &[StreamStep], report: &mut Report<'_>) {
+    // After an error, the graph may lack edges or have cycles.
+    if report.has_errors() {
+        return;
+    }
+
+    let mut owners_by_section: BTreeMap<SectionNo, BTreeMap<NodeNo, NodeNo>> = BTreeMap::new();
+    for step in steps {
+        let owners = owners_by_section.entry(step.section).or_insert_with(|| {
+            let streams = graph.streams(step.section).into_iter();
+            streams.map(|stream| (stream.map, stream.owner)).collect()
+        });
+        if let Err(refusal) = check_stream(graph, step, owners) {
+            let name = sanitize(graph.section(step.section).name(step.node));
+            let message = format!("`{name}` cannot be a stream: {refusal}");
+            report
+                .error(DiagnosticCode::Stream, step.span, message)
+                .help(refusal.help());
+        }
+    }
+}
+
+fn check_stream(
+    graph: &mut Graph,
+    step: &StreamStep,
+    owners: &BTreeMap<NodeNo, NodeNo>,
+) -> Result<(), Refusal> {
+    let kind = graph.section(step.section).kind(step.node);
+    let Some(owner) = owners.get(&step.node) else {
+        let list = graph.streamed_list(kind).unwrap_or_default();
+        return Err(Refusal::NoOwner(sanitize(list)));
+    };
+    let owner_kind = graph.section(step.section).kind(*owner);
+    connect_fill(graph, kind, owner_kind)?;
+
+    let checker = StreamChecker {
+        graph,
+        map: step,
+        body: graph.steps_within(kind),
+    };
+    checker.check_own_keys()?;
+
+    // In a chain of streams, an item can run while all of the earlier steps are still running.
+    let mut consumer = step.node;
+    while let Some(owner) = owners.get(&consumer) {
+        checker.check_values_of(*owner, consumer)?;
+        checker.check_artifacts_of(*owner)?;
+        consumer = *owner;
+    }
+    Ok(())
+}
+
+/// Tells the `fill` of a map under which name its owner lists the failed items.
+fn connect_fill(graph: &mut Graph, map: NodeKind, owner: NodeKind) -> Result<(), Refusal> {
+    let failures = failure_list(graph, owner).map(str::to_owned);
+    if let NodeKind::Composite(number) = map
+        && let CompositeMode::Map { items, .. } = &mut graph.composites[number.0 as usize].mode
+        && let Some(fill) = &mut items.fill
+    {
+        fill.failures = failures.ok_or(Refusal::NothingToFill)?;
+    }
+    Ok(())
+}
+
+fn failure_list(graph: &Graph, kind: NodeKind) -> Option<&str> {
+    Some(&composite_of(graph, kind)?.allowance()?.failures_as)
+}
+
+fn composite_of(graph: &Graph, kind: NodeKind) -> Option<&Composite> {
+    match kind {
+        NodeKind::Composite(number) => Some(graph.composite(number)),
+        _ => None,
+    }
+}
+
+struct StreamChecker<'g> {
+    graph: &'g Graph,
+    map: &'g StreamStep,
+    body: Vec<NestedStep<'g>>,
+}
+
+impl StreamChecker<'_> {
+    fn check_own_keys(&self) -> Result<(), Refusal> {
+        if let Some(condition) = self.graph.condition(self.map.section, self.map.node)
+            && (condition.finalizer.is_some() || !condition.referenced_steps.is_empty())
+        {
+            return Err(Refusal::ConditionOnStates);
+        }
+        for step in &self.body {
+            if self.graph.runs_once(step.kind) {
+                return Err(Refusal::NotIdempotent(sanitize(step.name)));
+            }
+            if let NodeKind::Task(task) = step.kind
+                && command_expands(&self.graph.task(task).function, "DAGMAR_ITEM")
+            {
+                return Err(Refusal::ReadsIndex(sanitize(step.name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// `consumer` is the stream that `owner` feeds on the way to the map that is being checked.
+    fn check_values_of(&self, owner: NodeNo, consumer: NodeNo) -> Result<(), Refusal> {
+        let section = self.graph.section(self.map.section);
+        let mut lists = BTreeSet::new();
+        lists.extend(self.graph.streamed_list(section.kind(consumer)));
+        lists.extend(failure_list(self.graph, section.kind(owner)));
+        let returned = self.graph.returned_within(section.kind(owner));
+        let item_names = composite_of(self.graph, section.kind(self.map.node))
+            .map(Composite::frame_names)
+            .unwrap_or_default();
+
+        for name in returned.union(&lists) {
+            let names_output = |step: &str| Refusal::NamesOutput {
+                step: sanitize(step),
+                name: sanitize(name),
+                owner: sanitize(section.name(owner)),
+            };
+            if self.condition_uses(self.map.section, self.map.node, name) {
+                return Err(names_output("when"));
+            }
+            // Inside the map, its item hides an output of the same name.
+            if item_names.contains(name) {
+                continue;
+            }
+            if let Some(step) = self.body.iter().find(|step| self.uses(step, name)) {
+                return Err(names_output(step.name));
+            }
+            // Every stream lacks these lists, so only a step that names them is refused.
+            if !lists.contains(name)
+                && let Some(step) = self.graph.reader_of(&self.body, name)
+            {
+                return Err(Refusal::ReceivesOutput {
+                    step: sanitize(step),
+                    name: sanitize(name),
+                    owner: sanitize(section.name(owner)),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_artifacts_of(&self, owner: NodeNo) -> Result<(), Refusal> {
+        let section = self.graph.section(self.map.section);
+        let has_put = |kind| match kind {
+            NodeKind::Task(task) => !self.graph.task(task).catalog.put.is_empty(),
+            _ => false,
+        };
+        let nested = self.graph.steps_within(section.kind(owner));
+        let stores_artifacts =
+            has_put(section.kind(owner)) || nested.iter().any(|step| has_put(step.kind));
+        if stores_artifacts
+            && let Some(step) = self.graph.reader_of(&self.body, &OutputKind::File.key("*"))
+        {
+            return Err(Refusal::ReadsArtifacts {
+                step: sanitize(step),
+                owner: sanitize(section.name(owner)),
+            });
+        }
+        Ok(())
+    }
+
+    fn uses(&self, step: &NestedStep<'_>, name: &str) -> bool {
+        self.graph.refers_to(step.kind, name)
+            || self.condition_uses(step.section, step.node, name)
+            || self.command_uses(step.kind, name)
+    }
+
+    fn command_uses(&self, kind: NodeKind, name: &str) -> bool {
+        let NodeKind::Task(task) = kind else {
+            return false;
+        };
+        let task = self.graph.task(task);
+        let mut prefixes = parameter::PREFIXES.into_iter().chain([""]);
+        // With `with`, the variables of a command are its arguments, and not the scope.
+        task.arguments.is_none()
+            && prefixes.any(|prefix| command_expands(&task.function, &format!("{prefix}{name}")))
+    }
+
+    fn condition_uses(&self, section: SectionNo, node: NodeNo, name: &str) -> bool {
+        self.condition_references(section, node)
+            .is_some_and(|used| used.uses_all_parameters || used.parameters.contains(name))
+    }
+
+    fn condition_references(&self, section: SectionNo, node: NodeNo) -> Option<References> {
+        let text = self.graph.condition(section, node)?.when.as_deref()?;
+        Some(condition::parse(text).ok()?.references)
+    }
+}
