@@ -88,7 +88,7 @@ impl RunTurn<'_> {
 
     /// Merges the results of the remaining frames; false if the turn ends before the last one.
     fn merge_frames(&mut self, group: u32, makes_lists: bool, unit_limit: u32) -> bool {
-        let count = self.run.groups.get(group).count;
+        let count = self.run.groups.get(group).merge_end();
         let mut merged = 0;
         while self.run.groups.get(group).merge.next < count {
             merged += 1;
@@ -192,11 +192,16 @@ impl GroupRow {
     /// The value of `failures_as`.
     fn failure_list(&self, bytes_max: u32) -> Value {
         let mut entries = String::new();
-        for index in &self.failing_items {
+        let by_position: BTreeMap<u32, u32> = self
+            .failing_items
+            .iter()
+            .filter_map(|frame| Some((self.position_of(*frame)?, *frame)))
+            .collect();
+        for (index, frame) in by_position {
             if entries.len() >= bytes_max as usize {
                 break;
             }
-            let item = self.displayed_item(*index);
+            let item = self.displayed_item(frame);
             let json = item.as_ref().map_or("null", Value::raw_json);
             let separator = if entries.is_empty() { "" } else { ", " };
             entries += &format!("{separator}{{\"index\": {index}, \"item\": {json}}}");
@@ -204,17 +209,37 @@ impl GroupRow {
         Value::from_raw_json(format!("[{entries}]"))
     }
 
+    /// One past the last position to merge.
+    fn merge_end(&self) -> u32 {
+        match &self.stream {
+            Some(stream) if !self.is_reducing => stream.order.len() as u32,
+            _ => self.count,
+        }
+    }
+
+    /// The items of a stream are merged in the order of its final list, and not of their numbers.
+    fn frame_to_merge(&self, position: u32) -> u32 {
+        match &self.stream {
+            Some(stream) if !self.is_reducing => match stream.order.get(&position) {
+                Some(Some(frame)) => *frame,
+                _ => unreachable!("the final list has a gap at {position}"),
+            },
+            _ => position,
+        }
+    }
+
     /// Merges the result of the next range of frames, and returns the number of bytes copied. A
     /// range with a result has exactly one frame.
     fn merge_next(&mut self, makes_lists: bool) -> u64 {
         // The frames of a conditional start at the chosen branch, not at 0.
-        let item = self.merge.next.max(self.first);
+        let position = self.merge.next.max(self.first);
+        let item = self.frame_to_merge(position);
         let Some(range) = self.range_starting_at(item) else {
             unreachable!("item {item} has ended without a record")
         };
         let count = range.count;
         let is_empty = range.result.is_empty();
-        self.merge.next = item + count;
+        self.merge.next = position + count;
         if is_empty {
             return 0;
         }
@@ -224,7 +249,7 @@ impl GroupRow {
         let result = std::mem::take(&mut self.ranges.get_mut(index).result);
         let mut copied = 0;
         result.for_each(&mut |name, rank, value| {
-            let value = &artifact::nest(name, value, &[item, rank]);
+            let value = &artifact::nest(name, value, &[position, rank]);
             if makes_lists {
                 // The item is copied into `values` now, and again when that text becomes a `Value`.
                 copied += 2 * (value.raw_json().len() + ", ".len());
