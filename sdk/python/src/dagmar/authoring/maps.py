@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, Union, cast
 
-from dagmar.authoring import hints, steps
-from dagmar.authoring.context import BUILDER
+from dagmar.authoring import hints, steps, streams
+from dagmar.authoring.context import BUILDER, one_call
 from dagmar.authoring.graph import (
     Builder,
     Step,
@@ -24,6 +24,7 @@ from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.references import (
     Completion,
     Expression,
+    FutureLike,
     Reference,
     Variable,
     computed,
@@ -35,6 +36,7 @@ from dagmar.authoring.signatures import checked, signature_of
 from dagmar.authoring.tasks import Arguments, Decorated, TaskFunction
 from dagmar.errors import PipelineError
 from dagmar.files import Dir
+from dagmar.runtime import attempt
 from dagmar.runtime.values import OPERATIONS
 
 _ALL_FILES = "**"
@@ -85,6 +87,7 @@ class _Results(list[Any]):
     failures: list[FailedItem]
 
 
+@one_call
 def failures(results: Sequence[Any]) -> list[FailedItem]:
     """The items that failed in a map with `allow_failures`, each with its `index` and `item`."""
     if isinstance(results, _Results):
@@ -116,6 +119,7 @@ class _Call:
         return (), {**self.fixed, self.parameter.name: item}
 
 
+@one_call
 def apply(target: Any, positional: Sequence[Any], keywords: dict[str, Any]) -> Any:
     name = target.name if isinstance(target, Decorated) else type(target).__name__
     if not positional and not callable(target):
@@ -128,13 +132,20 @@ def apply(target: Any, positional: Sequence[Any], keywords: dict[str, Any]) -> A
         )
     items = positional[0] if isinstance(positional[0], Combinations) else _collection(positional[0])
     call = _plan_call(target, name, items, keywords)
-    builder = BUILDER.get()
-    return _loop(call, items) if builder is None else _add_map(builder, call, items)
+    if builder := BUILDER.get():
+        return _add_map(builder, call, items)
+    if attempt.is_function:
+        raise PipelineError(
+            f"`{name}.map` cannot add steps from inside a task. To run the items in parallel, give"
+            f" the calling function `@dg.dynamic`, and write `{name}.map(items).result()`. To run"
+            f" them in this process, write `[{name}(item) for item in items]`"
+        )
+    return _loop(call, items)
 
 
 def _collection(items: Any) -> Any:
     """A reference, a directory or a list."""
-    is_known = isinstance(items, (Reference, Dir))
+    is_known = isinstance(items, (FutureLike, Dir))
     if not hints.is_iterable(hint_of(items)) or not (is_known or isinstance(items, Iterable)):
         raise PipelineError(
             f"a map needs a list or a directory, but `{label(items)}` is"
@@ -216,11 +227,17 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
     allowed = options.pop("allow_failures", False)
     sources = _Sources(builder, call)
     columns, item_hints = _columns(call, items)
+    # An inline run executes one step at a time, so a producer could not wait for its consumers.
+    is_stream = options.pop("stream", False) and builder.functions is None
+    stream = _stream_source(builder, call, items) if is_stream else None
+    if stream is not None:
+        columns = dict.fromkeys(columns, stream.items)
     is_grid = isinstance(items, Combinations) and items.is_grid
     if isinstance(items, Combinations) and not is_grid:
         columns = {"item": _zipped(columns)}
     stored = {name: sources.store(column, inline=is_grid) for name, column in columns.items()}
     step = builder.add_step(call.name, {"type": "map", **options, **sources.keys()})
+    step.keys.update(builder.key_entry(getattr(call.target, "_options", {})))
     with builder.nested(step) as branch:
         args, kwargs = call.arguments(_bind_items(builder, step, call, items, stored, item_hints))
         if type(call.target) is TaskFunction:
@@ -230,6 +247,8 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
             result = call.target(*args, **kwargs)
         output = _collected(builder, call.name, result)
     step.keys["branch"] = branch.document()
+    if stream is not None:
+        stream.connect(builder, step)
     results = Reference(Completion([step]), hints.NONE)
     if output is not None:
         variable = Variable(output, step.scope, step, is_list=True)
@@ -250,6 +269,17 @@ def _add_map(builder: Builder, call: _Call, items: Any) -> Reference:
             hint = hints.list_of(Union[hint_of(result), hint_of(fill)])
             return computed("fill", results, computed("failed_indices", failed), fill, hint=hint)
     return results
+
+
+def _stream_source(builder: Builder, call: _Call, items: Any) -> streams.Source | None:
+    if not isinstance(items, Combinations):
+        return streams.source_of(builder, call.name, items)
+    if has_references(builder, items.columns):
+        raise PipelineError(
+            f"`{call.name}.map` cannot stream `dg.grid` or `dg.zip`, which need their whole lists;"
+            " let one generator yield the combinations, or remove `stream=True`"
+        )
+    return None
 
 
 def _record_positions(step: Step, items: Any, *, drops: bool) -> None:
@@ -338,6 +368,11 @@ def _collected(builder: Builder, name: str, result: Any) -> str | None:
     return builder.export(result, builder.variable_name(name)).name
 
 
+def _can_declare_list(items: Reference) -> bool:
+    step = step_of(items)
+    return hints.class_of(items._hint) is list and step is not None and not step.is_sent
+
+
 class _Sources:
     """Turns the collections of a map into lists and directories that the engine can iterate."""
 
@@ -357,8 +392,9 @@ class _Sources:
             if constant := builder.constant(encoded, always=not inline):
                 return Variable(constant, builder.root)
             if inline:
-                return encoded
-        if isinstance(node, Variable) and node.declaration and hints.class_of(items._hint) is list:
+                entry: list[Any] = builder.encoder().entry_for_constant("items", encoded)
+                return entry
+        if isinstance(node, Variable) and node.declaration and _can_declare_list(items):
             # Only now: as one value, a long list is much smaller and faster.
             node.declaration["type"], node.is_list = "list", True
         if isinstance(node, Variable) and node.is_list:
