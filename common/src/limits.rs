@@ -76,6 +76,10 @@ pub const PRIORITY_MAX: i32 = 1_000_000;
 
 /// The maximum number of resources and labels of one task or one worker.
 pub const PLACEMENT_ENTRIES_MAX: usize = 64;
+/// The largest value of `nodes`. One log entry grants a lease to each of them.
+pub const NODES_MAX: u32 = 256;
+/// The largest value of `concurrency`. A worker could not hold the leases of more items.
+pub const CONCURRENCY_MAX: u32 = WORKER_LEASES_MAX;
 /// One argument of a command; this is Linux's limit.
 pub const COMMAND_ARGUMENT_BYTES_MAX: usize = (128 << 10) - 1;
 /// Modules that `warm` lists.
@@ -349,6 +353,15 @@ pub const RESIDENT_POLL_INTERVAL: Span = Span::from_secs(1);
 pub const RESIDENT_SEARCH_ROWS_MAX: usize = 1 << 16;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// One request with which a running step adds work to its run, as its process writes it.
+pub const STEP_REQUEST_BYTES_MAX: usize = 1 << 20;
+/// A worker starts a new message when it has collected this much of a step's requests.
+pub const STEP_REQUESTS_BATCH_BYTES: usize = 32 << 10;
+/// A message of such requests, with room for the one that has filled it.
+pub const STEP_REQUESTS_MESSAGE_BYTES_MAX: usize =
+    STEP_REQUESTS_BATCH_BYTES + STEP_REQUEST_BYTES_MAX;
+/// The ends of calls that a leader sends to one attempt at a time, unless a single one is larger.
+pub const CALL_DELIVERIES_BYTES_MAX: usize = 64 << 10;
 /// The time between TERM and KILL.
 pub const TERMINATION_GRACE_PERIOD: Span = Span::from_secs(10);
 

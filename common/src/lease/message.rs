@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
+use super::AddedWork;
 use super::Outcome;
+use super::ranks::{BarrierNotice, TrialRank};
+use super::step_requests::{ProgressAnswer, ProgressQuery, StepRequests};
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
@@ -43,6 +46,12 @@ pub enum FromWorker {
     /// Asks whether the resident processes of a function are still needed, because the worker holds
     /// no lease for it. Repeated until the worker gets such a lease, or a `Release`.
     Idle(ResidentFunction),
+    /// Work that a running step adds to its run. Resent on each new stream until it is accepted.
+    Requests(StepRequests),
+    /// Replaces the attempt's earlier query. Resent on each new stream until it is answered.
+    QueryProgress(ProgressQuery),
+    /// A rank waits for the others. Repeated on each new stream until `PassBarrier` answers it.
+    AtBarrier(BarrierNotice),
 }
 
 /// A message from a leader to a worker.
@@ -70,6 +79,9 @@ pub enum ToWorker {
     Stale,
     /// The answer to `Idle` if there is no more work: end the function's resident processes.
     Release(ResidentFunction),
+    /// The answer to `QueryProgress`.
+    Progress(Box<ProgressAnswer>),
+    PassBarrier(BarrierNotice),
 }
 
 impl FromWorker {
@@ -82,6 +94,9 @@ impl FromWorker {
             FromWorker::Outcomes(_) => "outcomes",
             FromWorker::Returned(_) => "returned",
             FromWorker::Idle(_) => "idle",
+            FromWorker::Requests(_) => "requests",
+            FromWorker::QueryProgress(_) => "query progress",
+            FromWorker::AtBarrier(_) => "at barrier",
         }
     }
 
@@ -94,6 +109,9 @@ impl FromWorker {
             FromWorker::Outcomes(outcomes) => outcomes.iter().map(Outcome::bytes).sum(),
             FromWorker::Returned(returned) => returned.iter().map(ReturnedLease::bytes).sum(),
             FromWorker::Idle(function) => function.path.len(),
+            FromWorker::Requests(requests) => requests.bytes(),
+            FromWorker::QueryProgress(query) => size_of_val(query),
+            FromWorker::AtBarrier(notice) => size_of_val(notice),
         }
     }
 }
@@ -112,6 +130,8 @@ impl ToWorker {
             ToWorker::Recall(_) => "recall",
             ToWorker::Stale => "stale",
             ToWorker::Release(_) => "release",
+            ToWorker::Progress(_) => "progress",
+            ToWorker::PassBarrier(_) => "pass barrier",
         }
     }
 }
@@ -306,6 +326,8 @@ pub struct StartTrial {
     pub has_namespaces: bool,
     /// False if no earlier attempt has saved a checkpoint, so that the worker need not ask for one.
     pub may_have_checkpoint: bool,
+    /// What the trial may add to its run while it runs.
+    pub added_work: Option<AddedWork>,
     /// The root of a checkpoint that a retry has discarded, and that may still be stored.
     pub outdated_checkpoint: Option<Digest>,
     /// Identifies the upstream builds and objects of the run's partition. A step may read those in
@@ -314,6 +336,14 @@ pub struct StartTrial {
     /// For a trial with a share of a GPU: the trials on this worker that have the same number share
     /// a device. The worker chooses which one.
     pub shared_gpu: Option<u32>,
+    /// Set for a step with `nodes`.
+    pub rank: Option<TrialRank>,
+    /// Set if the trial's pool has a rate: the least time between the start of the pool's previous
+    /// trial on this worker and its own.
+    pub start_spacing: Option<Span>,
+    /// For a task with `concurrency`: the trials with the same value run in one process, and occupy
+    /// the task's resources once. None if the trial must have a process to itself.
+    pub process: Option<Fence>,
 }
 
 impl StartTrial {
@@ -443,6 +473,9 @@ pub struct TrialName {
     /// The names in each enclosing composite, outermost first. Empty for a step that has `with`,
     /// which sees neither items nor lists.
     pub maps: Arc<[MapNames]>,
+    /// Set for a step inside a call of a dynamic function. Unlike `path`, it does not depend on the
+    /// order in which the calls were made.
+    pub call_identity: Option<Digest>,
     /// The log entry that granted the lease.
     pub granted: LogIndex,
 }

@@ -5,6 +5,8 @@
 
 mod message;
 mod outcome;
+mod ranks;
+mod step_requests;
 
 pub use message::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
@@ -12,6 +14,11 @@ pub use message::{
     StartTrial, StartedTrial, StepSurroundings, TenantId, ToWorker, TrialName, truncate_reason,
 };
 pub use outcome::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
+pub use ranks::{Barrier, BarrierNotice, TrialRank};
+pub use step_requests::{
+    AddedWork, Call, CallDelivery, CallFailure, CallKey, CallOutcome, KnownProgress, NamedValue,
+    ProgressAnswer, ProgressQuery, StepProgress, StepRequest, StepRequests,
+};
 
 use crate::limits::{LOST_AFTER_MIN, TIME_LIMIT_MAX};
 use crate::time::Span;

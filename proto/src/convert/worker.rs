@@ -22,6 +22,10 @@ use super::scalars::{
     verdict_to_wire, wall_time,
 };
 use super::start_trials::{StartDecoder, StartEncoder};
+use super::step_requests::{
+    answer_from_wire, answer_to_wire, query_from_wire, query_to_wire, requests_from_wire,
+    requests_to_wire,
+};
 use crate::v1;
 
 /// Encodes a message from a worker. [`from_worker`] decodes it.
@@ -58,6 +62,9 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             let outcomes = outcomes.iter().map(outcome_to_wire).collect();
             Message::Outcomes(v1::Outcomes { outcomes })
         }
+        FromWorker::AtBarrier(notice) => Message::AtBarrier(notice.into()),
+        FromWorker::Requests(requests) => Message::Requests(requests_to_wire(&requests)),
+        FromWorker::QueryProgress(query) => Message::QueryProgress(query_to_wire(query)),
         FromWorker::Idle(function) => Message::Idle(resident_to_wire(&function)),
         FromWorker::Returned(returned) => {
             let leases = returned.iter().map(|lease| v1::ReturnedLease {
@@ -104,6 +111,9 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
             let outcomes = outcomes.outcomes.into_iter().map(outcome_from_wire);
             FromWorker::Outcomes(outcomes.collect::<Result<_, _>>()?)
         }
+        Message::AtBarrier(notice) => FromWorker::AtBarrier(notice.try_into()?),
+        Message::Requests(requests) => FromWorker::Requests(requests_from_wire(requests)?),
+        Message::QueryProgress(query) => FromWorker::QueryProgress(query_from_wire(query)),
         Message::Idle(function) => FromWorker::Idle(resident_from_wire(function)),
         Message::Returned(returned) => {
             let returned = returned
@@ -157,7 +167,9 @@ pub fn lease_response(
         ToWorker::Cancel(fences) => Message::Cancel(fences_to_wire(&fences)),
         ToWorker::Kill(fences) => Message::Kill(fences_to_wire(&fences)),
         ToWorker::Recall(fences) => Message::Recall(fences_to_wire(&fences)),
+        ToWorker::PassBarrier(notice) => Message::PassBarrier(notice.into()),
         ToWorker::Stale => Message::Stale(v1::Stale {}),
+        ToWorker::Progress(answer) => Message::Progress(answer_to_wire(*answer)),
         ToWorker::Release(function) => Message::Release(resident_to_wire(&function)),
     };
 
@@ -195,7 +207,9 @@ pub fn to_worker(
         Message::Cancel(fences) => ToWorker::Cancel(fences_from_wire(fences)),
         Message::Kill(fences) => ToWorker::Kill(fences_from_wire(fences)),
         Message::Recall(fences) => ToWorker::Recall(fences_from_wire(fences)),
+        Message::PassBarrier(notice) => ToWorker::PassBarrier(notice.try_into()?),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
+        Message::Progress(answer) => ToWorker::Progress(Box::new(answer_from_wire(answer)?)),
         Message::Release(function) => ToWorker::Release(resident_from_wire(function)),
     };
 

@@ -5,10 +5,13 @@
 //! answers. It does not retransmit after a timeout: after any fault it reconnects, and its *hello*
 //! lists every fence that it holds. The numbered lease rules are in `docs/concepts/leases.md`.
 
+mod barriers;
 mod hello;
 mod outbox;
 mod resident_release;
+mod step_requests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::graph::Function;
@@ -24,6 +27,7 @@ use dagmar_common::time::{BootTime, Now, WallTime};
 pub use hello::WorkerIdentity;
 use outbox::Outbox;
 use resident_release::Residents;
+use step_requests::UnansweredMessages;
 
 use crate::admission::Admission;
 use crate::fence_table::{FenceTable, Lease, LeasePhase, RecoveredLease, RecoveredState, TrialKey};
@@ -59,6 +63,8 @@ pub struct Agent {
     unhealthy: Option<(String, BootTime)>,
     outbox: Outbox,
     residents: Residents,
+    /// Has an entry for each running process that adds work to its run.
+    unanswered: BTreeMap<Fence, UnansweredMessages>,
     exclusive_deadline: ExclusiveDeadline,
     /// The time since which outcomes wait in the outbox.
     outcomes_wait_since: Option<BootTime>,
@@ -83,6 +89,7 @@ impl Agent {
             unhealthy: None,
             outbox: Outbox::default(),
             residents: Residents::default(),
+            unanswered: BTreeMap::new(),
             exclusive_deadline: ExclusiveDeadline::NotGranted,
             outcomes_wait_since: None,
             is_stale: false,
@@ -124,6 +131,8 @@ impl Agent {
         for input in inputs.drain(..) {
             self.handle(input, out);
         }
+        self.stop_unanswerable(out);
+        self.abandon_barriers_if_stale(out);
         self.dispatch_queued(out);
         self.check_residents(out);
         self.send_outbox(out);
@@ -193,6 +202,9 @@ impl Agent {
                 }
             }
             AgentInput::ProcessStarted { fence, at } => self.on_process_started(fence, at),
+            AgentInput::AtBarrier(notice) => self.on_barrier_reached(notice),
+            AgentInput::Requests(requests) => self.on_step_requests(requests, out),
+            AgentInput::QueryProgress(query) => self.on_progress_query(query, out),
             AgentInput::CpusFreed { fence } => self.on_cpus_freed(fence),
             AgentInput::ProcessEnded(outcome) => self.on_process_ended(outcome),
             AgentInput::ProcessNotStarted { fence } => {
@@ -262,6 +274,7 @@ impl Agent {
         // A local session gets no hello response, which would otherwise trigger the reports.
         if local_session.is_some() {
             self.rebuild_outbox();
+            self.resend_unanswered(out);
         }
     }
 
@@ -312,6 +325,8 @@ impl Agent {
                 }
             }
             ToWorker::Recall(fences) => self.recall(fences, out),
+            ToWorker::PassBarrier(notice) => self.on_barrier_opened(notice, out),
+            ToWorker::Progress(answer) => self.on_progress(*answer, out),
             ToWorker::Stale => self.become_stale(),
             ToWorker::Release(function) => self.on_release(function, out),
         }
@@ -347,12 +362,14 @@ impl Agent {
             }
         }
         self.rebuild_outbox();
+        self.resend_unanswered(out);
     }
 
     /// Reports on a new stream when each running process started, and every fence that has ended.
     fn rebuild_outbox(&mut self) {
         // Carrying out a verdict may have reported a fence already, which must not be sent twice.
         self.outbox = Outbox::default();
+        self.repeat_barriers();
         let mut ended = Vec::new();
         for (fence, lease) in self.fences.iter() {
             match lease.phase {
@@ -412,8 +429,13 @@ impl Agent {
 
     fn queue_if_newest(&mut self, start: StartTrial) {
         let fence = start.fence;
-        let cpu_millis = start.task.resources.cpu_millis;
-        let trial = TrialKey::from_name(&start.name);
+        // The CPUs of a shared process belong to none of its leases.
+        let cpu_millis = if start.process.is_some() {
+            0
+        } else {
+            start.task.resources.cpu_millis
+        };
+        let trial = TrialKey::of(&start);
         let others: Vec<Fence> = self.fences.fences_of(&trial).collect();
         let is_older = others.last().is_some_and(|newest| *newest > fence);
         if is_older {
@@ -432,6 +454,8 @@ impl Agent {
         let has_process = self.fences.running_fence(&trial).is_some();
         let mut lease = Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued);
         lease.tenant = start.tenant();
+        lease.process = start.process;
+        lease.is_rank = start.rank.is_some();
         lease.may_be_exclusive = start.task.guarantees.exclusive;
         lease.resident = ResidentFunction::of(&start);
         if let Some(function) = &lease.resident {
@@ -500,6 +524,11 @@ impl Agent {
         let LeasePhase::Running { stopping, .. } = &mut lease.phase else {
             return;
         };
+        // The peers of an evicted rank fail, so a cancellation follows. It must not hide the eviction.
+        let is_evicted = matches!(stopping, Some(StopCause::Evicted { .. }));
+        if lease.is_rank && is_evicted && reason == StopCause::Cancelled {
+            return;
+        }
         if stopping.is_none_or(|current| current < reason) {
             *stopping = Some(reason);
             out.push(AgentOutput::Stop { fence, reason });
@@ -572,6 +601,12 @@ impl Agent {
         let Some(ReleasedProcess { stopping }) = self.release_process(fence) else {
             return;
         };
+        if self.fences.get(fence).is_some_and(|lease| lease.is_rank)
+            && let Some(cause) = stopping
+            && let Some(phase) = barriers::stopped_rank_phase(cause, &outcome)
+        {
+            return self.transition(fence, phase);
+        }
         match stopping {
             // The process was killed for losing its lease, so its exit says nothing about the step.
             Some(StopCause::NotLeased) => {
@@ -602,6 +637,7 @@ impl Agent {
             return None;
         };
         self.admission.release(lease);
+        self.unanswered.remove(&fence);
         Some(ReleasedProcess { stopping })
     }
 

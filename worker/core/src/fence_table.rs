@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{LeaseState, Outcome, ResidentFunction, TenantId, TrialName};
+use dagmar_common::lease::{
+    BarrierNotice, LeaseState, Outcome, ResidentFunction, StartTrial, TenantId,
+};
+use dagmar_common::record::rank_path;
 use dagmar_common::time::WallTime;
 
 use crate::io::StopCause;
@@ -34,8 +37,13 @@ impl TrialKey {
         }
     }
 
-    pub fn from_name(name: &TrialName) -> Self {
-        TrialKey::new(name.run, name.path.clone())
+    pub fn of(start: &StartTrial) -> Self {
+        let path = match start.local_rank() {
+            // These trials of one step have to run side by side.
+            Some(rank) => rank_path(&start.name.path, rank.index as usize),
+            None => start.name.path.clone(),
+        };
+        TrialKey::new(start.name.run, path)
     }
 }
 
@@ -90,6 +98,8 @@ pub(crate) struct Lease {
     pub trial: Option<TrialKey>,
     pub tenant: TenantId,
     pub cpu_millis: u32,
+    /// The CPUs that the process has given up while it waits. They are not in `cpu_millis`.
+    pub released_millis: u32,
     /// The trial's start has been reported on this stream, and its end has not.
     pub start_reported: bool,
     /// The executor was asked to run the trial, so the disk may hold records of it.
@@ -98,6 +108,12 @@ pub(crate) struct Lease {
     pub may_be_exclusive: bool,
     /// The function, if a resident process serves it.
     pub resident: Option<ResidentFunction>,
+    /// The process that it shares with other leases, if its task has `concurrency`.
+    pub process: Option<Fence>,
+    /// The trial is one of the processes of a step with `nodes`.
+    pub is_rank: bool,
+    /// The barrier at which it waits for the other ranks.
+    pub barrier: Option<Box<BarrierNotice>>,
     pub phase: LeasePhase,
 }
 
@@ -107,10 +123,14 @@ impl Lease {
             trial,
             tenant: TenantId::Unconfined,
             cpu_millis,
+            released_millis: 0,
             start_reported: false,
             is_recorded: false,
             may_be_exclusive: false,
             resident: None,
+            process: None,
+            is_rank: false,
+            barrier: None,
             phase,
         }
     }
@@ -126,7 +146,7 @@ pub struct RecoveredLease {
     pub fence: Fence,
     pub tenant: TenantId,
     pub run: RunNo,
-    /// The same as [`TrialName::path`].
+    /// The same as [`dagmar_common::lease::TrialName::path`].
     pub path: Arc<str>,
     pub cpu_millis: u32,
     pub state: RecoveredState,

@@ -2,7 +2,8 @@
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    FromWorker, Outcome, ResidentFunction, Sequenced, StartTrial, ToWorker,
+    BarrierNotice, FromWorker, Outcome, ProgressAnswer, ProgressQuery, ResidentFunction, Sequenced,
+    StartTrial, StepRequests, ToWorker,
 };
 use dagmar_common::time::{BootTime, Span, WallTime};
 
@@ -26,6 +27,12 @@ pub enum AgentInput {
         fence: Fence,
         at: WallTime,
     },
+    /// A rank of a step with `nodes` waits for the others. Answered by `PassBarrier` or `Stop`.
+    AtBarrier(BarrierNotice),
+    /// The next requests of a process that adds work to its run. Their data is in the store.
+    Requests(StepRequests),
+    /// Such a process is ready for news. Answered once, by [`AgentOutput::Progress`].
+    QueryProgress(ProgressQuery),
     /// The process has exited and its results are being stored, so another trial may start.
     /// `ProcessEnded` follows.
     CpusFreed {
@@ -92,6 +99,8 @@ pub enum AgentOutput {
     /// Record the start, then start the process. Answered by `ProcessStarted`, `ProcessEnded`,
     /// `ProcessNotStarted` or `StagingFailed`.
     Run(StartTrial),
+    /// Let a rank continue that has reported `AtBarrier`.
+    PassBarrier(BarrierNotice),
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or
     /// `ProcessStopped`.
     Stop { fence: Fence, reason: StopCause },
@@ -101,6 +110,8 @@ pub enum AgentOutput {
     /// Exclusive processes must end at this time, which each acknowledged heartbeat moves on. The
     /// supervisor enforces it, because it outlives this daemon.
     ExclusiveDeadline(BootTime),
+    /// Pass this to the process that has asked for it.
+    Progress(ProgressAnswer),
     /// The leader has answered these fences; their records can be deleted.
     Forget(Vec<Fence>),
     /// End the resident processes of this function, if there are any. None of them has a trial.

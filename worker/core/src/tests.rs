@@ -15,9 +15,12 @@ use dagmar_common::value::Value;
 
 use super::*;
 
+mod barriers;
 mod exclusive;
 mod health;
 mod resident_release;
+mod shared_processes;
+mod step_requests;
 mod tenants;
 
 const FILLER_FENCES: std::ops::Range<u64> = 91..91 + SUPERVISOR_QUEUE_FACTOR as u64;
@@ -163,6 +166,11 @@ fn describe(output: &AgentOutput) -> String {
                 format!("hello{}", held.collect::<String>())
             }
             FromWorker::Heartbeat(_) => "beat".into(),
+            FromWorker::AtBarrier(notice) => format!("at barrier {}", notice.fence),
+            FromWorker::Requests(requests) => {
+                format!("requests {}..{}", requests.first, requests.end())
+            }
+            FromWorker::QueryProgress(query) => format!("query {}", query.next_delivery),
             FromWorker::Idle(function) => format!("idle {}", function.path),
             FromWorker::Started(started) => {
                 format!(
@@ -196,7 +204,9 @@ fn describe(output: &AgentOutput) -> String {
                 fences.iter().map(|fence| fence.0).collect::<Vec<_>>()
             )
         }
+        AgentOutput::Progress(answer) => format!("progress {}", answer.query.fence),
         AgentOutput::ReleaseResidents(function) => format!("releases {}", function.path),
+        AgentOutput::PassBarrier(notice) => format!("passes barrier {}", notice.fence),
         AgentOutput::Rejoin => "rejoins".into(),
         AgentOutput::ExclusiveDeadline(at) => {
             format!("until {}.{}", at.0 / 1_000_000, at.0 / 100_000 % 10)
@@ -239,6 +249,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         attempt: 1,
         indices: Arc::from([]),
         maps: Arc::default(),
+        call_identity: None,
         granted: LogIndex(1),
     };
     StartTrial {
@@ -255,7 +266,11 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

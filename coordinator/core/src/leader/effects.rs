@@ -4,7 +4,7 @@
 //! after its next hello brings it up to date.
 
 use dagmar_common::ids::{Fence, StreamNo, WorkerId, WorkerNo};
-use dagmar_common::lease::ToWorker;
+use dagmar_common::lease::{BarrierNotice, ToWorker};
 
 use super::Leader;
 use super::state_view::StateView;
@@ -55,6 +55,18 @@ impl Leader {
                         self.send_to_all(id, ToWorker::Rejected, fence);
                     }
                 }
+                Effect::Progress { worker, fence } => {
+                    if let Some(id) = worker_id(worker)
+                        && let Some(stream) = self.current_stream(id)
+                    {
+                        self.answer_progress_query(stream, fence, state);
+                    }
+                }
+                Effect::PassBarrier { worker, notice } => {
+                    if let Some(id) = worker_id(worker) {
+                        self.send_pass(id, notice);
+                    }
+                }
                 Effect::Stale { worker } => {
                     if let Some(id) = worker_id(worker) {
                         self.notify_stale(id, state);
@@ -99,6 +111,15 @@ impl Leader {
         };
         if let Some(session) = self.sessions.get_mut(&stream) {
             session.send_start(start);
+            self.to_flush.insert(stream);
+        }
+    }
+
+    fn send_pass(&mut self, worker: WorkerId, notice: BarrierNotice) {
+        if let Some(stream) = self.current_stream(worker)
+            && let Some(session) = self.sessions.get_mut(&stream)
+        {
+            session.enqueue_message(ToWorker::PassBarrier(notice));
             self.to_flush.insert(stream);
         }
     }

@@ -68,6 +68,8 @@ pub(crate) fn affected_worker(command: &Command) -> Option<WorkerId> {
         | Command::RemoveWorker { worker }
         | Command::WorkerReady { worker, .. }
         | Command::Outcomes { worker, .. }
+        | Command::AtBarrier { worker, .. }
+        | Command::StepRequests { worker, .. }
         | Command::Returned { worker, .. } => Some(*worker),
         Command::Authorized { command, .. } => affected_worker(command),
         _ => None,

@@ -14,6 +14,7 @@ mod quorum;
 mod running;
 mod session;
 mod state_view;
+mod step_requests;
 mod worker_liveness;
 
 #[cfg(test)]
@@ -23,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{
-    FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced, StartedTrial,
-    ToWorker,
+    BarrierNotice, FromWorker, Heartbeat, Outcome, ResidentFunction, ReturnedLease, Sequenced,
+    StartedTrial, ToWorker,
 };
 use dagmar_common::limits::{
     ENTRY_BYTES_MAX, HELLO_BACKLOG_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX,
@@ -362,7 +363,10 @@ impl Leader {
             FromWorker::Started(started) => self.on_started(stream, &started, out),
             FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes, out),
             FromWorker::Returned(returned) => self.on_returned(stream, returned),
+            FromWorker::AtBarrier(notice) => self.on_barrier_reached(stream, notice, out),
             FromWorker::Idle(function) => self.on_idle(stream, function, state),
+            FromWorker::Requests(requests) => self.on_step_requests(stream, requests, out),
+            FromWorker::QueryProgress(query) => self.on_progress_query(stream, query, state, out),
             FromWorker::Heartbeat(heartbeat) => {
                 self.on_heartbeat(stream, message.sequence, &heartbeat, state, out);
             }
@@ -448,6 +452,22 @@ impl Leader {
             let known_worker = self.workers.entry(worker).or_default();
             known_worker.returned.extend(returned);
             known_worker.returned_by = incarnation;
+        }
+    }
+
+    fn on_barrier_reached(
+        &mut self,
+        stream: StreamNo,
+        notice: BarrierNotice,
+        out: &mut Vec<LeaderOutput>,
+    ) {
+        let established = self
+            .sessions
+            .get(&stream)
+            .and_then(WorkerSession::established);
+        if let Some(established) = established.filter(|established| !established.is_stale) {
+            let worker = established.worker;
+            self.propose(Command::AtBarrier { worker, notice }, out);
         }
     }
 
@@ -586,6 +606,7 @@ impl Leader {
             Command::Returned { returned, .. } => {
                 self.stop_awaiting_reports(worker, returned.iter().map(|report| report.fence));
             }
+            Command::StepRequests { .. } => {}
             // Readiness may have changed: compare it with the live streams at once.
             _ => self.check_at_once(worker),
         }

@@ -4,10 +4,12 @@
 //! hashes of their fences (lease numbers). Heartbeats carry both. On any mismatch the stream is
 //! closed, and the worker's next hello resynchronises the two ends.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartTrial, ToWorker};
+use dagmar_common::lease::{
+    FromWorker, Heartbeat, Hello, ProgressQuery, Sequenced, StartTrial, ToWorker,
+};
 use dagmar_common::time::{BootTime, WallTime};
 
 use super::LeaderOutput;
@@ -17,6 +19,8 @@ use crate::query;
 pub(crate) struct WorkerSession {
     pub phase: SessionPhase,
     pub last_contact: BootTime,
+    /// The unanswered queries of the running steps that add work to their runs.
+    pub progress_queries: BTreeMap<Fence, ProgressQuery>,
     /// The number of the last message received. The hello has the number 0.
     received: u64,
     /// The number of the last message sent. The first has the number 1.
@@ -90,6 +94,7 @@ impl WorkerSession {
         WorkerSession {
             phase: SessionPhase::Open,
             last_contact: now,
+            progress_queries: BTreeMap::new(),
             received: 0,
             sent: 0,
             running: query::RunningTrials::default(),
@@ -140,6 +145,12 @@ impl WorkerSession {
             .is_some_and(|established| !established.is_stale)
     }
 
+    /// The worker, if work may be sent over this stream.
+    pub fn current_worker(&self) -> Option<WorkerId> {
+        let established = self.established()?;
+        (!established.is_stale).then_some(established.worker)
+    }
+
     /// Counts a message; false if it is out of sequence.
     pub fn check_sequence(&mut self, message: &Sequenced<FromWorker>) -> bool {
         let is_hello = matches!(message.message, FromWorker::Hello(_));
@@ -168,6 +179,7 @@ impl WorkerSession {
     }
 
     pub fn mark_reported(&mut self, fence: Fence) {
+        self.progress_queries.remove(&fence);
         if let SessionPhase::Established(established) = &mut self.phase {
             established.reacquire.remove(&fence);
         }

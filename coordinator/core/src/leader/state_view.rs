@@ -2,7 +2,8 @@
 
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::{Hello, ResidentFunction, StartTrial};
+use dagmar_common::lease::{Hello, ProgressQuery, ResidentFunction, StartTrial, StepProgress};
+use dagmar_common::limits::CALL_DELIVERIES_BYTES_MAX;
 use dagmar_common::time::LogTime;
 
 use crate::State;
@@ -32,6 +33,9 @@ pub trait StateView {
 
     /// The message that starts a lease; None if this worker no longer holds it.
     fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial>;
+
+    /// How the work that an attempt has added is going. None if the lease is not this worker's.
+    fn progress_for(&self, worker: WorkerId, query: ProgressQuery) -> Option<StepProgress>;
 
     /// Whether this worker may still be granted a trial of the function.
     fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool;
@@ -121,6 +125,16 @@ impl StateView for State {
 
     fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
         self.start_message(worker, fence)
+    }
+
+    fn progress_for(&self, worker: WorkerId, query: ProgressQuery) -> Option<StepProgress> {
+        let worker = self.workers.present_number(worker)?;
+        self.step_progress(
+            worker,
+            query.fence,
+            query.next_delivery,
+            CALL_DELIVERIES_BYTES_MAX,
+        )
     }
 
     fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool {

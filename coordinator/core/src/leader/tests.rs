@@ -277,6 +277,8 @@ fn describe_message(message: &ToWorker) -> String {
         ToWorker::Kill(fences) => format!("kill {}", list(fences)),
         ToWorker::Recall(fences) => format!("recall {}", list(fences)),
         ToWorker::Stale => "stale".into(),
+        ToWorker::Progress(answer) => format!("progress {}", answer.query.fence),
+        ToWorker::PassBarrier(notice) => format!("pass barrier {}", notice.fence),
         ToWorker::Release(function) => format!("release {}", function.path),
     }
 }

@@ -8,12 +8,13 @@ use dagmar_common::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Rank, Scope, ValueView};
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 use prost::Message;
 
 use super::NAME_SEPARATOR;
 use crate::convert::MalformedMessage;
 use crate::convert::scalars::{digest, output_key, required};
+use crate::convert::step_requests::added_work_from_wire;
 use crate::convert::worker::parse_canonical_json;
 use crate::v1;
 use crate::v1::start_entry::Entry;
@@ -128,6 +129,7 @@ impl StartDecoder {
                 indices: trial.indices.into(),
                 maps: maps.collect(),
                 granted: LogIndex(trial.grant_index),
+                call_identity: optional_digest(&trial.call_identity)?,
             },
             task,
             scope: self.decode_scope(required(trial.scope, "scope")?)?,
@@ -144,6 +146,10 @@ impl StartDecoder {
             has_namespaces: trial.has_namespaces,
             may_have_checkpoint: trial.may_have_checkpoint,
             shared_gpu: trial.shared_gpu,
+            added_work: added_work_from_wire(trial.added_work)?,
+            rank: trial.rank.map(Into::into),
+            process: trial.process.map(Fence),
+            start_spacing: trial.start_spacing_micros.map(Span),
             outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             build_inputs: optional_digest(&trial.build_inputs)?,
             reuse: match v1::Reuse::try_from(trial.reuse) {

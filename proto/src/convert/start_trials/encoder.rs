@@ -18,6 +18,7 @@ use prost::Message;
 use super::slots::Slots;
 use super::{NAME_SEPARATOR, long_tasks};
 use crate::convert::scalars::named_value;
+use crate::convert::step_requests::added_work_to_wire;
 use crate::v1;
 use crate::v1::start_entry::Entry;
 
@@ -346,6 +347,11 @@ fn trial_to_wire(start: &StartTrial, task_slot: u32, scope: v1::Scope) -> v1::St
         has_namespaces: start.has_namespaces,
         may_have_checkpoint: start.may_have_checkpoint,
         shared_gpu: start.shared_gpu,
+        added_work: added_work_to_wire(start.added_work),
+        call_identity: optional_digest_bytes(start.name.call_identity),
+        rank: start.rank.map(Into::into),
+        process: start.process.map(|fence| fence.0),
+        start_spacing_micros: start.start_spacing.map(|spacing| spacing.0),
         outdated_checkpoint: optional_digest_bytes(start.outdated_checkpoint),
         build_inputs: optional_digest_bytes(start.build_inputs),
         reuse: i32::from(match start.reuse {

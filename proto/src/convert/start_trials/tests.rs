@@ -33,6 +33,7 @@ fn trial(script: &str) -> StartTrial {
             attempt: 2,
             indices: [].into(),
             maps: Arc::default(),
+            call_identity: None,
             granted: LogIndex(1),
         },
         task: Arc::new(Task {
@@ -50,7 +51,11 @@ fn trial(script: &str) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

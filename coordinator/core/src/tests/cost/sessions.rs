@@ -4,14 +4,15 @@
 
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::{
-    ExitReason, FromWorker, HeldFence, LeaseState, ResidentFunction, ReturnedLease, TrialStatus,
+    Barrier, BarrierNotice, ExitReason, FromWorker, HeldFence, LeaseState, ProgressQuery,
+    ResidentFunction, ReturnedLease, StepRequest, StepRequests, TrialStatus,
 };
 use dagmar_common::limits::{LOST_AFTER, RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL};
 use dagmar_common::time::Span;
 
 use super::Case;
 use super::cluster::Cluster;
-use super::population::BUSY;
+use super::population::{BUSY, task_in};
 use crate::command::Command;
 use crate::leader::LeaderInput;
 use crate::tests::harness::outcome;
@@ -19,6 +20,7 @@ use crate::tests::harness::outcome;
 pub const BOUNDED: &[Case] = &[
     steady_work,
     failures,
+    ranks,
     broken_stream,
     silent_worker,
     unanswered_heartbeats,
@@ -26,7 +28,7 @@ pub const BOUNDED: &[Case] = &[
 ];
 
 /// Every result of [`event_name`].
-pub const EVENTS: [&str; 10] = [
+pub const EVENTS: [&str; 13] = [
     "opened",
     "closed",
     "confirmed",
@@ -36,6 +38,9 @@ pub const EVENTS: [&str; 10] = [
     "outcomes",
     "returned",
     "idle",
+    "at barrier",
+    "requests",
+    "query progress",
     "heartbeat",
 ];
 
@@ -51,7 +56,10 @@ pub fn event_name(input: &LeaderInput) -> &'static str {
             FromWorker::Started(_) => "started",
             FromWorker::Outcomes(_) => "outcomes",
             FromWorker::Returned(_) => "returned",
+            FromWorker::AtBarrier(_) => "at barrier",
             FromWorker::Idle(_) => "idle",
+            FromWorker::Requests(_) => "requests",
+            FromWorker::QueryProgress(_) => "query progress",
             FromWorker::Heartbeat(_) => "heartbeat",
         },
     }
@@ -74,12 +82,49 @@ fn steady_work(cluster: &mut Cluster) {
     });
     cluster.measure("a resident is idle", |cluster| cluster.send(worker, idle));
 
+    let query = FromWorker::QueryProgress(ProgressQuery::first(fence, 0));
+    cluster.measure("a step asks for its progress", |cluster| {
+        cluster.send(worker, query)
+    });
+    // Request 0 is missing, so this measures the way to `apply`, which then ignores the message.
+    let requests = FromWorker::Requests(StepRequests {
+        fence,
+        first: 1,
+        requests: vec![StepRequest::Wait],
+    });
+    cluster.measure("a step sends requests", |cluster| {
+        cluster.send(worker, requests)
+    });
+
     cluster.pass_with_heartbeats(WORKER_HEARTBEAT_INTERVAL);
     cluster.measure("time passes", |cluster| {
         cluster.pass(WORKER_HEARTBEAT_INTERVAL)
     });
     let heartbeat = cluster.connection(worker).heartbeat();
     cluster.measure("a heartbeat", |cluster| cluster.deliver(vec![heartbeat]));
+}
+
+fn ranks(cluster: &mut Cluster) {
+    let workers = cluster.add_workers("gang", 2);
+    let steps = [task_in("gang", "a").nodes(2), task_in(BUSY, "b").nodes(2)];
+    cluster.measure("one step with nodes starts, and one waits", |cluster| {
+        cluster.submit(&steps)
+    });
+    cluster.measure("ranks reach their barrier", |cluster| {
+        for &worker in &workers {
+            let notice = BarrierNotice {
+                fence: cluster.first_lease(worker),
+                barrier: Barrier::Start,
+                address: None,
+            };
+            cluster.send(worker, FromWorker::AtBarrier(notice));
+        }
+    });
+    cluster.measure("ranks end", |cluster| {
+        for &worker in &workers {
+            cluster.end_step(worker, TrialStatus::Succeeded);
+        }
+    });
 }
 
 fn failures(cluster: &mut Cluster) {

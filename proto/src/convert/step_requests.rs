@@ -1,0 +1,244 @@
+//! Conversion of the messages with which a running step adds work to its run (decision 0158).
+
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::{
+    AddedWork, Call, CallDelivery, CallFailure, CallKey, CallOutcome, KnownProgress, NamedValue,
+    ProgressAnswer, ProgressQuery, StepProgress, StepRequest, StepRequests,
+};
+
+use super::scalars::{digest, required};
+use super::worker::parse_canonical_json;
+use super::{MalformedMessage, digest_bytes, digests};
+use crate::v1;
+use crate::v1::call_delivery::Outcome;
+use crate::v1::step_request::Request;
+
+pub(super) fn added_work_to_wire(work: Option<AddedWork>) -> i32 {
+    let work = match work {
+        None => v1::AddedWork::Unspecified,
+        Some(AddedWork::Calls {
+            has_earlier_calls: false,
+        }) => v1::AddedWork::Calls,
+        Some(AddedWork::Calls {
+            has_earlier_calls: true,
+        }) => v1::AddedWork::MoreCalls,
+        Some(AddedWork::Items) => v1::AddedWork::Items,
+    };
+    work.into()
+}
+
+pub(super) fn added_work_from_wire(work: i32) -> Result<Option<AddedWork>, MalformedMessage> {
+    let work = v1::AddedWork::try_from(work).map_err(|_| MalformedMessage("added_work"))?;
+    Ok(match work {
+        v1::AddedWork::Unspecified => None,
+        v1::AddedWork::Calls => Some(AddedWork::Calls {
+            has_earlier_calls: false,
+        }),
+        v1::AddedWork::MoreCalls => Some(AddedWork::Calls {
+            has_earlier_calls: true,
+        }),
+        v1::AddedWork::Items => Some(AddedWork::Items),
+    })
+}
+
+pub(super) fn requests_to_wire(requests: &StepRequests) -> v1::StepRequests {
+    v1::StepRequests {
+        fence: requests.fence.0,
+        first: requests.first,
+        requests: requests.requests.iter().map(request_to_wire).collect(),
+    }
+}
+
+pub(super) fn requests_from_wire(
+    message: v1::StepRequests,
+) -> Result<StepRequests, MalformedMessage> {
+    let requests = message.requests.into_iter().map(request_from_wire);
+    Ok(StepRequests {
+        fence: Fence(message.fence),
+        first: message.first,
+        requests: requests.collect::<Result<_, _>>()?,
+    })
+}
+
+fn request_to_wire(request: &StepRequest) -> v1::StepRequest {
+    let request = match request {
+        StepRequest::Define {
+            definition,
+            document,
+        } => Request::Define(v1::CallDefinition {
+            name: definition.0.to_vec(),
+            document: document.raw_json().to_owned(),
+        }),
+        StepRequest::Call(call) => Request::Call(call_to_wire(call)),
+        StepRequest::Cancel(CallKey(key)) => Request::Cancel(key.0.to_vec()),
+        StepRequest::Yield(item) => Request::Item(item.raw_json().to_owned()),
+        StepRequest::EndOfItems => Request::EndOfItems(v1::EndOfItems {}),
+        StepRequest::Wait => Request::IsWaiting(true),
+        StepRequest::Resume => Request::IsWaiting(false),
+    };
+    v1::StepRequest {
+        request: Some(request),
+    }
+}
+
+fn request_from_wire(message: v1::StepRequest) -> Result<StepRequest, MalformedMessage> {
+    Ok(match required(message.request, "request")? {
+        Request::Define(definition) => StepRequest::Define {
+            definition: digest(&definition.name)?,
+            document: parse_canonical_json(&definition.document)?,
+        },
+        Request::Call(call) => StepRequest::Call(call_from_wire(call)?),
+        Request::Cancel(key) => StepRequest::Cancel(CallKey(digest(&key)?)),
+        Request::Item(json) => StepRequest::Yield(parse_canonical_json(&json)?),
+        Request::EndOfItems(v1::EndOfItems {}) => StepRequest::EndOfItems,
+        Request::IsWaiting(true) => StepRequest::Wait,
+        Request::IsWaiting(false) => StepRequest::Resume,
+    })
+}
+
+fn call_to_wire(call: &Call) -> v1::AddedCall {
+    let CallKey(key) = call.key;
+    v1::AddedCall {
+        key: key.0.to_vec(),
+        definition: call.definition.0.to_vec(),
+        arguments: values_to_wire(&call.arguments),
+        producers: digest_bytes(call.producers.iter().map(|producer| producer.0)),
+        has_explicit_key: call.has_explicit_key,
+    }
+}
+
+fn call_from_wire(message: v1::AddedCall) -> Result<Call, MalformedMessage> {
+    if !message.arguments.is_sorted_by(|a, b| a.name < b.name) {
+        return Err(MalformedMessage("arguments (order)"));
+    }
+    Ok(Call {
+        key: CallKey(digest(&message.key)?),
+        definition: digest(&message.definition)?,
+        arguments: values_from_wire(message.arguments)?,
+        producers: digests(&message.producers)?
+            .into_iter()
+            .map(CallKey)
+            .collect(),
+        has_explicit_key: message.has_explicit_key,
+    })
+}
+
+pub(super) fn query_to_wire(query: ProgressQuery) -> v1::ProgressQuery {
+    v1::ProgressQuery {
+        fence: query.fence.0,
+        next_delivery: query.next_delivery,
+        known: query.known.map(|known| v1::KnownProgress {
+            accepted: known.accepted,
+            yield_limit: known.yield_limit,
+        }),
+    }
+}
+
+pub(super) fn query_from_wire(message: v1::ProgressQuery) -> ProgressQuery {
+    ProgressQuery {
+        fence: Fence(message.fence),
+        next_delivery: message.next_delivery,
+        known: message.known.map(|known| KnownProgress {
+            accepted: known.accepted,
+            yield_limit: known.yield_limit,
+        }),
+    }
+}
+
+pub(super) fn answer_to_wire(answer: ProgressAnswer) -> v1::ProgressAnswer {
+    let ProgressAnswer { query, progress } = answer;
+    v1::ProgressAnswer {
+        query: Some(query_to_wire(query)),
+        accepted: progress.accepted,
+        yield_limit: progress.yield_limit,
+        deliveries: progress
+            .deliveries
+            .into_iter()
+            .map(delivery_to_wire)
+            .collect(),
+        next_delivery: progress.next_delivery,
+        delivery_end: progress.delivery_end,
+    }
+}
+
+pub(super) fn answer_from_wire(
+    message: v1::ProgressAnswer,
+) -> Result<ProgressAnswer, MalformedMessage> {
+    let query = query_from_wire(required(message.query, "query")?);
+    let deliveries = message.deliveries.into_iter().map(delivery_from_wire);
+    let progress = StepProgress {
+        fence: query.fence,
+        accepted: message.accepted,
+        yield_limit: message.yield_limit,
+        deliveries: deliveries.collect::<Result<_, _>>()?,
+        next_delivery: message.next_delivery,
+        delivery_end: message.delivery_end,
+    };
+    Ok(ProgressAnswer { query, progress })
+}
+
+fn delivery_to_wire(delivery: CallDelivery) -> v1::CallDelivery {
+    let CallKey(key) = delivery.key;
+    let outcome = match delivery.outcome {
+        CallOutcome::Succeeded(values) => Outcome::Succeeded(v1::CallValues {
+            values: values_to_wire(&values),
+        }),
+        CallOutcome::Failed(failure) => Outcome::Failed(failure_to_wire(&failure)),
+        CallOutcome::Unknown(failure) => Outcome::Unknown(failure_to_wire(&failure)),
+        CallOutcome::Cancelled => Outcome::Cancelled(v1::CallCancelled {}),
+    };
+    v1::CallDelivery {
+        key: key.0.to_vec(),
+        number: delivery.number,
+        outcome: Some(outcome),
+    }
+}
+
+fn delivery_from_wire(message: v1::CallDelivery) -> Result<CallDelivery, MalformedMessage> {
+    let outcome = match required(message.outcome, "outcome")? {
+        Outcome::Succeeded(result) => CallOutcome::Succeeded(values_from_wire(result.values)?),
+        Outcome::Failed(failure) => CallOutcome::Failed(failure_from_wire(failure)),
+        Outcome::Unknown(failure) => CallOutcome::Unknown(failure_from_wire(failure)),
+        Outcome::Cancelled(v1::CallCancelled {}) => CallOutcome::Cancelled,
+    };
+    Ok(CallDelivery {
+        number: message.number,
+        key: CallKey(digest(&message.key)?),
+        outcome,
+    })
+}
+
+fn failure_to_wire(failure: &CallFailure) -> v1::CallFailure {
+    v1::CallFailure {
+        step: failure.step.to_string(),
+        reason: failure.reason.to_string(),
+        last_lines: failure.last_lines.to_string(),
+    }
+}
+
+fn failure_from_wire(message: v1::CallFailure) -> CallFailure {
+    CallFailure {
+        step: message.step.into(),
+        reason: message.reason.into(),
+        last_lines: message.last_lines.into(),
+    }
+}
+
+fn values_to_wire(values: &[NamedValue]) -> Vec<v1::CallValue> {
+    let messages = values.iter().map(|named| v1::CallValue {
+        name: named.name.to_string(),
+        json: named.value.raw_json().to_owned(),
+    });
+    messages.collect()
+}
+
+fn values_from_wire(messages: Vec<v1::CallValue>) -> Result<Vec<NamedValue>, MalformedMessage> {
+    let mut values = Vec::with_capacity(messages.len());
+    for message in messages {
+        values.push(NamedValue {
+            name: message.name.into(),
+            value: parse_canonical_json(&message.json)?,
+        });
+    }
+    Ok(values)
+}

@@ -1,0 +1,115 @@
+//! The agent's part when a running step adds work to its run (lease rule L27).
+//!
+//! The step's process numbers its requests. The agent keeps them until the leader has accepted them,
+//! and repeats them on each new stream, together with the step's open query for news. They are
+//! dropped when the process ends, because a process succeeds only after all have been accepted.
+
+use std::collections::VecDeque;
+
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::{FromWorker, ProgressAnswer, ProgressQuery, StepRequests};
+
+use super::Agent;
+use crate::fence_table::Lease;
+use crate::io::{AgentOutput, StopCause};
+
+/// The messages of one process that the leader has not answered. The driver limits their size.
+#[derive(Debug, Default)]
+pub(super) struct UnansweredMessages {
+    requests: VecDeque<StepRequests>,
+    query: Option<ProgressQuery>,
+}
+
+impl Agent {
+    pub(super) fn on_step_requests(&mut self, requests: StepRequests, out: &mut Vec<AgentOutput>) {
+        let Some(unanswered) = self.unanswered_of(requests.fence) else {
+            return;
+        };
+        unanswered.requests.push_back(requests.clone());
+        if let Some(is_waiting) = requests.leaves_waiting() {
+            self.set_waiting(requests.fence, is_waiting);
+        }
+        self.send_in_session(FromWorker::Requests(requests), out);
+    }
+
+    pub(super) fn on_progress_query(&mut self, query: ProgressQuery, out: &mut Vec<AgentOutput>) {
+        let Some(unanswered) = self.unanswered_of(query.fence) else {
+            return;
+        };
+        unanswered.query = Some(query);
+        self.send_in_session(FromWorker::QueryProgress(query), out);
+    }
+
+    pub(super) fn on_progress(&mut self, answer: ProgressAnswer, out: &mut Vec<AgentOutput>) {
+        let Some(unanswered) = self.unanswered.get_mut(&answer.query.fence) else {
+            return;
+        };
+        let accepted = answer.progress.accepted;
+        let count = unanswered
+            .requests
+            .partition_point(|requests| requests.end() <= accepted);
+        unanswered.requests.drain(..count);
+
+        if unanswered.query == Some(answer.query) {
+            unanswered.query = None;
+            out.push(AgentOutput::Progress(answer));
+        }
+    }
+
+    /// Call this when a session begins. The last stream may have lost any of these messages.
+    pub(super) fn resend_unanswered(&mut self, out: &mut Vec<AgentOutput>) {
+        let Some(stream) = &mut self.stream else {
+            return;
+        };
+        for unanswered in self.unanswered.values() {
+            if let Some(query) = unanswered.query {
+                stream.send(FromWorker::QueryProgress(query), out);
+            }
+            for requests in &unanswered.requests {
+                stream.send(FromWorker::Requests(requests.clone()), out);
+            }
+        }
+    }
+
+    /// A worker that a newer incarnation has replaced lets its trials finish. Those that add work
+    /// would wait forever, because the leader no longer answers them.
+    pub(super) fn stop_unanswerable(&mut self, out: &mut Vec<AgentOutput>) {
+        if self.is_stale {
+            for fence in std::mem::take(&mut self.unanswered).into_keys() {
+                self.stop(fence, StopCause::NotLeased, out);
+            }
+        }
+    }
+
+    /// None if the process has ended, which the agent can learn before its last messages arrive.
+    fn unanswered_of(&mut self, fence: Fence) -> Option<&mut UnansweredMessages> {
+        if !self.fences.get(fence).is_some_and(Lease::is_running) {
+            return None;
+        }
+        Some(self.unanswered.entry(fence).or_default())
+    }
+
+    fn send_in_session(&mut self, message: FromWorker, out: &mut Vec<AgentOutput>) {
+        if let Some(stream) = &mut self.stream
+            && stream.is_established()
+        {
+            stream.send(message, out);
+        }
+    }
+
+    /// A process that resumes takes its CPUs back even if others use them by now. Further trials
+    /// then wait until the worker is within its capacity again.
+    fn set_waiting(&mut self, fence: Fence, is_waiting: bool) {
+        let Some(lease) = self.fences.get_mut(fence) else {
+            return;
+        };
+        if is_waiting {
+            self.admission.free_cpus(lease);
+            lease.released_millis += std::mem::take(&mut lease.cpu_millis);
+        } else {
+            let released_millis = std::mem::take(&mut lease.released_millis);
+            lease.cpu_millis += released_millis;
+            self.admission.charge(lease.tenant.clone(), released_millis);
+        }
+    }
+}
