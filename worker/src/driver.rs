@@ -9,6 +9,7 @@
 //! one namespace, and sends its reports in batches called *letters*. A *fence* is the unique number
 //! of a trial's lease.
 
+mod barriers;
 mod cpu_weight;
 mod mailbox;
 mod recovery;
@@ -610,11 +611,16 @@ impl WorkerDriver {
 
         for (fence, task) in &recovery.tasks {
             if tenant.open.contains(fence) {
-                self.room.lease(*fence, task);
+                self.room.lease(*fence, task, None);
             }
         }
         self.crashed.extend(recovery.crashed);
         self.agent.restore(recovery.leases);
+        for (fence, task) in &recovery.tasks {
+            if task.placement.nodes.is_some() {
+                self.agent.restore_rank(*fence);
+            }
+        }
     }
 
     fn on_failed(&mut self, id: &TenantId, failure: TenantError) {
@@ -793,6 +799,14 @@ impl WorkerDriver {
                     tenant.send(Request::Stop { fence, reason });
                 }
             }
+            AgentOutput::PassBarrier(notice) => {
+                self.send_to_owners(&[notice.fence], |_| Request::PassBarrier(notice));
+            }
+            AgentOutput::Progress(answer) => {
+                if let Some(id) = self.owners.get(&answer.query.fence).cloned() {
+                    self.send(&id, Request::Progress(answer));
+                }
+            }
             AgentOutput::Recall(fences) => self.send_to_owners(&fences, Request::Recall),
             AgentOutput::Forget(fences) => {
                 self.send_to_owners(&fences, Request::Forget);
@@ -848,7 +862,7 @@ impl WorkerDriver {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         };
 
-        let holds_resources = self.room.lease(fence, &start.task);
+        let holds_resources = self.room.lease(fence, &start.task, start.process);
         tenant.open.insert(fence);
         tenant.send(Request::Run {
             start,

@@ -37,6 +37,11 @@ pub const SOCKET_REQUEST_BYTES_MAX: usize = 64 << 10;
 pub const DATA_REQUESTS_MAX: usize = 64;
 /// The same for one attempt.
 pub const ATTEMPT_DATA_REQUESTS_MAX: usize = 8;
+/// The connections on which one attempt adds work to its run: the current one, and one that is
+/// closing. Others are told to try again.
+pub const ATTEMPT_CHANNELS_MAX: usize = 2;
+/// The requests on them that are not in the log yet. Beyond this, the worker stops reading.
+pub const UNACCEPTED_REQUESTS_BYTES_MAX: usize = 128 << 10;
 /// The patterns that a traced attempt fetches on demand, together. A further request is refused.
 pub const REQUESTED_PATTERNS_BYTES_MAX: usize = 4 << 20;
 /// Processes of a container broker whose attempts have ended. With this many, new containers wait.

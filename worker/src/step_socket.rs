@@ -36,6 +36,7 @@ pub enum Refusal {
     Busy,
     TooLong,
     UnknownStep,
+    AddsNoWork,
 }
 
 /// The attempts whose requests are being served, once for each request.
@@ -177,6 +178,7 @@ impl Refusal {
                 json!({ "error": format!("the request exceeds the limit of {limit_kib} KiB") })
             }
             Refusal::UnknownStep => json!({ "error": "the request is not from a running step" }),
+            Refusal::AddsNoWork => json!({ "error": "this step cannot add work to its run" }),
         };
         send_first_reply(stream, &message);
     }

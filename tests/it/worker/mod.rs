@@ -9,5 +9,6 @@ pub mod lost_after;
 pub mod placement;
 pub mod restarts;
 pub mod scaling;
+mod step_requests;
 pub mod store_outages;
 pub mod usage;

@@ -12,7 +12,7 @@ use std::time::Instant;
 use crossbeam_channel::Sender;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::{ResidentFunction, StartTrial, TenantId};
+use dagmar_common::lease::{BarrierNotice, ProgressAnswer, ResidentFunction, StartTrial, TenantId};
 use dagmar_common::time::BootTime;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::{AgentInput, StopCause};
@@ -36,6 +36,9 @@ pub(super) enum Request {
         needs_room: bool,
     },
     Proceed(Fence),
+    /// News for a running step that adds work to its run.
+    Progress(ProgressAnswer),
+    PassBarrier(BarrierNotice),
     Stop {
         fence: Fence,
         reason: StopCause,

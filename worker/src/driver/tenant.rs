@@ -14,12 +14,13 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::{Outcome, StartTrial, TenantId, TrialStatus};
+use dagmar_common::lease::{Barrier, BarrierNotice, Outcome, StartTrial, TenantId, TrialStatus};
 use dagmar_worker_core::{AgentInput, StopCause};
 use rustix::io::Errno;
 use tracing::{error, warn};
 
 use super::DriverOutput;
+use super::barriers::Barriers;
 use super::cpu_weight::CpuWeight;
 use super::mailbox::{Exit, Mailbox, Report, Request, TenantError};
 use super::recovery::Recovery;
@@ -36,6 +37,7 @@ use crate::preemption::Preemption;
 use crate::run_as::StepRights;
 use crate::stages::{ExecutorLink, StagedTrial, Stages, is_staging_failure};
 use crate::task::homes::HOME_IDLE_TIME;
+use crate::task::resident_functions::cpu_share;
 use crate::task::start_failure::spawn_failure_outcome;
 
 /// The delay before restarting a supervisor that exited during startup.
@@ -89,6 +91,7 @@ struct Tenant {
     inputs: Vec<AgentInput>,
     batch: ExecutorRequests,
     sync_gate: SyncGate,
+    barriers: Barriers,
     /// Trials that wait until other tenants have freed their resources.
     deferred: BTreeMap<Fence, Admitted>,
     /// Trials that the supervisor was asked to stop, until they are forgotten.
@@ -119,7 +122,7 @@ struct ReportSender {
 /// The requests of one turn to the executor, in batches.
 #[derive(Default)]
 struct ExecutorRequests {
-    /// A trial that waits for its GPUs or for a sync stays here for the next turn.
+    /// A trial that waits for its GPUs, a sync or other ranks stays here for the next turn.
     starts: Vec<StartTrial>,
     cancels: Vec<Fence>,
     kills: Vec<Fence>,
@@ -242,6 +245,7 @@ impl Tenant {
             inputs: Vec::new(),
             batch: ExecutorRequests::default(),
             sync_gate,
+            barriers: Barriers::default(),
             deferred: BTreeMap::new(),
             stopping: BTreeSet::new(),
             cpu_weight,
@@ -319,7 +323,14 @@ impl Tenant {
                     self.begin_admitted(admitted)?;
                 }
             }
-            Request::Stop { fence, reason } => self.stop(fence, reason),
+            Request::PassBarrier(notice) => self.pass_barrier(notice)?,
+            Request::Stop { fence, reason } => {
+                self.stop(fence, reason);
+                if let Some(outcome) = self.barriers.take_outcome(fence) {
+                    self.publish_as_cancelled(outcome)?;
+                }
+            }
+            Request::Progress(answer) => self.stages.deliver_progress(answer),
             Request::Recall(fences) => self.recall(&fences),
             Request::Forget(fences) => {
                 for fence in &fences {
@@ -436,6 +447,7 @@ impl Tenant {
                 locks.observe(input);
             }
             self.stages.observe(input)?;
+            self.barriers.observe(input);
         }
 
         for fence in inputs.iter().filter_map(AgentInput::ended_trial) {
@@ -478,7 +490,7 @@ impl Tenant {
             if let AgentInput::ProcessStarted { fence, .. } = *input
                 && let Some(task) = self.runner.running_task(fence)
             {
-                weight.add(fence, task.resources.cpu_millis);
+                weight.add(fence, cpu_share(&task));
             } else if let Some(fence) = input.ended_trial() {
                 weight.remove(fence);
             }
@@ -547,6 +559,11 @@ impl Tenant {
         let ended = match reason {
             // The result of a trial that is storing its files is still wanted.
             StopCause::Evicted { .. } => self.stages.cancel_preparation(fence),
+            // A rank that has failed because of another one may be saving the checkpoint.
+            StopCause::Cancelled if self.stages.rank_of(fence).is_some() => {
+                self.stages.stop_retrying(fence);
+                self.stages.cancel_preparation(fence)
+            }
             StopCause::Cancelled | StopCause::NotLeased => self.stages.abandon(fence),
         };
         if let Some(input) = ended {
@@ -588,7 +605,7 @@ impl Tenant {
 
             for report in reports {
                 match report {
-                    TrialReport::NeedsPublishing(outcome) => self.publish(outcome)?,
+                    TrialReport::NeedsPublishing(outcome) => self.publish_or_hold(outcome)?,
                     TrialReport::SupervisorLost { was_ready } => self.on_supervisor_lost(was_ready),
                     report => self.inputs.extend(to_agent_input(report)),
                 }
@@ -625,6 +642,11 @@ impl Tenant {
             self.inputs.push(AgentInput::ProcessNotStarted { fence });
         }
 
+        // The old runner also has the workspaces of the ranks that wait at the end barrier.
+        for Outcome { fence, .. } in self.barriers.take_all_outcomes() {
+            self.inputs.push(AgentInput::ProcessStopped { fence });
+        }
+
         let listener = self.report_sender.clone().listener();
         let logs = self.host.logs.clone();
         match TrialRunner::with_logs(logs, &self.config, self.host.cpu_millis, listener) {
@@ -649,6 +671,68 @@ impl Tenant {
         Ok(())
     }
 
+    /// Publishes an ended trial, unless it is a rank 0 whose success depends on the other ranks.
+    fn publish_or_hold(&mut self, outcome: Outcome) -> io::Result<()> {
+        let is_first_rank = self
+            .stages
+            .rank_of(outcome.fence)
+            .is_some_and(|rank| rank.index == 0);
+        if !is_first_rank || outcome.status != TrialStatus::Succeeded {
+            return self.publish(outcome);
+        }
+        if self.stopping.contains(&outcome.fence) {
+            return self.publish_as_cancelled(outcome);
+        }
+        // Waiting outputs slow down the other steps, and the other ranks may take long.
+        self.runner.release_outputs(outcome.fence);
+        let notice = self.barriers.hold_outcome(outcome);
+        self.inputs.push(AgentInput::AtBarrier(notice));
+        Ok(())
+    }
+
+    /// Saves the checkpoint of a successful rank 0 instead of its result.
+    fn publish_as_cancelled(&mut self, mut outcome: Outcome) -> io::Result<()> {
+        outcome.status = TrialStatus::Cancelled;
+        outcome.outputs.clear();
+        self.publish(outcome)
+    }
+
+    fn pass_barrier(&mut self, notice: BarrierNotice) -> io::Result<()> {
+        match notice.barrier {
+            // Either a rank waits here for the others, or a trial for the rate of its pool.
+            Barrier::Start => {
+                self.barriers.open_start(notice);
+                self.runner.give_turn(notice.fence);
+            }
+            Barrier::End => {
+                if let Some(outcome) = self.barriers.take_outcome(notice.fence) {
+                    self.publish(outcome)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the leader which ranks have been prepared since the last turn.
+    fn announce_ranks(&mut self) {
+        self.batch.starts.retain(|start| {
+            let fence = start.fence;
+            match self.barriers.arrive(start, &self.config.host_address) {
+                Ok(notice) => {
+                    self.inputs.extend(notice.map(AgentInput::AtBarrier));
+                    true
+                }
+                Err(error) => {
+                    let reason = format!("cannot reserve a port for rank 0: {error}");
+                    self.runner.discard(fence);
+                    self.inputs
+                        .push(AgentInput::StagingFailed { fence, reason });
+                    false
+                }
+            }
+        });
+    }
+
     /// Stores the files of an ended trial. Its outcome is complete only after that.
     fn publish(&mut self, outcome: Outcome) -> io::Result<()> {
         let Some(mut ended) = self.runner.take_ended(outcome.fence) else {
@@ -668,7 +752,7 @@ impl Tenant {
         if !self.stopping.contains(&fence) {
             return Ok(());
         }
-        if is_cancelled {
+        if is_cancelled || self.stages.rank_of(fence).is_some() {
             // The trial is published only to save its checkpoint, which gets one try.
             self.stages.stop_retrying(fence);
         } else {
@@ -689,6 +773,7 @@ impl Tenant {
                 StagedTrial::Postponed(fence) => {
                     self.inputs.push(AgentInput::ProcessNotStarted { fence });
                 }
+                StagedTrial::Running(input) => self.on_step_message(input),
                 StagedTrial::Uploading(fence) => self.inputs.push(AgentInput::CpusFreed { fence }),
                 StagedTrial::CacheHit(outcome) => {
                     self.inputs.push(AgentInput::ProcessEnded(outcome))
@@ -704,6 +789,16 @@ impl Tenant {
                 }
             }
         }
+    }
+
+    /// Passes on a message of a step that adds work to its run.
+    fn on_step_message(&mut self, input: AgentInput) {
+        if let AgentInput::Requests(requests) = &input
+            && let Some(is_waiting) = requests.leaves_waiting()
+        {
+            self.runner.set_waiting(requests.fence, is_waiting);
+        }
+        self.inputs.push(input);
     }
 
     /// Gives the trial back if the host is at fault. Any other error fails the step.
@@ -722,6 +817,10 @@ impl Tenant {
     }
 
     fn dispatch_batch(&mut self) {
+        self.announce_ranks();
+        self.barriers
+            .allocate_local_gpus(&self.batch.starts, &self.runner);
+
         let ExecutorRequests {
             starts,
             cancels,
@@ -729,13 +828,18 @@ impl Tenant {
         } = &mut self.batch;
         let delayed: Vec<StartTrial> = starts
             .extract_if(.., |start| {
-                self.sync_gate.must_wait(start) || self.runner.must_await_gpus(start)
+                self.barriers.must_wait(start)
+                    || self.sync_gate.must_wait(start)
+                    || self.runner.must_await_gpus(start)
             })
             .collect();
         if !starts.is_empty() {
             // These starts show whether an earlier fault persists: if so, it is set again below.
             if !self.needs_supervisor {
                 self.fault = None;
+            }
+            for start in starts.iter_mut() {
+                self.barriers.depart(start);
             }
             for report in self.runner.run(starts) {
                 if let TrialReport::StagingFailed { reason, .. } = &report {
@@ -772,6 +876,11 @@ impl ReportSender {
 
 fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
     match report {
+        TrialReport::AwaitsTurn(fence) => Some(AgentInput::AtBarrier(BarrierNotice {
+            fence,
+            barrier: Barrier::Start,
+            address: None,
+        })),
         TrialReport::Started(started) => Some(AgentInput::ProcessStarted {
             fence: started.fence,
             at: started.started_at,

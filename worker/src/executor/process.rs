@@ -12,6 +12,7 @@ mod resident_trials;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ pub(super) use adopt::restore_running;
 pub use config::{ExecutorConfig, SyncRequest};
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Outcome, StartTrial};
+use dagmar_common::lease::{AddedWork, Outcome, StartTrial};
 use dagmar_common::limits::LOG_BYTES_MAX;
 use dagmar_common::pool::PoolId;
 use dagmar_common::scope::Scope;
@@ -32,7 +33,7 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
-use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
+use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn, Wait};
 use dagmar_supervisor::variables::Variables;
 use refusal::StartRefusal;
 pub use resident_trials::Admitted;
@@ -59,11 +60,12 @@ use crate::task::environment::TrialEnvironment;
 use crate::task::homes::{RunHome, RunHomes};
 use crate::task::location::task_directory;
 use crate::task::python::PythonSdk;
+use crate::task::resident_functions::cpu_share;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::TaskSecrets;
-use crate::task::variables::{EDITABLE_ROOT, TRACE_REPORT, TRACED};
+use crate::task::variables::{CONCURRENCY, EDITABLE_ROOT, TRACE_REPORT, TRACED};
 use crate::task::warm_start::{ColdSteps, ForkContext, StepKey};
-use crate::task::{exported_variables, outputs, secrets};
+use crate::task::{exported_variables, outputs, ranks, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::{pool_locks, run_as};
 
@@ -306,6 +308,11 @@ impl TrialRunner {
         trials.gpus.release(fence);
     }
 
+    /// Gives up the GPUs of a trial that cannot start yet.
+    pub fn release_gpus(&self, fence: Fence) {
+        self.shared.trials().gpus.release(fence);
+    }
+
     /// Takes the trial of [`TrialReport::NeedsPublishing`], to store its files.
     pub fn take_ended(&self, fence: Fence) -> Option<EndedTrial> {
         self.shared.trials().ended.remove(&fence)
@@ -420,11 +427,15 @@ impl TrialRunner {
         let plan = self.plan_spawn(trials, start, command, workspace.as_ref())?;
         let (secrets, masks) = self.resolve_secrets(&plan)?;
         let reservation = self.reserve(&plan)?;
+        if let Some(attempt) = &reservation.attempt {
+            attempt.prepare_channel(plan.project, masks.as_ref());
+        }
         let mut environment = self.prepare_environment(trials, &plan, &reservation, &secrets)?;
 
         let fork_step = self.request_fork(trials, &plan, &reservation, &mut environment, spawns);
         mark_pending_artifacts(start, &environment.output)?;
         let may_store_files = may_store_files(start, plan.workspace);
+        push_pace(start, spawns);
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
         resident_trials::push_requests(start, reservation.process_set, spawns);
@@ -567,6 +578,10 @@ impl TrialRunner {
         }
         additions.extend(&reservation.attempt_variables);
         trials.gpus.add_variables(start, additions);
+        ranks::add_variables(start, additions);
+        if is_resident && let Some(limit) = start.task.concurrency() {
+            additions.set(CONCURRENCY, limit.to_string().as_bytes());
+        }
         if let Some(login) = &plan.access.login {
             additions.set(LOGIN_VARIABLE, login.to_variable().as_bytes());
         }
@@ -634,7 +649,7 @@ impl TrialRunner {
             grace_us: self.grace_us,
             output_max: LOG_BYTES_MAX,
             exclusive: task.guarantees.exclusive,
-            cpu_millis: task.resources.cpu_millis,
+            cpu_millis: queued_cpu_millis(plan.start),
             limits: self.shared.limits_of(task),
         }));
     }
@@ -810,6 +825,24 @@ impl TrialRunner {
         self.kill(&[*fence]);
     }
 
+    /// Lets other trials use the CPUs of one that waits for them, or ends that.
+    pub fn set_waiting(&self, fence: Fence, is_waiting: bool) {
+        let Some(attempt) = self
+            .attempts
+            .as_ref()
+            .and_then(|attempts| attempts.get(fence))
+        else {
+            return;
+        };
+        // A generator is slowed by others, whereas the calls of a function are its own work.
+        let pauses_time_limit = attempt.start.added_work == Some(AddedWork::Items);
+        let wait = is_waiting.then_some(Wait { pauses_time_limit });
+        self.send_all([Request::SetWaiting {
+            fence: fence.0,
+            wait,
+        }]);
+    }
+
     /// Recalls trials that have not started.
     pub fn recall(&self, fences: &[Fence]) {
         self.send_all(
@@ -817,6 +850,11 @@ impl TrialRunner {
                 .iter()
                 .map(|fence| Request::Recall { fence: fence.0 }),
         );
+    }
+
+    /// Answers [`TrialReport::AwaitsTurn`]. The supervisor ignores this for any other trial.
+    pub fn give_turn(&self, fence: Fence) {
+        self.send_all([Request::GiveTurn { fence: fence.0 }]);
     }
 
     /// Moves the time at which the supervisor ends exclusive tasks.
@@ -879,17 +917,42 @@ fn may_store_files(start: &StartTrial, workspace: Option<&Workspace>) -> bool {
         || returns_data(task)
 }
 
+/// The CPUs for which a trial waits in the supervisor's queue. In a local run, rank 0 takes those
+/// of all ranks. Otherwise a large step could queue between two ranks, and block the second forever.
+fn queued_cpu_millis(start: &StartTrial) -> u32 {
+    let cpu_millis = start.task.resources.cpu_millis;
+    match start.local_rank() {
+        None => cpu_millis,
+        Some(rank) if rank.index == 0 => cpu_millis.saturating_mul(rank.count),
+        Some(_) => 0,
+    }
+}
+
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {
     attempt.map_or_else(|| start.scope.clone(), Attempt::given_parameters)
 }
 
 fn recorded_trial(start: &StartTrial) -> RecordedTrial {
-    let cpu_millis = start.task.resources.cpu_millis;
+    let cpu_millis = cpu_share(&start.task);
     RecordedTrial {
         run: start.name.run,
         path: start.name.path.clone(),
         cpu_millis,
     }
+}
+
+/// Adds the request that makes a trial keep to the rate of its pool on a cluster.
+fn push_pace(start: &StartTrial, spawns: &mut RequestBatch) {
+    let Some(spacing) = start.start_spacing else {
+        return;
+    };
+    let mut hasher = DefaultHasher::new();
+    (start.name.namespace.as_str(), &start.task.pool).hash(&mut hasher);
+    spawns.push(&Request::Pace {
+        fence: start.fence.0,
+        pool: hasher.finish(),
+        spacing_us: spacing.0,
+    });
 }
 
 /// Adds the requests for a trial's lock and secrets, which must precede its spawn request.

@@ -185,7 +185,10 @@ impl SimulatedWorker {
                 }
             }
             AgentOutput::ExclusiveDeadline(at) => self.executor.exclusive_deadline = Some(at),
-            AgentOutput::Forget(_) | AgentOutput::ReleaseResidents(_) => {}
+            AgentOutput::PassBarrier(_)
+            | AgentOutput::Forget(_)
+            | AgentOutput::Progress(_)
+            | AgentOutput::ReleaseResidents(_) => {}
             AgentOutput::Rejoin => {
                 let message = "a simulated worker was removed or revoked during the load test";
                 return Err(Error::new(Code::Forbidden, message)

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
@@ -19,13 +19,14 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
-use dagmar_common::lease::StartTrial;
+use dagmar_common::lease::{AddedWork, StartTrial};
 use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 use dagmar_daemon::clock;
 use dagmar_storage::{BlobSource, files};
+use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
 use dagmar_supervisor::variables::Variables;
 use serde_json::json;
@@ -39,6 +40,7 @@ use super::environment_records::Recording;
 use super::resident_files::ResidentFiles;
 use super::returned_paths::ReturnedPaths;
 use super::shared_inputs::InputGuard;
+use super::step_channel::{AgentLink, StepChannel, added_work_variable};
 use super::workspaces::Workspaces;
 use crate::container::MOUNTS_FILE;
 use crate::limits::REQUESTED_PATTERNS_BYTES_MAX;
@@ -47,7 +49,7 @@ use crate::task::environment::{InputPaths, gets_paths, has_placeholders};
 use crate::task::location::runs_directly;
 use crate::task::parameters::{self, Parameters, WriteError};
 use crate::task::value_reader::ValueReader;
-use crate::task::variables::{CHECKPOINT, DATA_SOCKET, DATA_TOKEN, IN_COPY, SCRATCH};
+use crate::task::variables::{ADDED_WORK, CHECKPOINT, DATA_SOCKET, DATA_TOKEN, IN_COPY, SCRATCH};
 use crate::{run_as, untrusted_files};
 
 /// In a scratch directory: the Python objects that the step has pickled.
@@ -89,6 +91,10 @@ pub struct Attempt {
     pub(super) awaits_store_since: OnceLock<Instant>,
     /// The files of its resident process.
     pub(super) resident: OnceLock<Weak<ResidentFiles>>,
+    /// Set before the process starts, if it may add work to its run.
+    channel: OnceLock<Box<StepChannel>>,
+    /// Whether an earlier daemon has started the process.
+    is_adopted: AtomicBool,
 }
 
 /// What a traced step has asked for while it ran, which becomes part of its key.
@@ -129,6 +135,7 @@ pub struct AttemptTable {
     next_free_number: AtomicU64,
     /// None if it cannot be opened.
     socket: OnceLock<Option<DataSocket>>,
+    agent: OnceLock<AgentLink>,
     pub(super) returned_paths: ReturnedPaths,
 }
 
@@ -150,12 +157,45 @@ impl Attempt {
             staging_failure: OnceLock::new(),
             awaits_store_since: OnceLock::new(),
             resident: OnceLock::new(),
+            channel: OnceLock::new(),
+            is_adopted: AtomicBool::new(false),
         }
     }
 
     /// `RUN/STEP`, for messages.
     pub fn step_reference(&self) -> String {
         format_step_reference(&self.start.name.run_id, &self.start.name.path)
+    }
+
+    /// Lets the process add work to its run, if its lease allows that. `project` is the directory
+    /// of the project, or the trial's copy of it.
+    pub fn prepare_channel(&self, project: &Path, masks: Option<&Masks>) {
+        if self.start.added_work.is_some() {
+            let channel = StepChannel::new(self.start.fence, project.to_owned(), masks.cloned());
+            self.channel.get_or_init(|| Box::new(channel));
+        }
+    }
+
+    pub(super) fn channel(&self) -> Option<&StepChannel> {
+        self.channel.get().map(Box::as_ref)
+    }
+
+    /// Whether the result may depend on the results of calls.
+    pub(super) fn may_have_awaited_calls(&self) -> bool {
+        let Some(AddedWork::Calls { has_earlier_calls }) = self.start.added_work else {
+            return false;
+        };
+        // What the process has asked of an earlier daemon is unknown.
+        has_earlier_calls
+            || self.is_adopted.load(Ordering::Relaxed)
+            || self.channel().is_some_and(StepChannel::was_opened)
+    }
+
+    /// The input that is at this path, or contains it.
+    pub(super) fn input_at(&self, path: &Path) -> Option<InputGuard> {
+        let inputs = lock(&self.inputs);
+        path.ancestors()
+            .find_map(|ancestor| inputs.get(ancestor).cloned())
     }
 
     /// Whether there are inputs to check when the step ends.
@@ -214,12 +254,29 @@ impl AttemptTable {
             free: Mutex::default(),
             next_free_number: AtomicU64::new(clock::wall().0.unsigned_abs()),
             socket: OnceLock::new(),
+            agent: OnceLock::new(),
             returned_paths: ReturnedPaths::default(),
         }
     }
 
     pub fn get(&self, fence: Fence) -> Option<Arc<Attempt>> {
         lock(&self.by_fence).get(&fence).cloned()
+    }
+
+    /// Only the first call has an effect.
+    pub(super) fn link_agent(&self, agent: AgentLink) {
+        self.agent.get_or_init(|| agent);
+    }
+
+    pub(super) fn agent(&self) -> Option<&AgentLink> {
+        self.agent.get()
+    }
+
+    /// The files of a set of resident processes, if it has an attempt.
+    pub(super) fn resident_files(&self, process_set: u64) -> Option<Arc<ResidentFiles>> {
+        let attempts = lock(&self.by_fence);
+        let mut all = attempts.values().filter_map(|attempt| attempt.resident());
+        all.find(|files| files.process_set == process_set)
     }
 
     /// The directories of the resident processes that have an attempt.
@@ -251,6 +308,9 @@ impl AttemptTable {
         let mut leftovers = Vec::new();
         let attempt = lock(&self.by_fence).remove(&fence);
         if let Some(attempt) = attempt {
+            if let Some(channel) = attempt.channel() {
+                channel.close();
+            }
             leftovers.extend(self.close_checkpoint(&attempt.checkpoint));
         }
 
@@ -371,6 +431,9 @@ impl Attempts {
         if let Some(socket) = self.get_or_open_socket() {
             variables.set(DATA_SOCKET, socket.path().as_os_str().as_bytes());
             variables.set(DATA_TOKEN, socket.token(start.fence).as_bytes());
+            if let Some(work) = added_work_variable(start) {
+                variables.set(ADDED_WORK, work.as_bytes());
+            }
         }
         if !self.0.is_in_place(start) {
             variables.set(IN_COPY, b"1");
@@ -387,6 +450,7 @@ impl Attempts {
         let workspaces = &self.0;
         let attempt = self.0.attempts.register(start);
         attempt.checkpoint.adopt();
+        attempt.is_adopted.store(true, Ordering::Relaxed);
         let values = if gets_paths(&start.task) {
             parameters_with_data(start)
         } else {
@@ -427,6 +491,10 @@ impl Attempts {
     pub fn authenticate(&self, token: &str) -> Option<Arc<Attempt>> {
         let table = &self.0.attempts;
         table.get(table.socket.get()?.as_ref()?.authenticate(token)?)
+    }
+
+    pub fn get(&self, fence: Fence) -> Option<Arc<Attempt>> {
+        self.0.attempts.get(fence)
     }
 
     pub fn is_running(&self, fence: Fence) -> bool {

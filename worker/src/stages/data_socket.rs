@@ -4,6 +4,13 @@
 //! of [`step_socket`], possibly with an open file attached. The client acknowledges each file with
 //! one byte. The last reply has `end`, `error` or `busy`. Open files reach steps that cannot see the
 //! store: those of another user, and those in containers.
+//!
+//! A step that adds work to its run uses this socket too: it opens a [`StepChannel`] on it, and
+//! stores and fetches values as the `values` module describes.
+//!
+//! [`StepChannel`]: super::step_channel::StepChannel
+
+mod values;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IoSlice, Read, Write};
@@ -32,9 +39,10 @@ use serde_json::{Value as Json, json};
 use super::attempts::Attempt;
 use super::jobs::spawn_stage_thread;
 use super::outages::is_outage;
-use super::workspaces::{Workspaces, is_staging_failure};
+use super::step_channel::{ChannelPosition, Connection};
+use super::workspaces::{Workspaces, is_staging_failure, is_transient};
 use crate::error_text::single_line;
-use crate::limits::{ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
+use crate::limits::{ATTEMPT_CHANNELS_MAX, ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
 use crate::run_as;
 use crate::step_socket::{self, Refusal, Slots, StepSocket};
 use crate::task::resident_functions::process_arguments;
@@ -58,8 +66,20 @@ struct Key([u8; 32]);
 #[derive(Deserialize)]
 struct Request {
     token: String,
+    /// Opens the channel of the step. Such a request has no subject.
+    channel: Option<ChannelPosition>,
+    /// The length of the value that follows, for the subjects that have one.
+    #[serde(default)]
+    value_bytes: usize,
     #[serde(flatten)]
-    subject: Subject,
+    subject: Option<Subject>,
+}
+
+/// The connections that are being served. Channels stay open, so they have their own budget.
+#[derive(Default)]
+struct Budgets {
+    requests: Slots,
+    channels: Slots,
 }
 
 #[derive(Deserialize)]
@@ -71,6 +91,14 @@ enum Subject {
     Argument(String),
     /// The artifacts that match a pattern.
     Artifacts(String),
+    /// Stores the files and objects in a value. The text names the value in errors.
+    StoreData(String),
+    /// Stores the text of a large value, named in the same way.
+    StoreText(String),
+    /// The large values in the result of a call. The text is the signature of that result.
+    ResultTexts(String),
+    /// The same, followed by the files and objects in the result.
+    ResultData(String),
 }
 
 impl DataSocket {
@@ -91,9 +119,9 @@ impl DataSocket {
         };
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
 
-        let slots = Slots::default();
+        let budgets = Budgets::default();
         socket.serve("data", move |stream, line| {
-            admit(&workspaces, key, &slots, stream, line)
+            admit(&workspaces, key, &budgets, stream, line)
         })?;
         Ok(DataSocket {
             path,
@@ -136,6 +164,13 @@ impl Key {
         )
     }
 
+    /// Proves that this worker has delivered a value to an attempt. The worker thus need not
+    /// remember which data the attempt may fetch, and a restart changes nothing.
+    fn sign(self, fence: Fence, json: &str) -> Digest {
+        let value = Digest::of(json.as_bytes());
+        Digest::of(&[&self.0[..], &fence.0.to_be_bytes(), &value.0].concat())
+    }
+
     fn authenticate(self, token: &str) -> Option<Fence> {
         let (number, _) = token.split_once('-')?;
         let fence = Fence(number.parse().ok()?);
@@ -148,23 +183,47 @@ impl Key {
 fn admit(
     workspaces: &Weak<Workspaces>,
     key: Key,
-    slots: &Slots,
+    budgets: &Budgets,
     stream: &UnixStream,
     line: &[u8],
 ) -> Result<(), Refusal> {
     let workspaces = workspaces.upgrade().ok_or(Refusal::Busy)?;
-    let Request { token, subject } = serde_json::from_slice(line).or(Err(Refusal::UnknownStep))?;
+    let Request {
+        token,
+        channel,
+        value_bytes,
+        subject,
+    } = serde_json::from_slice(line).or(Err(Refusal::UnknownStep))?;
     let fence = key.authenticate(&token).ok_or(Refusal::UnknownStep)?;
     let attempt = workspaces.attempts.get(fence).ok_or(Refusal::UnknownStep)?;
 
-    let slot = slots.take(fence, |holders| {
+    if let Some(position) = channel {
+        return admit_channel(
+            &workspaces,
+            key,
+            &budgets.channels,
+            attempt,
+            position,
+            stream,
+        );
+    }
+    let subject = subject.ok_or(Refusal::UnknownStep)?;
+
+    let slot = budgets.requests.take(fence, |holders| {
         let own = holders.iter().filter(|holder| **holder == fence).count();
         holders.len() < DATA_REQUESTS_MAX && own < ATTEMPT_DATA_REQUESTS_MAX
     })?;
     let stream = stream.try_clone().or(Err(Refusal::Busy))?;
     let work = move || {
+        let session = Session {
+            workspaces: &workspaces,
+            attempt,
+            stream: &stream,
+            key,
+            value_bytes,
+        };
         // If a connection ends early, its client makes another.
-        if serve(&workspaces, attempt, subject, &stream).is_ok() {
+        if serve(session, subject).is_ok() {
             // Unread replies take memory in the kernel, so the request counts until its client
             // hangs up or sends something.
             let _ = (&stream).read_exact(&mut [0]);
@@ -177,22 +236,56 @@ fn admit(
         .or(Err(Refusal::Busy))
 }
 
-fn serve(
+/// Starts the thread that serves the channel of an attempt.
+fn admit_channel(
     workspaces: &Workspaces,
+    key: Key,
+    slots: &Slots,
     attempt: Arc<Attempt>,
-    subject: Subject,
+    position: ChannelPosition,
     stream: &UnixStream,
-) -> io::Result<()> {
-    let session = Session {
-        workspaces,
-        attempt,
-        stream,
+) -> Result<(), Refusal> {
+    if attempt.channel().is_none() {
+        return Err(Refusal::AddsNoWork);
+    }
+    let fence = attempt.start.fence;
+    let slot = slots.take(fence, |holders| {
+        let own = holders.iter().filter(|holder| **holder == fence).count();
+        own < ATTEMPT_CHANNELS_MAX
+    })?;
+    let connection = Connection {
+        stream: stream.try_clone().or(Err(Refusal::Busy))?,
+        position,
+        agent: workspaces.attempts.agent().ok_or(Refusal::Busy)?.clone(),
+        sign: Box::new(move |json| key.sign(fence, json)),
     };
+
+    let work = move || {
+        if let Some(channel) = attempt.channel() {
+            channel.serve(connection);
+        }
+        drop(slot);
+    };
+    spawn_stage_thread("requests", work)
+        .map(drop)
+        .or(Err(Refusal::Busy))
+}
+
+fn serve(session: Session<'_>, subject: Subject) -> io::Result<()> {
+    let Session {
+        workspaces, stream, ..
+    } = session;
     let served = match &subject {
         Subject::Parameter(name) | Subject::Argument(name) => session.send_parameter(name),
         Subject::Artifacts(pattern) => session.send_artifacts(pattern),
+        Subject::StoreData(name) => session.store_data(name),
+        Subject::StoreText(name) => session.store_text(name),
+        Subject::ResultTexts(signature) => session.send_result_texts(signature),
+        Subject::ResultData(signature) => session.send_result_data(signature),
     };
 
+    let is_upload = workspaces.remote.is_some()
+        && matches!(subject, Subject::StoreData(_) | Subject::StoreText(_));
     let trial = &session.attempt.start.name;
     match served {
         Ok(()) => {
@@ -200,6 +293,12 @@ fn serve(
             reply(stream, &json!({ "end": true }), None)
         }
         Err(Failure::Connection(error)) => Err(error),
+        Err(Failure::Data(error)) if is_upload && is_transient(&error) => {
+            workspaces
+                .store_waits
+                .pause_after_failed_upload(trial, &error);
+            reply(stream, &json!({ "busy": true }), None)
+        }
         Err(Failure::Data(error)) if session.must_wait(&subject, &error) => {
             // The client asks again, so a long wait holds neither a thread nor memory here.
             workspaces
@@ -239,6 +338,9 @@ struct Session<'a> {
     workspaces: &'a Workspaces,
     attempt: Arc<Attempt>,
     stream: &'a UnixStream,
+    key: Key,
+    /// See [`Request::value_bytes`].
+    value_bytes: usize,
 }
 
 impl Session<'_> {
@@ -291,6 +393,7 @@ impl Session<'_> {
             workspaces,
             attempt,
             stream,
+            ..
         } = self;
         let objects: Vec<Digest> = references
             .iter()
@@ -321,6 +424,7 @@ impl Session<'_> {
             workspaces,
             attempt,
             stream,
+            ..
         } = self;
         let declared = &attempt.start.task.catalog.get;
         if declared.iter().any(|pattern| covers(pattern, text)) {

@@ -15,6 +15,7 @@ use crossbeam_channel::Sender;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
+use dagmar_worker_core::AgentInput;
 use tracing::warn;
 
 use super::EndedTrial;
@@ -53,6 +54,8 @@ pub(super) enum JobResult {
     ),
     /// The trial could not be prepared, because the store is unavailable.
     Postponed(Fence),
+    /// A message that a running step has sent on its `StepChannel`.
+    FromProcess(AgentInput),
     /// The trial has begun to upload its results, which are small. `Published` follows.
     UploadsLittle(Fence),
     Published(Outcome, EndedTrial),
@@ -149,8 +152,9 @@ fn prepare(workspaces: &Workspaces, start: StartTrial, lock: Option<PathLock>) -
         ControlFlow::Continue(Ok(workspace)) => workspace,
     };
 
+    let shared_directory = workspaces.shared_directory(&start);
     let project = match &workspace {
-        Some(workspace) => &workspace.path,
+        Some(workspace) => shared_directory.as_ref().unwrap_or(&workspace.path),
         None => &workspaces.root,
     };
     // The lookup needs the workspace, but not the `file` and `dir` inputs, so a hit saves their

@@ -27,6 +27,8 @@ mod returned_paths;
 mod shared_inputs;
 mod spare_copies;
 mod spare_inputs;
+mod step_channel;
+mod step_values;
 mod unstored_files;
 mod workspaces;
 
@@ -47,7 +49,7 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
-use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
+use dagmar_common::lease::{Outcome, ProgressAnswer, StartTrial, TrialRank, TrialStatus};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Tree;
 use dagmar_supervisor::masks::Masks;
@@ -149,6 +151,8 @@ pub enum StagedTrial {
     Prepared(StartTrial, Result<Option<Workspace>, Error>),
     /// The trial must be returned unstarted, because the store is unavailable.
     Postponed(Fence),
+    /// The running process of a trial has a message for the leader.
+    Running(AgentInput),
     /// The trial is still being published, but the next one may have its CPUs.
     Uploading(Fence),
     Published(Outcome, EndedTrial),
@@ -181,6 +185,23 @@ impl Stages {
     /// Sets what is called when a trial has passed a stage. Call it before the first trial.
     pub fn set_wake(&mut self, wake: impl Fn() + Send + Sync + 'static) {
         self.wake = Arc::new(wake);
+
+        let results = self.result_sender.clone();
+        let wake = self.wake.clone();
+        self.workspaces.attempts.link_agent(Arc::new(move |input| {
+            // Sending fails only after the end of the worker.
+            let _ = results.send(JobResult::FromProcess(input));
+            wake();
+        }));
+    }
+
+    /// Passes the leader's answer to a step that adds work to its run, unless it has ended.
+    pub fn deliver_progress(&self, answer: ProgressAnswer) {
+        if let Some(attempt) = self.workspaces.attempts.get(answer.query.fence)
+            && let Some(channel) = attempt.channel()
+        {
+            channel.deliver(answer);
+        }
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
@@ -228,6 +249,11 @@ impl Stages {
 
     pub fn attempts(&self) -> Attempts {
         Attempts(self.workspaces.clone())
+    }
+
+    /// The rank of a trial whose process has been started, if its step has `nodes`.
+    pub fn rank_of(&self, fence: Fence) -> Option<TrialRank> {
+        self.workspaces.attempts.get(fence)?.start.rank
     }
 
     /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
@@ -489,6 +515,11 @@ impl Stages {
     /// Keeps further trials out of the resident directory of an abandoned trial, where a thread may
     /// still be working.
     fn abandon_resident(&self, fence: Fence) {
+        // With `concurrency`, no files are swapped in the directory, and other trials are using it.
+        let attempt = self.workspaces.attempts.get(fence);
+        if attempt.is_some_and(|attempt| attempt.start.task.concurrency().is_some()) {
+            return;
+        }
         if let Some(files) = self.workspaces.resident_with_directory(fence) {
             files.abandon();
         }
@@ -518,6 +549,7 @@ impl Stages {
                     self.finish_preparation(start, prepared, lock)
                 }
                 JobResult::CacheHit(outcome, unused) => self.finish_cache_hit(outcome, unused),
+                JobResult::FromProcess(input) => Some(StagedTrial::Running(input)),
                 JobResult::Postponed(fence) => self.finish_postponed(fence),
                 JobResult::UploadsLittle(fence) => self
                     .may_upload_in_background(fence)

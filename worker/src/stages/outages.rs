@@ -65,6 +65,16 @@ impl StoreWaits {
     /// Reports that a trial lacks its inputs, and blocks until it makes sense to try again.
     pub fn pause_after_failed_fetch(&self, trial: &TrialName, error: &Error) {
         let reason = error_text("could not fetch the files of a step, which waits", error);
+        self.report_and_pause(trial, reason);
+    }
+
+    /// The same for a running step that cannot store an argument of a call, or an item.
+    pub fn pause_after_failed_upload(&self, trial: &TrialName, error: &Error) {
+        let reason = error_text("could not store the values of a step, which waits", error);
+        self.report_and_pause(trial, reason);
+    }
+
+    fn report_and_pause(&self, trial: &TrialName, reason: String) {
         if self.fetch_reason().is_none() {
             warn!("{reason}");
         }

@@ -92,7 +92,7 @@ fn is_text_or_list(value: &Value) -> bool {
 }
 
 /// The type of an output in `returns`, or else that of the parameter with its name.
-fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKind {
+pub(super) fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKind {
     let returned = task
         .returns
         .iter()
@@ -111,6 +111,8 @@ pub struct Returner<'a> {
     pub kinds: &'a ParameterKinds,
     pub step: PutSource<'a>,
     pub scratch: &'a Path,
+    /// A running step can still change its files, so they are copied into the store, not moved.
+    pub has_ended: bool,
     /// Its inputs, which are known to be intact.
     pub inputs: &'a [InputGuard],
     /// The canonical paths from which data may be returned.
@@ -142,7 +144,7 @@ impl Returner<'_> {
         Ok(())
     }
 
-    fn store_markers(
+    pub fn store_markers(
         &self,
         writer: &mut OutputWriter<'_>,
         name: &str,
@@ -205,7 +207,7 @@ impl Returner<'_> {
 
         let location = self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))?;
         let step = PutSource {
-            disposable: Some(self.scratch),
+            disposable: self.has_ended.then_some(self.scratch),
             ..self.step
         };
         let content = writer.put_file(&location, &step, Keep::Content)?;
@@ -304,7 +306,7 @@ impl Returner<'_> {
                 .scratch
                 .canonicalize()
                 .is_ok_and(|scratch| location.starts_with(scratch));
-        if is_in_scratch {
+        if is_in_scratch && self.has_ended {
             Some(self.scratch)
         } else {
             self.step.disposable
@@ -348,6 +350,10 @@ impl Returner<'_> {
 
     /// The content of a file in an input directory, which need not be stored again.
     fn content_in_input(&self, path: &Path) -> Option<FileContent> {
+        // A running step stores one value at a time, and would load the whole listing for each.
+        if !self.has_ended {
+            return None;
+        }
         self.inputs.iter().find_map(|input| {
             let DataRef::Dir { tree, .. } = &input.reference else {
                 return None;

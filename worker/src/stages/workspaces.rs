@@ -321,6 +321,20 @@ impl Workspaces {
                 .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
 
+        // Hundreds of such trials run at once, and none needs a copy of its own. `path` stays unused.
+        if let Some(directory) = self.shared_directory(start) {
+            self.get_inputs(start, &directory)?;
+            let secrets = self.secret_caches.for_trial(start);
+            secrets.fetch_missing(&start.task, &directory, environment);
+            let python = Box::new(self.virtual_environment(&start.task, &directory));
+            return Ok(Some(PreparedWorkspace {
+                path,
+                copy: None,
+                python,
+                bytecode: None,
+            }));
+        }
+
         let copy = self
             .fill_workspace(start, &path)
             .inspect_err(|_| self.remove(&path))?;
@@ -568,6 +582,7 @@ impl Workspaces {
             kinds,
             step,
             scratch: &sources.scratch,
+            has_ended: true,
             inputs: &sources.inputs,
             allowed: &allowed,
             listings: Default::default(),

@@ -245,13 +245,21 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
 }
 
 pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
-    let masked = masks.mask_str(output.value.raw_json());
-    if masked != output.value.raw_json() {
-        // A masked number is not valid JSON, so the value becomes text.
-        let masked = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
-        // Keep only the views of objects, because their pickles contain the secret too.
-        output.value = python_objects::with_views(&masked);
+    if let Some(masked) = masked_value(masks, &output.value) {
+        output.value = masked;
     }
+}
+
+/// None if the value contains no secret.
+pub fn masked_value(masks: &Masks, value: &Value) -> Option<Value> {
+    let masked = masks.mask_str(value.raw_json());
+    if masked == value.raw_json() {
+        return None;
+    }
+    // A masked number is not valid JSON, so the value becomes text.
+    let masked = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
+    // Keep only the views of objects, because their pickles contain the secret too.
+    Some(python_objects::with_views(&masked))
 }
 
 pub fn mask_path(masks: Option<&Masks>, path: &Path) -> PathBuf {

@@ -11,6 +11,7 @@ use dagmar_supervisor::environment::RESIDENT_VARIABLE;
 use dagmar_supervisor::variables::Variables;
 use serde_json::{Map, Value as Json};
 
+use super::ranks;
 use super::thread_counts;
 
 /// Set for the steps of a cluster, and not for those of a local run.
@@ -23,6 +24,8 @@ pub const TRACE_REPORT: &str = "DAGMAR_TRACE_REPORT";
 
 /// For a call in a resident process: its parameters, instead of their file.
 pub const ARGUMENTS: &str = "DAGMAR_ARGUMENTS";
+/// Makes a resident process run its calls at the same time. The value is their greatest number.
+pub const CONCURRENCY: &str = "DAGMAR_CONCURRENCY";
 
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
@@ -34,6 +37,8 @@ pub const METRICS: &str = "DAGMAR_METRICS";
 /// The socket on which an attempt asks for data, and the token with which it identifies itself.
 pub const DATA_SOCKET: &str = "DAGMAR_DATA_SOCKET";
 pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
+/// Tells the Python SDK what the attempt may add to its run.
+pub const ADDED_WORK: &str = "DAGMAR_ADDED_WORK";
 
 /// The file in which the Python SDK describes a container, or the host of an executor plugin.
 pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
@@ -46,7 +51,7 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 35] = [
+pub const RESERVED: [&str; 38] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
@@ -54,13 +59,16 @@ pub const RESERVED: [&str; 35] = [
     METRICS,
     DATA_SOCKET,
     DATA_TOKEN,
+    ADDED_WORK,
     ENVIRONMENT_REPORT,
     EDITABLE_ROOT,
     IN_COPY,
     RESIDENT_VARIABLE,
     TRACE_REPORT,
     ARGUMENTS,
+    CONCURRENCY,
     TIME_IMPORTS,
+    ranks::IGNORE_RESULT,
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",
     "DAGMAR_OUTPUT",
@@ -97,13 +105,18 @@ pub fn is_always_passed(name: &str) -> bool {
     is_reserved(name) || name == PYTHON_UNBUFFERED || thread_counts::is_variable(name.as_bytes())
 }
 
-/// The names of a task's `env` and of its secrets.
+/// The names of a task's `env`, of its secrets, and of the variables for its `nodes`.
 pub fn declared_by(task: &Task) -> BTreeSet<String> {
     let set = task.environment.env.iter().map(|(name, _)| name);
-    set.filter(|name| *name != PINNED_IMAGE_VARIABLE)
+    let mut names: BTreeSet<String> = set
+        .filter(|name| *name != PINNED_IMAGE_VARIABLE)
         .chain(task.secrets.exposed())
         .cloned()
-        .collect()
+        .collect();
+    if task.placement.nodes.is_some() {
+        names.extend(ranks::variable_names().map(str::to_owned));
+    }
+    names
 }
 
 /// In the launcher of a step: the variables that belong to the step and not to its host. These are

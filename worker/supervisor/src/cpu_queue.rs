@@ -80,6 +80,11 @@ impl CpuQueue {
         self.used_millis -= u64::from(cpu_millis);
     }
 
+    /// Undoes [`release`](Self::release), whether or not the CPUs are free.
+    pub fn take_back(&mut self, cpu_millis: u32) {
+        self.used_millis += u64::from(cpu_millis);
+    }
+
     /// Removes a queued job; false if it has started.
     pub fn remove_slot(&mut self, slot: u32) -> bool {
         let index = self.waiting.iter().position(|job| job.slot == slot);

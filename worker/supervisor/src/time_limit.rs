@@ -9,6 +9,7 @@ use crate::protocol::ExitCause;
 pub struct TimeLimit {
     limit_us: Option<u64>,
     since: u64,
+    paused_at: Option<u64>,
     is_loading: bool,
 }
 
@@ -22,6 +23,7 @@ impl TimeLimit {
         TimeLimit {
             limit_us,
             since: now,
+            paused_at: None,
             is_loading,
         }
     }
@@ -37,10 +39,26 @@ impl TimeLimit {
         if self.is_loading {
             self.is_loading = false;
             self.since = now;
+            // The request to pause comes from the daemon, so it can overtake this message.
+            if self.paused_at.is_some() {
+                self.paused_at = Some(now);
+            }
+        }
+    }
+
+    /// Stops the clock, or lets it continue from where it was stopped.
+    pub(crate) fn set_paused(&mut self, is_paused: bool, now: u64) {
+        if is_paused {
+            self.paused_at.get_or_insert(now);
+        } else if let Some(paused_at) = self.paused_at.take() {
+            self.since += now.saturating_sub(paused_at);
         }
     }
 
     pub(crate) fn expires_at(&self) -> Option<u64> {
+        if self.paused_at.is_some() {
+            return None;
+        }
         let limit_us = self.limit_us?;
         let limit_us = if self.is_loading {
             load_limit_us(limit_us)
@@ -79,6 +97,18 @@ mod tests {
         assert_eq!(limit.take_expired(16), None);
         assert_eq!(limit.take_expired(17), Some(ExitCause::TimeLimit));
         assert_eq!(limit.expires_at(), None);
+    }
+
+    #[test]
+    fn a_pause_does_not_count() {
+        let mut limit = TimeLimit::start(Some(3), false, 10);
+        limit.set_paused(true, 11);
+        limit.set_paused(true, 12);
+        assert_eq!(limit.take_expired(50), None);
+
+        limit.set_paused(false, 50);
+        limit.set_paused(false, 51);
+        assert_eq!(limit.expires_at(), Some(52));
     }
 
     #[test]

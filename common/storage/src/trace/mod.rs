@@ -186,6 +186,10 @@ pub enum Doubt {
     NotTraced(String),
     /// The attempt continued the work of another one, whose inputs the trace lacks.
     RestoredCheckpoint,
+    /// A dynamic function has used the results of calls, whose inputs the trace lacks.
+    AwaitedCalls,
+    /// The process wrote a file while it ran this attempt, and perhaps others too.
+    ConcurrentWrite(TracedPath),
 }
 
 /// What a cache hit repeats, besides the writes.
@@ -390,6 +394,11 @@ impl fmt::Display for Doubt {
             }
             Doubt::NotTraced(reason) => write!(f, "the step could not be traced: {reason}"),
             Doubt::RestoredCheckpoint => write!(f, "the step continued from a checkpoint"),
+            Doubt::ConcurrentWrite(path) => write!(
+                f,
+                "its process wrote {path}; with `concurrency`, write only to `dg.scratch()`"
+            ),
+            Doubt::AwaitedCalls => write!(f, "the function waited for tasks"),
         }
     }
 }

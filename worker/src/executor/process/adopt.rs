@@ -309,6 +309,10 @@ pub(in crate::executor) fn restore_running(
         .map(|attempts| attempts.adopt(start));
     let parameters = collects_exports.then(|| given_parameters(start, attempt.as_deref()));
 
+    if let Some(attempt) = &attempt {
+        attempt.prepare_channel(base, masks.as_ref());
+    }
+
     let directory = task_directory(task, base);
     let may_store_files = !task.catalog.put.is_empty()
         || task.is_traced()

@@ -22,7 +22,7 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::ignored_paths::IgnoredPaths;
 use dagmar_common::large_value;
-use dagmar_common::lease::{Outcome, OutputValue, Reuse, StartTrial, TrialStatus};
+use dagmar_common::lease::{AddedWork, Outcome, OutputValue, Reuse, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
@@ -135,10 +135,17 @@ impl Workspaces {
 
 impl Trial<'_> {
     fn hit_or_miss(&self) -> Result<CacheDecision, Error> {
-        let StartTrial { task, reuse, .. } = self.start;
+        let task = &self.start.task;
+        let reuse = match self.start.added_work {
+            // A stored result would generate a section, which cannot follow calls.
+            Some(AddedWork::Calls {
+                has_earlier_calls: true,
+            }) => Reuse::Nothing,
+            _ => self.start.reuse,
+        };
         let fixed = self.fixed_key()?;
         let view = StepView::of(self, None);
-        let own = if *reuse == Reuse::OwnResult {
+        let own = if reuse == Reuse::OwnResult {
             self.own_result(&fixed, &view)?
         } else {
             None
@@ -146,7 +153,7 @@ impl Trial<'_> {
 
         let found = match own {
             Some(hit) => Lookup::Hit(Box::new(hit)),
-            None if *reuse == Reuse::Nothing || task.cache.is_none() => {
+            None if reuse == Reuse::Nothing || task.cache.is_none() => {
                 let reasons = vec![MissReason::Forced];
                 Lookup::Miss(Box::new(Miss {
                     reasons,

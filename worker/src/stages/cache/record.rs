@@ -367,10 +367,21 @@ impl Recorder<'_> {
             charge: observed.charge,
             ..Trace::default()
         };
+        // The tracer cannot tell which of the items in a process has written a file.
+        if self.trial.start.task.concurrency().is_some()
+            && let Some(write) = trace.writes.first()
+        {
+            trace
+                .doubts
+                .insert(0, Doubt::ConcurrentWrite(write.path.clone()));
+        }
         self.doubt_shared_updates(&mut trace);
         self.protect_secrets(&mut trace, secret_files, last_shared);
         if self.attempt.checkpoint.origin().is_some() {
             trace.doubts.insert(0, Doubt::RestoredCheckpoint);
+        }
+        if self.attempt.may_have_awaited_calls() {
+            trace.doubts.insert(0, Doubt::AwaitedCalls);
         }
         trace.code = self.code(&trace.inputs, observed.called);
         let worker_paths = self.trial.workspaces.worker_paths();
