@@ -74,7 +74,7 @@ def test_a_long_wait_outlasts_several_restarts(monkeypatch: pytest.MonkeyPatch) 
     def exchange(*_: Any) -> Any:
         event = events.pop(0)
         if event == "restart":
-            raise data._DisconnectedError
+            raise data.DisconnectedError
         return None if event == "busy" else [1]
 
     monkeypatch.setenv("DAGMAR_DATA_SOCKET", "socket")

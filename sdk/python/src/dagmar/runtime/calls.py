@@ -13,16 +13,19 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from functools import cache
 from types import FunctionType, MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dagmar.authoring import locations
 from dagmar.errors import StepError
 from dagmar.runtime import attempt, cancellation, coercion, data, event_loop, outputs, results
 from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import EXPRESSION_KEY
+
+if TYPE_CHECKING:
+    from dagmar.runtime.streaming import ItemStream
 
 POSITIONAL = "_args"
 CONSTRUCTOR_PREFIX = "_init_"
@@ -45,10 +48,59 @@ _Argument = tuple[str, bool, Any]
 
 def run(function: Any, target: str, returns: results.Returns) -> list[str]:
     """Calls a function, or an instance of a class. Returns the records of its outputs."""
-    is_by_value, function = function is by_value, load(function)
-    if is_by_value:
+    function, target = _load_with_name(function, target)
+    args, kwargs = _bind(function, target)
+    if _can_stream(returns):
+        from dagmar.runtime.streaming import ItemStream
+
+        with ItemStream(function, target, *returns[0]) as stream:
+            value = _call(function, args, kwargs, stream)
+            if value is stream:
+                return [stream.finish()]
+    else:
+        value = _call(function, args, kwargs)
+    return _records(function, value, returns, target)
+
+
+async def run_async(function: Any, target: str, returns: results.Returns) -> list[str]:
+    """Like `run`, on an event loop that other steps are using too."""
+    import asyncio
+    import inspect
+
+    function, target = _load_with_name(function, target)
+    if INPUTS.may_refer_to_data():
+        # A download must not hold up the other steps.
+        args, kwargs = await asyncio.to_thread(_bind, function, target)
+    else:
+        args, kwargs = _bind(function, target)
+
+    try:
+        value = function(*args, **kwargs)
+        if not inspect.isawaitable(value) and not inspect.isasyncgen(value):
+            raise StepError(not_asynchronous(target))
+        value = await _await(value)
+    except FileNotFoundError as error:
+        _explain_missing_file(error, [*args, *kwargs.values()])
+        raise
+    return _records(function, value, returns, target)
+
+
+def not_asynchronous(name: str) -> str:
+    return (
+        f"`concurrency` needs an async function, but `{name}` is not one; define it with"
+        " `async def`, and run blocking code with `await asyncio.to_thread(...)`"
+    )
+
+
+def _load_with_name(command: Any, target: str) -> tuple[Any, str]:
+    """What a step calls, and its name for messages."""
+    function = load(command)
+    if command is by_value:
         target = getattr(function, "__qualname__", type(function).__name__)
-    value = _call(function, *_bind(function, target))
+    return function, target
+
+
+def _records(function: Any, value: Any, returns: results.Returns, target: str) -> list[str]:
     if isinstance(value, _Yielded):
         has_events = returns and attempt.conversion != attempt.NONE
         value = value.return_value([name for name, _ in returns]) if has_events else list(value)
@@ -68,7 +120,7 @@ def construct(cls: type) -> Any:
 
     def create() -> Any:
         args, kwargs = _bind(cls, cls.__qualname__, CONSTRUCTOR_PREFIX)
-        if _is_asynchronous(cls.__call__):
+        if is_asynchronous(cls.__call__):
             event_loop.activate()
         return cls(*args, **kwargs)
 
@@ -116,7 +168,7 @@ def evaluate(value: Any) -> Any:
     return value
 
 
-def _is_asynchronous(function: Any) -> bool:
+def is_asynchronous(function: Any) -> bool:
     import inspect
 
     function = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
@@ -225,7 +277,7 @@ def _signature(function: Any, assumes_kwargs: bool) -> tuple[list[_Argument], in
 def _argument(name: str, hint: Any, target: str) -> Any:
     value = data.load(name, is_argument=True)
     # Only text is converted. Anything else is passed as it was returned, whatever its annotation.
-    if hint is Any or name in attempt.python_values or data.has_objects(name):
+    if hint is Any or name in attempt.current().python_values or data.has_objects(name):
         return value
     if outputs.is_model(hint) and not isinstance(value, dict):
         # Magnus assigns a plain value to the model's field of the same name.
@@ -256,8 +308,26 @@ def _missing_parameters(names: list[str], target: str) -> StepError:
 # Calling it
 
 
-def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
-    """Calls a function, and runs the coroutine or generator that it returns to completion."""
+def _can_stream(returns: results.Returns) -> bool:
+    """Whether a map with `stream` reads the result, and its items are encoded one by one."""
+    if len(returns) != 1 or attempt.added_work() not in ("items", "files", "dirs"):
+        return False
+    ((_, kind),) = returns
+    if kind == "value":
+        return attempt.conversion == attempt.ALL
+    return kind in ("list", "json", "path")
+
+
+def _call(
+    function: Callable[..., Any],
+    args: list[Any],
+    kwargs: dict[str, Any],
+    stream: ItemStream | None = None,
+) -> Any:
+    """Calls a function, and runs the coroutine or generator that it returns to completion.
+
+    A generator's items go to `stream` if there is one, which is then returned in place of a list.
+    """
     try:
         value = function(*args, **kwargs)
         if type(value) in _PLAIN_TYPES:
@@ -265,6 +335,11 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
 
         import inspect
 
+        if stream is not None and inspect.isgenerator(value):
+            stream.send_all(value)
+            return stream
+        if stream is not None and inspect.isasyncgen(value):
+            value = _stream_async(value, stream)
         if inspect.isawaitable(value) or inspect.isasyncgen(value):
             return event_loop.run(_cancellable(value))
         return list(value) if inspect.isgenerator(value) else value
@@ -301,6 +376,21 @@ async def _await(value: Any) -> Any:
             _emit(item)
         items.append(item)
     return items
+
+
+async def _stream_async(generator: AsyncIterator[Any], stream: ItemStream) -> Any:
+    """Returns `stream`, or the events that have the step's return value instead."""
+    reads_events = attempt.conversion != attempt.NONE
+    events = _Yielded()
+    async for item in generator:
+        if _is_event(item):
+            _emit(item)
+            if reads_events and stream.name in item:
+                events.append(item)
+        await stream.send_async(item)
+
+    needs_event = reads_events and bool(os.environ.get(locations.END_TYPE_VARIABLE))
+    return events if events or needs_event else stream
 
 
 class _Yielded(list[Any]):

@@ -18,8 +18,8 @@ from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import REFERENCE_KEY, references
 
 #: For how many seconds a step waits for its worker to restart.
-_RECONNECT_SECONDS = 120
-_RECONNECT_DELAY = 0.1
+RECONNECT_SECONDS = 120
+RECONNECT_DELAY = 0.1
 _BUSY_DELAY = 0.02
 _LENGTH_BYTES = 4
 _DESCRIPTOR_BYTES = 4
@@ -32,8 +32,28 @@ class FetchError(OSError):
     """The worker could not provide the requested data."""
 
 
-class _DisconnectedError(Exception):
+class DisconnectedError(Exception):
     """The worker is not there, or has ended in the middle of a request."""
+
+
+class Address:
+    """The socket of the worker, and the token with which the current attempt identifies itself."""
+
+    def __init__(self) -> None:
+        self.socket = os.environ["DAGMAR_DATA_SOCKET"]
+        self.token = os.environ.get("DAGMAR_DATA_TOKEN")
+
+
+class Request:
+    """A message to the worker, and the JSON of a value that follows it.
+
+    `action` completes the words "cannot ..." in an error.
+    """
+
+    def __init__(self, message: dict[str, Any], action: str, value: bytes = b"") -> None:
+        self.message = {**message, "value_bytes": len(value)}
+        self.action = action
+        self.value = value
 
 
 def encoder() -> values.Encoder:
@@ -85,7 +105,7 @@ class _WorkerSource:
         return _stored(name)[0]
 
     def path(self, reference: dict[str, Any]) -> Any:
-        if not (items := self._received.get(_key(reference))):
+        if not (items := self._received.get(key_of(reference))):
             raise FetchError(f"not a valid reference to stored data: {reference}")
         return items.pop()
 
@@ -96,12 +116,12 @@ def _provided(value: Any) -> list[tuple[str, Any]]:
     """Loads the data of a value, if the worker has provided it before the step started."""
     try:
         with open(private_directory("provided.json"), "rb") as listing:
-            replies = {_key(reply["reference"]): reply for reply in json.load(listing)}
+            replies = {key_of(reply["reference"]): reply for reply in json.load(listing)}
     except FileNotFoundError:
         return []
     loaded = []
     for reference in references(value):
-        reply = replies.get(_key(reference))
+        reply = replies.get(key_of(reference))
         if reply is None:
             return []
         if reference[REFERENCE_KEY] == "object":
@@ -131,16 +151,16 @@ def is_encoded(name: str) -> bool:
     return may_be_encoded and '{"dagmar_' in json.dumps(stored)
 
 
-def _key(reference: dict[str, Any]) -> str:
+def key_of(reference: dict[str, Any]) -> str:
     return repr([reference.get(key) for key in (REFERENCE_KEY, "sha256", "name", "executable")])
 
 
 def _receive(reply: dict[str, Any], file: BinaryIO | None) -> tuple[str, Any]:
     if file is not None:
-        return _key(reply["reference"]), objects.content_of(file)
-    attempt.inputs.add(path := path_in(reply))
+        return key_of(reply["reference"]), objects.content_of(file)
+    attempt.current().inputs.add(path := path_in(reply))
     tracing.own(path)
-    return _key(reply["reference"]), path
+    return key_of(reply["reference"]), path
 
 
 def path_in(reply: dict[str, Any]) -> str:
@@ -153,21 +173,30 @@ def has_worker() -> bool:
 
 def request(subject: str, name: str, receive: Receiver) -> list[Any]:
     """Asks the worker for data, and returns what `receive` makes of each reply."""
+    return exchange(Request({subject: name}, f"fetch `{name}`"), receive)
+
+
+def exchange(
+    request: Request, receive: Receiver, before_try: Callable[[], None] | None = None
+) -> list[Any]:
+    """Repeats a request until it is served. `before_try` undoes what an earlier try has done."""
     if not has_worker():
-        raise FetchError(f"cannot fetch `{name}`: this process is not a step of a run")
+        raise FetchError(f"cannot {request.action}: this process is not a step of a run")
     deadline = None
     while True:
+        if before_try is not None:
+            before_try()
         try:
-            results = _try_exchange({subject: name}, name, receive)
-        except _DisconnectedError as error:
-            deadline = deadline or time.monotonic() + _RECONNECT_SECONDS
+            results = _try_exchange(request, receive)
+        except DisconnectedError as error:
+            deadline = deadline or time.monotonic() + RECONNECT_SECONDS
             if time.monotonic() > deadline:
                 raise FetchError(
-                    f"cannot fetch `{name}`: cannot reach the worker: {error}. A step that an"
+                    f"cannot {request.action}: cannot reach the worker: {error}. A step that an"
                     " executor plugin starts on another host cannot fetch data on demand; list"
                     " the files under `catalog.get` instead"
                 ) from None
-            time.sleep(_RECONNECT_DELAY)
+            time.sleep(RECONNECT_DELAY)
             continue
 
         if results is not None:
@@ -177,22 +206,24 @@ def request(subject: str, name: str, receive: Receiver) -> list[Any]:
         time.sleep(_BUSY_DELAY)
 
 
-def _try_exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any] | None:
+def _try_exchange(request: Request, receive: Receiver) -> list[Any] | None:
     """Returns None if the worker serves too many requests, or waits for the store."""
     # `socket` would import several more modules.
     import _socket
 
-    line = json.dumps({"token": os.environ.get("DAGMAR_DATA_TOKEN"), **message}) + "\n"
     connection = _socket.socket(_socket.AF_UNIX)
     results: list[Any] = []
     try:
-        _connect(connection, line.encode())
+        connect(connection, Address(), request.message)
         while True:
-            reply, file = _next_reply(connection)
+            reply, file = next_reply(connection)
             if "busy" in reply:
                 return None
             if "error" in reply:
-                raise FetchError(f"cannot fetch `{name}`: {reply['error']}")
+                raise FetchError(f"cannot {request.action}: {reply['error']}")
+            if "ready" in reply:
+                _send(connection, request.value)
+                continue
             if "end" in reply:
                 return results
             try:
@@ -204,8 +235,8 @@ def _try_exchange(message: dict[str, Any], name: str, receive: Receiver) -> list
         connection.close()
 
 
-def _connect(connection: Any, line: bytes) -> None:
-    directory, name = os.path.split(os.environ["DAGMAR_DATA_SOCKET"])
+def connect(connection: Any, address: Address, message: dict[str, Any]) -> None:
+    directory, name = os.path.split(address.socket)
     try:
         # The address of a socket has at most 107 bytes.
         parent = os.open(directory, os.O_PATH)
@@ -215,8 +246,8 @@ def _connect(connection: Any, line: bytes) -> None:
         finally:
             os.close(parent)
     except OSError as error:
-        raise _DisconnectedError(error.strerror) from None
-    _send(connection, line)
+        raise DisconnectedError(error.strerror) from None
+    _send(connection, json.dumps({"token": address.token, **message}).encode() + b"\n")
 
 
 def _send(connection: Any, data: bytes) -> None:
@@ -229,7 +260,7 @@ def _send(connection: Any, data: bytes) -> None:
         pass
 
 
-def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
+def next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
     import _socket
 
     file = None
@@ -245,11 +276,12 @@ def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
     except OSError as error:
         if file is not None:
             file.close()
-        raise _DisconnectedError(error.strerror) from None
+        raise DisconnectedError(error.strerror) from None
     return json.loads(text), file
 
 
-def _read(connection: Any, length: int, data: bytes) -> bytes:
+def _read(connection: Any, length: int, start: bytes) -> bytearray:
+    data = bytearray(start)
     while len(data) < length:
         chunk = connection.recv(length - len(data))
         if not chunk:

@@ -11,6 +11,8 @@ import os
 import posix
 from typing import Any
 
+from dagmar.runtime import item_local
+
 #: Starts a line that holds JSON, as in RFC 7464. No parameter name can contain this character.
 RECORD_SEPARATOR = "\x1e"
 
@@ -23,11 +25,18 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 def record(kind: str, name: str, value: object) -> str:
     """Formats a record. The value must consist of plain JSON types."""
-    return f"{RECORD_SEPARATOR}{kind} {name}={_ENCODER.encode(value)}\n"
+    return record_of_text(kind, name, _ENCODER.encode(value))
+
+
+def record_of_text(kind: str, name: str, text: str) -> str:
+    """Formats the record of a value that is already JSON."""
+    return f"{RECORD_SEPARATOR}{kind} {name}={text}\n"
 
 
 def append(records: list[str]) -> None:
     """Appends records in a single write, so that concurrent processes do not interleave."""
+    if records and item_local.is_outside_item():
+        raise RuntimeError(f"cannot record an output: {item_local.OUTSIDE_ITEM_ADVICE}")
     path = os.environ.get("DAGMAR_OUTPUT") if records else None
     if not path:
         return
