@@ -564,6 +564,7 @@ mod tests {
             parameters: Vec::new(),
             grant_index: LogIndex(1),
             record_index: LogIndex(2),
+            ranks: Vec::new(),
         }
     }
 

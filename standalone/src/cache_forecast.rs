@@ -180,6 +180,7 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         attempt: 1,
         indices: Arc::default(),
         maps: Arc::default(),
+        call_identity: None,
         granted: LogIndex(0),
     };
     StartTrial {
@@ -196,7 +197,11 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

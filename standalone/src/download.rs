@@ -17,7 +17,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId, check_run_id};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
-use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission, display};
+use dagmar_common::record::{
+    AttemptProcess, RunLogEntry, RunRecord, RunStatus, Submission, display,
+};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
@@ -308,9 +310,13 @@ impl LocalOutput {
             let RunLogEntry::Node(node) = entry? else {
                 continue;
             };
-            for attempt in &node.attempts {
+            let processes = node
+                .attempts
+                .iter()
+                .flat_map(|attempt| attempt.processes(&node.path));
+            for AttemptProcess { path, attempt } in processes {
                 if let Some(location) = attempt.log {
-                    locations.insert((node.path.clone(), attempt.started_at), location);
+                    locations.insert((path, attempt.started_at), location);
                 }
             }
         }
@@ -330,12 +336,15 @@ fn with_local_locations(entries: RunLogEntries, mut output: OutputCopier) -> Run
         // with output differ in their log locations.
         if let RunLogEntry::Node(node) = &mut entry {
             for attempt in &mut node.attempts {
-                // An attempt without output on the cluster may have run here, before the run was
-                // sent.
-                attempt.log = match attempt.log {
-                    Some(_) => output.copy_remote(&node.path, attempt.number),
-                    None => output.copy_local(node.path.clone(), attempt.started_at),
-                };
+                let processes = attempt.processes(&node.path);
+                for (log, process) in attempt.logs_mut().zip(processes) {
+                    // An attempt without output on the cluster may have run here, before the run
+                    // was sent.
+                    *log = match log {
+                        Some(_) => output.copy_remote(&process.path, process.attempt.number),
+                        None => output.copy_local(process.path, process.attempt.started_at),
+                    };
+                }
             }
         }
         // The cluster reports an error after all output. If its store is unavailable, nothing is

@@ -14,8 +14,8 @@ use dagmar_api::RunLogEntries;
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogRange;
-use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::watch::{LogStream, LogText};
+use dagmar_common::record::{AttemptRecord, RunLogEntry};
 use dagmar_storage::log_segments::{self, LogSegmentError};
 
 use super::{corruption, private_files};
@@ -87,14 +87,15 @@ pub fn with_locations(
             RunLogEntry::Frame(_) => &mut [],
         };
 
-        for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
-            if let Some(location) = attempt.log.filter(LogRange::is_truncated) {
+        let attempts = nodes.iter_mut().flat_map(|node| &mut node.attempts);
+        for log in attempts.flat_map(AttemptRecord::logs_mut) {
+            if let Some(location) = log.filter(LogRange::is_truncated) {
                 let located = log_segments::locate(&directory, location.fence);
                 // Corrupt segments are reported when the output is read.
-                attempt.log = located.unwrap_or(Some(location));
+                *log = located.unwrap_or(Some(location));
             }
 
-            let Some(location) = &mut attempt.log else {
+            let Some(location) = log else {
                 continue;
             };
             let missing = missing_bytes(&directory, location, &mut segment_sizes);

@@ -151,6 +151,8 @@ fn without_concurrency_limits(graph: &Graph) -> Graph {
     let mut graph = graph.clone();
     for task in &mut graph.tasks {
         task.mutex = None;
+        // Such a step is never cached, and should be listed once instead of for each rank.
+        task.placement.nodes = None;
     }
     for composite in &mut graph.composites {
         if let CompositeMode::Map { max_parallel, .. }

@@ -1,8 +1,10 @@
 //! The simulator: the real cores of coordinator and worker, driven by a seed.
 
+mod added_work;
 mod cluster;
 mod disk;
 mod executor;
+mod gangs;
 mod leader_checker;
 mod lease_checker;
 mod linearizability;

@@ -227,7 +227,7 @@ impl<'a> SelectedStep<'a> {
         SelectedStep {
             is_leaf: node.frame_count == 0,
             edits: attempt.map(|attempt| context.edits_during(attempt)),
-            attempt_lines: runs::attempts(node, screen),
+            attempt_lines: [runs::attempts(node, screen), runs::ranks(node, screen)].concat(),
             usage_lines: attempt.map(runs::usage).unwrap_or_default(),
             code: attempt
                 .and_then(|attempt| node.code_identity(context, &context.code_identities, attempt)),

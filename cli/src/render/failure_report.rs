@@ -84,6 +84,10 @@ impl Failures {
     }
 
     fn add(&mut self, failure: FailedStep) {
+        // The run would have ended in the same way without a dropped call or item.
+        if failure.frames.iter().any(|outer| outer.frame.is_dropped()) {
+            return;
+        }
         self.count += failure.count;
         if self.shown.len() < STEPS_MAX {
             self.shown.push(NamedStep::new(failure));
@@ -168,7 +172,7 @@ impl Failures {
             .node
             .attempts
             .iter()
-            .any(|attempt| attempt.log.is_some())
+            .any(|attempt| attempt.logs().next().is_some())
         {
             let step = shell_quote(&format!("{run}/{}", format_step_path(&first.node.path)));
             lines.push(format!("  logs   dagmar logs {step}"));
@@ -244,7 +248,9 @@ fn attempt_details(last: &AttemptRecord) -> String {
     if let Some(duration) = display::format_attempt_duration(last.status, last.duration) {
         ending.push(format!("after {duration}"));
     }
-    if !last.worker.is_empty() {
+    if last.ranks.len() > 1 {
+        ending.push(format!("on {} nodes", last.ranks.len()));
+    } else if !last.worker.is_empty() {
         ending.push(format!("on {}", escaped(&last.worker)));
     }
     if !ending.is_empty() {
@@ -253,6 +259,10 @@ fn attempt_details(last: &AttemptRecord) -> String {
     details.join(", ")
 }
 
+/// Starts the line in which a failed call repeats its exception for the function that awaits it.
+/// See `sdk/python/src/dagmar/runtime/exceptions.py`.
+const EXCEPTION_FOR_CALLER: &str = "dagmar: raised ";
+
 fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
     let Some(last) = node.attempts.last() else {
         return Vec::new();
@@ -260,7 +270,7 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
     let written = last
         .last_lines
         .lines()
-        .filter(|line| !line.trim().is_empty());
+        .filter(|line| !line.trim().is_empty() && !line.starts_with(EXCEPTION_FOR_CALLER));
     let mut lines: Vec<WrappedLine> = written
         .map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width))
         .collect();
@@ -396,6 +406,7 @@ mod tests {
             path: "m.1".into(),
             label: "".into(),
             status: NodeStatus::Failed,
+            added: None,
         };
         entries.insert(1, RunLogEntry::Frame(item));
         let lines = rendered(&entries, Screen::plain());

@@ -464,6 +464,23 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     [vec![String::new()], table.lines(screen)].concat()
 }
 
+/// The processes of the last attempt at a step with `nodes`.
+pub fn ranks(node: &NodeRecord, screen: &Screen) -> Vec<String> {
+    let Some(attempt) = node.attempts.last().filter(|last| !last.ranks.is_empty()) else {
+        return Vec::new();
+    };
+    let mut table = Table::new(&["RANK", "RESULT", "WORKER", "REASON"], &[]);
+    for (index, rank) in attempt.ranks.iter().enumerate() {
+        table.row(vec![
+            Cell::plain(&index.to_string()),
+            Cell::plain(display::attempt_status_label(rank.status)),
+            Cell::plain(&escaped(&rank.worker)),
+            Cell::plain(&rank.reason.map(display::exit_reason).unwrap_or_default()),
+        ]);
+    }
+    [vec![String::new()], table.lines(screen)].concat()
+}
+
 /// `31.0 MB/2.0 GB`
 fn memory_cell(usage: &ResourceUsage) -> String {
     let peak = display::format_bytes(usage.peak_memory);

@@ -49,7 +49,8 @@ impl StepFilter {
                 RunLogEntry::Frame(frame) => frame.path.clone(),
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
-            let is_selected = *path == *selected;
+            // The path of a rank selects its step.
+            let is_selected = *path == *selected || has_rank_at(&entry, selected);
             self.found_step |= is_selected;
 
             if let RunLogEntry::Node(node) = &mut entry {
@@ -86,6 +87,15 @@ impl StepFilter {
             _ => Ok(()),
         }
     }
+}
+
+fn has_rank_at(entry: &RunLogEntry, path: &str) -> bool {
+    let RunLogEntry::Node(node) = entry else {
+        return false;
+    };
+    node.attempts
+        .iter()
+        .any(|attempt| attempt.has_rank_at(&node.path, path))
 }
 
 fn last_component(dot_path: &str) -> &str {

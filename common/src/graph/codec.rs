@@ -9,13 +9,14 @@ use thiserror::Error;
 
 use super::condition::condition_to_wire;
 use super::invariants::VerifyError;
-use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
+use super::map::{Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems};
 use super::{
     Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection,
     ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
     ParameterKind, ParameterKinds, PassedVariables, Placement, ProjectDefaults, PythonEnvironment,
-    PythonFunction, PythonPin, Resources, Return, ReturnKind, Section, Shell, StepArgument,
-    StepDescription, Task, TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
+    PythonFunction, PythonPin, Resources, Return, ReturnKind, Section, SectionRole, Shell,
+    StepArgument, StepDescription, Task, TaskCommand, TaskEnvironment, ValueConversion,
+    ValueDefaults, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::limits::WILDCARD_PATTERNS_MAX;
@@ -280,6 +281,7 @@ fn function_to_wire(function: &Function) -> wire::task::Function {
             cold_start: function.cold_start,
             warm_modules: function.warm_modules.clone(),
             reuse: function.is_resident,
+            concurrency: function.concurrency,
             convert_values: function.conversion.to_key(),
             python_values: function.python_values.clone(),
         }),
@@ -371,6 +373,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
             .map(variable_to_wire)
             .collect(),
         priority: task.placement.priority,
+        nodes: task.placement.nodes,
         secrets: secrets::to_wire(&task.secrets),
         cache: task.cache.as_ref().map(cache_to_wire),
         varies: task.varies.clone(),
@@ -522,6 +525,7 @@ fn function_from_wire(message: Option<wire::task::Function>) -> Result<Function,
             cold_start: function.cold_start,
             warm_modules: function.warm_modules,
             is_resident: function.reuse,
+            concurrency: function.concurrency,
             conversion: ValueConversion::from_key(function.convert_values),
             python_values: function.python_values,
         })),
@@ -582,6 +586,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
                 .map(|entry| (entry.name, entry.value))
                 .collect(),
             priority: message.priority,
+            nodes: message.nodes,
         },
         guarantees: ExecutionGuarantees {
             exclusive: message.exclusive,
@@ -741,6 +746,8 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
                 batch: items.batch,
                 matrix,
                 allowance: allowance.clone().map(allowance_to_wire),
+                stream: items.stream,
+                fill: items.fill.as_ref().map(fill_to_wire),
             })
         }
         CompositeMode::Parallel {
@@ -764,8 +771,10 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             value_defaults,
             pass_env,
             project_defaults,
+            has_calls,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
+            has_calls: *has_calls,
             parameter: parameter.clone(),
             arguments: arguments.iter().map(argument_to_wire).collect(),
             sections: sections.iter().map(dynamic_section_to_wire).collect(),
@@ -878,6 +887,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
 fn dynamic_from_wire(dynamic: wire::Dynamic) -> Result<CompositeMode, DecodeError> {
     Ok(CompositeMode::Dynamic {
         parameter: dynamic.parameter,
+        has_calls: dynamic.has_calls,
         data_folder: dynamic.data_folder,
         cache_defaults: CacheDefaults {
             cache: dynamic.cache.map(cache_from_wire),
@@ -922,11 +932,30 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
             glob: map.glob,
             batch: map.batch,
             iterate_as,
+            stream: map.stream,
+            fill: map.fill.map(fill_from_wire).transpose()?,
         },
         index_as: map.index_as,
         max_parallel: map.max_parallel,
         reducer: map.reducer.map(SectionNo),
         allowance: map.allowance.map(allowance_from_wire),
+    })
+}
+
+fn fill_to_wire(fill: &ItemFill) -> wire::ItemFill {
+    wire::ItemFill {
+        failures: fill.failures.clone(),
+        value: Some(argument_to_wire(&fill.value)),
+    }
+}
+
+fn fill_from_wire(message: wire::ItemFill) -> Result<ItemFill, DecodeError> {
+    let value = message
+        .value
+        .ok_or_else(|| malformed("a fill has no value"))?;
+    Ok(ItemFill {
+        failures: message.failures,
+        value: argument_from_wire(value)?,
     })
 }
 
@@ -984,6 +1013,7 @@ fn dynamic_section_to_wire(section: &DynamicSection) -> wire::DynamicSection {
     wire::DynamicSection {
         source_digest: section.source_digest.0.to_vec(),
         body: section.body.0,
+        is_definition: section.role == SectionRole::Definition,
     }
 }
 
@@ -997,6 +1027,11 @@ fn dynamic_section_from_wire(
         .map_err(|_| malformed("a generated section has no digest"))?;
     Ok(DynamicSection {
         source_digest: Digest(source),
+        role: if message.is_definition {
+            SectionRole::Definition
+        } else {
+            SectionRole::Generated
+        },
         body: SectionNo(message.body),
     })
 }

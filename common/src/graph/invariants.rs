@@ -16,7 +16,7 @@ use super::{
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
-    ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX,
+    ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, CONCURRENCY_MAX, ENV_BYTES_MAX,
     LOOP_ITERATIONS_MAX, MOUNTS_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX, SECTION_EDGES_MAX,
     SECTION_NODES_MAX, WARM_MODULES_MAX,
 };
@@ -171,6 +171,11 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
 
 fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
     match mode {
+        CompositeMode::Map {
+            items,
+            index_as: Some(_),
+            ..
+        } if items.stream => Err("the items of a stream have no index"),
         CompositeMode::Map { items, .. } => items.verify(),
         CompositeMode::Nested { arguments, .. } => verify_arguments(arguments),
         CompositeMode::Dynamic {
@@ -295,6 +300,8 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
 
     verify_catalog(catalog)?;
     placement.verify()?;
+    verify_nodes(task)?;
+    verify_concurrency(task)?;
     verify_poll(task)?;
     verify_cache(task)?;
     verify_retry_policy(task)?;
@@ -305,6 +312,34 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     verify_exclusion(task)?;
     if resources.cpu_millis == 0 {
         return Err("the CPU request is zero");
+    }
+    Ok(())
+}
+
+fn verify_nodes(task: &Task) -> Result<(), &'static str> {
+    let needs_one_process =
+        task.cache.is_some() || task.resident_function().is_some() || task.poll.is_some();
+    if task.placement.nodes.is_some() && needs_one_process {
+        return Err("`nodes` is combined with `cache`, `reuse` or `until`");
+    }
+    Ok(())
+}
+
+fn verify_concurrency(task: &Task) -> Result<(), &'static str> {
+    let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        return Ok(());
+    };
+    let Some(concurrency) = function.concurrency else {
+        return Ok(());
+    };
+    if !(1..=CONCURRENCY_MAX).contains(&concurrency) {
+        return Err("`concurrency` is out of range");
+    }
+    if !function.is_resident || function.is_reducer {
+        return Err("`concurrency` needs a function with `reuse`");
+    }
+    if !task.guarantees.is_none() || !task.catalog.is_empty() {
+        return Err("`concurrency` is combined with `exclusive`, `idempotent: false` or `catalog`");
     }
     Ok(())
 }

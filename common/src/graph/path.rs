@@ -76,6 +76,7 @@ impl Graph {
         match index {
             Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
+            None if composite.is_definition(body) => "*".into(),
             None => {
                 // No index is needed here, because only one frame of the composite runs `body`.
                 let position = composite
@@ -160,7 +161,7 @@ impl Graph {
         frames.last().copied()
     }
 
-    /// Whether a run can ever have a step or a frame at `path`.
+    /// Whether a run can ever have a step, a frame or a rank at `path`.
     pub fn may_contain(&self, path: &str) -> bool {
         let mut section = self.section(SectionNo(0));
         let mut parts = path.split('.').peekable();
@@ -169,6 +170,11 @@ impl Graph {
                 return false;
             };
             let Some(key) = parts.next() else { break };
+            if let NodeKind::Task(task) = section.kind(node)
+                && let Some(nodes) = self.task(task).placement.nodes
+            {
+                return key.parse().is_ok_and(|rank: u32| rank < nodes) && parts.next().is_none();
+            }
             let NodeKind::Composite(composite) = section.kind(node) else {
                 return false;
             };
@@ -268,7 +274,7 @@ impl Graph {
             .collect()
     }
 
-    fn composite_at(&self, component: &PathComponent) -> Option<&Composite> {
+    pub(super) fn composite_at(&self, component: &PathComponent) -> Option<&Composite> {
         match self.section(component.section).kind(component.node) {
             NodeKind::Composite(composite) => Some(self.composite(composite)),
             _ => None,

@@ -4,7 +4,7 @@
 //! Secrets are matched as labels too: a worker that provides the variable `TOKEN` has the label
 //! `secret/TOKEN`.
 
-use crate::limits::PLACEMENT_ENTRIES_MAX;
+use crate::limits::{NODES_MAX, PLACEMENT_ENTRIES_MAX};
 use crate::namespace::{Namespace, NamespaceSet};
 use crate::time::Span;
 
@@ -131,6 +131,8 @@ pub struct Placement {
     pub requires: Vec<(String, String)>,
     /// Tasks with a higher priority are served first.
     pub priority: i32,
+    /// The number of workers that run the task together. Each of them must meet all requirements.
+    pub nodes: Option<u32>,
 }
 
 /// The capacity of the only worker of a local run.
@@ -199,6 +201,20 @@ impl Placement {
             .unwrap_or_else(|| amount_of(&self.amounts, GPUS).saturating_mul(WHOLE_GPU))
     }
 
+    /// The number of processes that one attempt starts.
+    pub fn rank_count(&self) -> u32 {
+        self.nodes.unwrap_or(1)
+    }
+
+    /// The number of GPUs that one machine needs to run all ranks of the task.
+    pub fn gpus_of_all_ranks(&self) -> u64 {
+        let ranks = u64::from(self.rank_count());
+        match self.gpu_share() {
+            Some(share) => ranks.div_ceil((WHOLE_GPU / share).max(1)),
+            None => self.whole_amount(GPUS).saturating_mul(ranks),
+        }
+    }
+
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
         self.required_labels().all(|(key, value)| {
@@ -264,6 +280,10 @@ impl Placement {
         } = self;
         if amounts.len() + requires.len() > PLACEMENT_ENTRIES_MAX {
             return Err("too many resources and labels");
+        }
+
+        if !(1..=NODES_MAX).contains(&self.rank_count()) {
+            return Err("invalid number of nodes");
         }
 
         let has_valid_amounts = amounts.iter().all(|(name, amount)| match name.as_str() {

@@ -131,6 +131,18 @@ impl Task {
         }
     }
 
+    /// How many trials one process runs at once, if the task has `concurrency`. The key has no effect
+    /// in a container or under an executor plugin, where each trial starts a process.
+    pub fn concurrency(&self) -> Option<u32> {
+        let Function::Process(TaskCommand::Python(function)) = &self.function else {
+            return None;
+        };
+        if self.environment.container.is_some() || self.environment.executor.is_some() {
+            return None;
+        }
+        function.concurrency
+    }
+
     /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {
@@ -272,6 +284,8 @@ impl Task {
             // These only decide where and when a trial is leased.
             requires: _,
             priority: _,
+            // A task with ranks has no resident process.
+            nodes: _,
         } = placement;
         let TaskEnvironment {
             python,
@@ -294,6 +308,7 @@ impl Task {
                 interpreter,
                 import_as,
                 conversion,
+                concurrency,
                 // This comes with each call.
                 python_values: _,
                 // A reducer has no resident process.
@@ -303,7 +318,7 @@ impl Task {
                 warm_modules: _,
                 is_resident: _,
             } = function;
-            (path, interpreter, import_as, conversion).hash(hasher);
+            (path, interpreter, import_as, conversion, concurrency).hash(hasher);
         }
         (python, working_dir, base_dir, pass_env, secrets).hash(hasher);
         (resources, amounts, self.is_traced()).hash(hasher);
@@ -342,6 +357,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
         cold_start,
         warm_modules,
         is_resident,
+        concurrency,
         conversion,
         python_values,
     } = function;
@@ -365,6 +381,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
     if *is_resident {
         fields.set(Execution, "reuse", json!(true));
     }
+    fields.set(Execution, "concurrency", json!(concurrency));
 }
 
 fn describe_notebook(notebook: &Notebook, fields: &mut FieldList<'_>) {
@@ -540,7 +557,11 @@ fn describe_requirements<'t>(
         amounts,
         requires,
         priority,
+        nodes,
     } = placement;
+
+    // The ranks divide the work among themselves, so their number can change the result.
+    fields.set(Computation, "nodes", json!(nodes));
 
     // `json!` would write one CPU as `1.0`.
     let cpus = (f64::from(cpu_millis) / 1_000.0).to_string();
@@ -910,6 +931,8 @@ pub struct PythonFunction {
     pub warm_modules: Vec<String>,
     /// `reuse`: a resident process serves all attempts of this function in a run.
     pub is_resident: bool,
+    /// How many attempts that process runs at once, on one event loop.
+    pub concurrency: Option<u32>,
     pub conversion: ValueConversion,
     /// The sorted names of the parameters whose values come from Python code.
     /// [`ValueConversion::Text`] leaves these unconverted.

@@ -157,9 +157,13 @@ pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
             None => format!("{key}={value}"),
         });
     }
-    match requirements.pop() {
+    let of_one_worker = match requirements.pop() {
         Some(last) if !requirements.is_empty() => format!("{} and {last}", requirements.join(", ")),
         last => last.unwrap_or_default(),
+    };
+    match placement.rank_count() {
+        1 => of_one_worker,
+        nodes => format!("{of_one_worker} on each of {nodes} nodes"),
     }
 }
 

@@ -137,6 +137,7 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
         parameters: values(&[("x", "1")]),
         grant_index: LogIndex(4),
         record_index: LogIndex(5),
+        ranks: Vec::new(),
     }
 }
 
@@ -147,6 +148,7 @@ pub fn run_log() -> Vec<RunLogEntry> {
             path: path.into(),
             label: label.into(),
             status,
+            added: None,
         })
     };
 

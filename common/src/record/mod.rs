@@ -4,9 +4,11 @@
 //! may be too long for memory. Live and archived runs have the same form, so the submodules that
 //! render or compare runs work on both. A run starts in *generation* 0, and each retry adds one.
 
+mod added_frame;
 mod approval;
 pub mod archive_format;
 pub mod artifacts;
+mod attempt_encoding;
 pub mod child_run;
 mod code_identity;
 pub mod compare;
@@ -19,6 +21,7 @@ mod fixture;
 pub mod json;
 mod node;
 mod pipeline_description;
+mod ranks;
 pub mod retry;
 pub mod run_filter;
 mod run_log;
@@ -32,11 +35,13 @@ pub mod watch;
 
 use std::sync::Arc;
 
+pub use added_frame::{AddedFrame, CallRecord, FrameContent, ItemRecord};
 pub use approval::{ApprovalDecision, ApprovalPrompt, ShowRequest, ShownFile};
 use bincode::{Decode, Encode};
 pub use code_identity::CodeIdentity;
 pub use node::{AttemptRecord, AttemptStatus, NodeCounts, NodeRecord, NodeStatus, StepState};
 pub use pipeline_description::step_settings;
+pub use ranks::{AttemptProcess, RankRecord, rank_path};
 pub use run_log::{FrameCounts, FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, unfold};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use super::{ApprovalDecision, CodeIdentity};
+use super::{ApprovalDecision, CodeIdentity, RankRecord};
 use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex};
 use crate::lease::{ExitReason, LogRange, OutputSource};
@@ -227,7 +227,7 @@ impl NodeRecord {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttemptRecord {
     /// Counts from 1; a lost attempt and its repetition have the same number.
     pub number: u32,
@@ -251,6 +251,8 @@ pub struct AttemptRecord {
     pub grant_index: LogIndex,
     /// The entry of the Raft log that recorded the outcome; 0 while the attempt is running.
     pub record_index: LogIndex,
+    /// The processes of a step with `nodes`, in order. Empty for any other step.
+    pub ranks: Vec<RankRecord>,
 }
 
 impl AttemptRecord {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::NodeRecord;
+use super::{FrameRecord, NodeRecord};
 use crate::graph::is_inside;
 
 /// The steps of a run that moves from a directory to a cluster.
@@ -14,16 +14,28 @@ pub struct TransferredSteps {
     pub generation: u32,
     /// Steps that keep their results, and the earlier attempts of the others.
     pub steps: Vec<NodeRecord>,
+    /// The calls and streamed items that those steps are in.
+    pub added_frames: Vec<FrameRecord>,
 }
 
 impl TransferredSteps {
     /// Drops the log ranges of the attempts. They are positions in the sender's log segments, and
     /// at the receiver would point to the output of other runs.
-    pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
+    pub fn new(
+        generation: u32,
+        mut steps: Vec<NodeRecord>,
+        added_frames: Vec<FrameRecord>,
+    ) -> TransferredSteps {
         for attempt in steps.iter_mut().flat_map(|step| &mut step.attempts) {
-            attempt.log = None;
+            for log in attempt.logs_mut() {
+                *log = None;
+            }
         }
-        TransferredSteps { generation, steps }
+        TransferredSteps {
+            generation,
+            steps,
+            added_frames,
+        }
     }
 }
 

@@ -14,9 +14,10 @@ use dagmar_common::ids::{
     ClusterId, Digest, Fence, HistoryPosition, Incarnation, LogIndex, RequestId, RunId, RunNo,
     Session, Term, WorkerId,
 };
-use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
+use dagmar_common::lease::{BarrierNotice, HeldFence, Outcome, ReturnedLease, StepRequests};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSet};
+use dagmar_common::pool::RateSetting;
 use dagmar_common::record::{ApprovalDecision, RunStatus};
 use dagmar_common::results::RegistryChange;
 use dagmar_common::rule_level::{LEVEL_MIN, TEST_LEVEL};
@@ -166,6 +167,8 @@ pub enum Command {
         namespace: Namespace,
         name: String,
         size: Option<u32>,
+        /// None keeps the rate that the pool has.
+        rate: Option<RateSetting>,
     },
     /// The command that [`TEST_LEVEL`] adds. It does nothing.
     TestOnly,
@@ -218,6 +221,28 @@ pub enum Command {
         namespace: Namespace,
         change: BackfillChange,
     },
+    /// Tells the scheduler of a local run about a pool that it shares with other runs.
+    ObservePool(ObservedPool),
+    /// A running step adds calls or items to its run.
+    StepRequests {
+        worker: WorkerId,
+        requests: StepRequests,
+    },
+    /// A rank of a step with `nodes` waits for the other ranks.
+    AtBarrier {
+        worker: WorkerId,
+        notice: BarrierNotice,
+    },
+}
+
+/// A pool of a directory, as its lock files show it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ObservedPool {
+    pub name: String,
+    /// The slots that this run can ever get; None if the pool is unlimited.
+    pub size: Option<u32>,
+    /// How many of those other runs hold at the moment.
+    pub used_elsewhere: u32,
 }
 
 /// What the leader has found for the parameters of a run that refer to the results of other runs.
@@ -424,6 +449,7 @@ impl Command {
                 | Command::AlertDone { .. }
                 | Command::AuditStored { .. }
                 | Command::Checkpointed { .. }
+                | Command::AtBarrier { .. }
                 | Command::Drain { .. }
                 | Command::Maintenance { .. }
                 | Command::RemoveWorker { .. }
@@ -437,9 +463,12 @@ impl Command {
                 Command::Backfill { change, .. } => change.encoded_size(),
                 Command::Release { change, .. } => change.encoded_size(),
                 Command::Results { change, .. } => change.encoded_size(),
-                Command::SetPool { name, .. } => name.len(),
+                Command::SetPool { name, .. } | Command::ObservePool(ObservedPool { name, .. }) => {
+                    name.len()
+                }
                 Command::Pipeline { name, change, .. } => name.len() + change.encoded_size(),
                 Command::Stage { bytes, .. } => bytes.len(),
+                Command::StepRequests { requests, .. } => requests.bytes(),
                 Command::Submit(submit) => submit.estimated_size(),
                 Command::Import(import) => {
                     import.submit.estimated_size() + import.steps.estimated_size()

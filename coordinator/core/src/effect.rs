@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
+use dagmar_common::lease::BarrierNotice;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::results::RegistryRefusal;
@@ -14,6 +15,7 @@ use crate::deployment::PipelineRefusal;
 use crate::exceeded::LimitExceeded;
 use crate::members::MemberRefusal;
 use crate::namespaces::NamespaceRefusal;
+use crate::state::calls::CallRerun;
 
 /// The replies and effects of one entry. Its buffers are reused from entry to entry.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ pub struct ApplyOutput {
     pub(crate) changed_leases: Vec<Fence>,
     /// Children whose steps have ended. They are cancelled before the entry ends.
     pub(crate) orphans: Vec<RunNo>,
+    /// Ended calls that were made again. They are restarted before the entry ends.
+    pub(crate) call_reruns: Vec<CallRerun>,
     /// The slots of runs that have grown beyond the state limit. They are stopped before the next
     /// turn on the agenda.
     pub(crate) oversized: BTreeSet<u32>,
@@ -161,6 +165,11 @@ pub enum Effect {
     Stale {
         worker: WorkerNo,
     },
+    /// A rank of a step with `nodes` need not wait for the other ranks any longer.
+    PassBarrier {
+        worker: WorkerNo,
+        notice: BarrierNotice,
+    },
     Event(RunEvent),
     /// A node has started to wait for a user. `apply` itself turns this into an alert.
     AwaitsApproval {
@@ -181,6 +190,11 @@ pub enum Effect {
     ResolveReferences {
         run: RunNo,
     },
+    /// A trial that adds work has news: accepted requests, ended calls, or room for more items.
+    Progress {
+        worker: WorkerNo,
+        fence: Fence,
+    },
 }
 
 impl Effect {
@@ -197,7 +211,10 @@ impl Effect {
             Effect::Archive { run } => [8, run.0, 0],
             Effect::Decide { run, node } => [9, run.0, (*node).into()],
             Effect::ResolveReferences { run } => [10, run.0, 0],
-            Effect::Event(_) | Effect::AwaitsApproval { .. } => return None,
+            Effect::PassBarrier { worker, notice } => [20, worker.0.into(), notice.fence.0],
+            Effect::Event(_) | Effect::Progress { .. } | Effect::AwaitsApproval { .. } => {
+                return None;
+            }
         })
     }
 }

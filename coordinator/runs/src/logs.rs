@@ -14,7 +14,9 @@ use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::LogRange;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogQuery, LogStream, LogText};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
+use dagmar_common::record::{
+    AttemptProcess, AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold,
+};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 
@@ -154,8 +156,8 @@ fn send_stored(
             let RunLogEntry::Node(node) = entry else {
                 return Ok(());
             };
-            for attempt in selected_attempts(query, &node) {
-                match send_attempt(logs, query, &node.path, attempt, query.offset, &mut send) {
+            for AttemptProcess { path, attempt } in selected_processes(query, &node) {
+                match send_attempt(logs, query, &path, &attempt, query.offset, &mut send) {
                     Ok(is_connected) => has_client &= is_connected,
                     // Continue, so that one damaged log does not hide the output of other steps.
                     Err(error) => {
@@ -170,25 +172,21 @@ fn send_stored(
     first_error.map_or(Ok(()), Err)
 }
 
-/// The attempts of a node that a query selects.
-pub fn selected_attempts<'a>(
-    query: &LogQuery,
-    node: &'a NodeRecord,
-) -> impl Iterator<Item = &'a AttemptRecord> {
-    let is_selected = query
-        .path
-        .as_ref()
-        .is_none_or(|path| is_inside(&node.path, path));
-    let attempts: &[AttemptRecord] = if !is_selected {
-        &[]
-    } else if let Some(number) = query.attempt {
-        node.attempt(number)
+/// The processes of a node whose logs a query selects: one for each attempt, or for each rank of it.
+pub fn selected_processes(query: &LogQuery, node: &NodeRecord) -> Vec<AttemptProcess> {
+    let attempts: &[AttemptRecord] = match query.attempt {
+        Some(number) => node
+            .attempt(number)
             .map(std::slice::from_ref)
-            .unwrap_or_default()
-    } else {
-        &node.attempts
+            .unwrap_or_default(),
+        None => &node.attempts,
     };
-    attempts.iter()
+    let selected = query.path.as_ref();
+    attempts
+        .iter()
+        .flat_map(|attempt| attempt.processes(&node.path))
+        .filter(|process| selected.is_none_or(|path| is_inside(&process.path, path)))
+        .collect()
 }
 
 /// Sends the stored output after the first `from` bytes, and an end marker. Returns false if the

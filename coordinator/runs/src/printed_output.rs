@@ -108,8 +108,13 @@ impl<'a> PrintedOutputs<'a> {
     }
 
     fn compare(&self, path: &str, select: fn(&StepLog) -> &Stream) -> Result<Printed, Error> {
-        let [Some(left), Some(right)] = self.logs.each_ref().map(|logs| logs.steps.get(path))
-        else {
+        let log_of = |side: usize| {
+            let run = self.runs[side];
+            // After renumbering, the logs can have another step under a path that the run lacks.
+            run.steps().ok()?.at(path)?;
+            self.logs[side].steps.get(run.recorded_path(path))
+        };
+        let [Some(left), Some(right)] = [0, 1].map(log_of) else {
             return Ok(Printed::Nothing);
         };
         let silent = StepLog::default();
@@ -166,7 +171,14 @@ impl Logs {
         for step in run.steps()?.iter() {
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
             if has_result && run.graph.task_at(&step.path).is_some() {
-                logs.expect(&run.record, step);
+                let path = run.recorded_path(&step.path).into();
+                logs.expect(
+                    &run.record,
+                    &NodeRecord {
+                        path,
+                        ..step.clone()
+                    },
+                );
             }
         }
         logs.read_expected(access, &run.record)?;
@@ -260,7 +272,12 @@ impl Logs {
 
     fn add(&mut self, fragment: &LogFragment) {
         self.read_bytes += fragment.bytes.len();
-        if let Some(Some(log)) = self.steps.get_mut(&fragment.path) {
+        // The output of a step with `nodes` is that of rank 0, which also gives its result.
+        let step = match fragment.path.strip_suffix(".0") {
+            Some(step) if !self.steps.contains_key(&fragment.path) => step,
+            _ => &fragment.path,
+        };
+        if let Some(Some(log)) = self.steps.get_mut(step) {
             self.kept_bytes += log.add(fragment, KEPT_BYTES_MAX - self.kept_bytes);
         }
     }

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::record::AttemptRecord;
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
 use dagmar_storage::checkpoint::{CheckpointMarker, run_hash};
@@ -211,7 +212,7 @@ impl RunFootprint {
 
     fn add_output(&mut self, entries: RunLogEntries) -> Result<(), Error> {
         for_each_step(entries, |step| {
-            for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
+            for log in step.attempts.iter().flat_map(AttemptRecord::logs) {
                 if self.attempts.insert(log.fence) {
                     self.output_bytes += log.length;
                 }

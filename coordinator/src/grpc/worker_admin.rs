@@ -159,7 +159,10 @@ fn read_queue(
 
 fn queued_steps(demand: WorkerDemand, workers: UnavailableWorkers) -> v1::QueuedSteps {
     let Placement {
-        amounts, requires, ..
+        amounts,
+        requires,
+        nodes,
+        ..
     } = demand.placement;
     let amounts = amounts
         .into_iter()
@@ -167,6 +170,7 @@ fn queued_steps(demand: WorkerDemand, workers: UnavailableWorkers) -> v1::Queued
     v1::QueuedSteps {
         namespace: demand.namespace.to_field(),
         step_count: demand.steps,
+        nodes,
         cpu_millis: demand.cpu_millis,
         resources: amounts.collect(),
         labels: requires

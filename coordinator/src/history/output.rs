@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, HistoryPosition, RunId};
 use dagmar_common::lease::LogRange;
-use dagmar_common::record::{RunLogEntry, unfold};
+use dagmar_common::record::{AttemptRecord, RunLogEntry, unfold};
 use dagmar_common::time::Span;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
@@ -67,7 +67,7 @@ pub(super) fn locations(
                 let logs = node
                     .attempts
                     .iter()
-                    .filter_map(|attempt| attempt.log)
+                    .flat_map(AttemptRecord::logs)
                     .filter(|log| log.length > 0 || log.is_truncated());
                 locations.extend(logs.map(|log| (log.fence, log)));
             }

@@ -16,7 +16,8 @@ use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
 use dagmar_common::record::watch::{LogFragment, LogQuery};
 use dagmar_common::record::{
-    AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunStatus, unfold,
+    AttemptProcess, AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunStatus,
+    unfold,
 };
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::panics::isolated;
@@ -293,9 +294,9 @@ impl LogFollower {
 
     /// Opens the selected attempts of a step, or updates the records of those that are open.
     fn track_attempts(&mut self, node: &NodeRecord) {
-        for attempt in logs::selected_attempts(&self.query, node) {
+        for AttemptProcess { path, attempt } in logs::selected_processes(&self.query, node) {
             let key = AttemptKey {
-                path: node.path.clone(),
+                path,
                 number: attempt.number,
                 grant_index: attempt.grant_index,
             };
@@ -306,12 +307,6 @@ impl LogFollower {
                 .open
                 .get(&key)
                 .map_or(self.query.offset, |open| open.bytes_sent);
-
-            // Logs need no parameters.
-            let attempt = AttemptRecord {
-                parameters: Vec::new(),
-                ..attempt.clone()
-            };
             self.open.insert(
                 key,
                 OpenAttempt {

@@ -17,8 +17,8 @@ use dagmar_common::record::watch::Explanation;
 use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::query::{
-    AHEAD_COUNTED_MAX, OMITTED_COUNTED_MAX, QuotaResource, QuotaUsage, RunWithoutWorker,
-    UnschedulableReason, WaitReason,
+    AHEAD_COUNTED_MAX, AwaitedRank, GangPhase, OMITTED_COUNTED_MAX, QuotaResource, QuotaUsage,
+    RunWithoutWorker, UnschedulableReason, WaitReason,
 };
 
 /// Whether the run is live or interrupted.
@@ -65,6 +65,8 @@ pub fn render_reasons(
         };
         match reason {
             WaitReason::NoSuchStep => None,
+            // The process that was waiting has ended with the interruption.
+            WaitReason::WaitingForSteps { .. } if liveness == Liveness::Interrupted => None,
             // While the run is paused, neither workers nor queues are what blocks a ready step.
             WaitReason::BehindSteps { .. }
             | WaitReason::BehindRuns { .. }
@@ -100,6 +102,15 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
         .collect()
 }
 
+fn rank_detail(rank: &AwaitedRank) -> String {
+    let contact = if rank.is_disconnected {
+        ", which is out of contact"
+    } else {
+        ""
+    };
+    format!("rank {} on {}{contact}", rank.index, rank.worker)
+}
+
 fn unschedulable_step_message(step: &str, reason: WaitReason) -> String {
     match reason {
         WaitReason::Unschedulable {
@@ -108,6 +119,11 @@ fn unschedulable_step_message(step: &str, reason: WaitReason) -> String {
             ..
         } => {
             let needs = format_requirements(cpu_millis, &placement);
+            if placement.rank_count() > 1 {
+                return format!(
+                    "too few workers can run {step} (needs {needs}); the step will wait for more"
+                );
+            }
             format!(
                 "no worker can run {step} (needs {needs}); the step will wait for a suitable \
                  worker"
@@ -139,6 +155,7 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
     const HOLDERS_MAX: usize = 10;
     let PoolOccupancy {
         size,
+        rate,
         used,
         holders,
     } = occupancy;
@@ -153,6 +170,7 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
         )],
     };
 
+    details.extend(rate.map(|rate| format!("steps start at a rate of at most {rate}")));
     details.extend(
         holders
             .iter()
@@ -227,6 +245,11 @@ fn render_reason(
         has_started: false,
         ..
     }
+    | WaitReason::Ranks {
+        attempt,
+        phase: GangPhase::Preparing,
+        ..
+    }
     | WaitReason::Pool { attempt, .. } = &reason
         && let Some((holder, pattern)) = (holders.of_paths)(&path)
     {
@@ -279,6 +302,9 @@ fn reason_details(
         WaitReason::Unschedulable {
             workers, omitted, ..
         } => unschedulable_details(workers, *omitted, now),
+        WaitReason::Ranks { awaited, .. } if liveness == Liveness::Live => {
+            awaited.iter().map(rank_detail).collect()
+        }
         WaitReason::Pool {
             pool, occupancy, ..
         } if liveness == Liveness::Live => {
@@ -386,7 +412,9 @@ fn interrupted_message(reason: WaitReason, now: LogTime) -> String {
             let step = format_step_path(&step);
             format!("waiting for {step} (interrupted)")
         }
-        WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. } => {
+        WaitReason::Running { attempt, .. }
+        | WaitReason::Ranks { attempt, .. }
+        | WaitReason::Pool { attempt, .. } => {
             format!("attempt {attempt} will start when the run resumes")
         }
         reason => reason_message(reason, now),
@@ -426,6 +454,19 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format!("the run is queued: namespace {namespace} has reached its quota of {runs}")
         }
         WaitReason::Quota(quota) => quota_message(&quota),
+        WaitReason::PoolRate { pool, rate, until } => format!(
+            "waiting for the {pool}, whose rate is {rate}; its next step starts in {}",
+            format_seconds_between(until, now)
+        ),
+        WaitReason::WaitingForSteps { is_producer } => {
+            let awaited = if is_producer { "consumers" } else { "calls" };
+            format!("waiting for its {awaited}, and using no CPUs meanwhile")
+        }
+        WaitReason::TooManyWaiting { count } => format!(
+            "queued behind {} waiting for calls or consumers; with lower `cpus`, more can wait at \
+             once",
+            format_count(u64::from(count), "similar step")
+        ),
         WaitReason::FairShare { namespace, weight } => {
             format!(
                 "free slots are divided by fair share; namespace {namespace} has weight {weight}"
@@ -522,7 +563,9 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             ..
         } => {
             let needs = format_requirements(cpu_millis, &placement);
-            if workers.iter().any(|(_, obstacle)| !obstacle.is_permanent()) {
+            if placement.rank_count() > 1 {
+                format!("waiting for {needs} at the same time")
+            } else if workers.iter().any(|(_, obstacle)| !obstacle.is_permanent()) {
                 format!("waiting for a worker with {needs}")
             } else {
                 format!("no worker has {needs} (E0217)")
@@ -538,6 +581,15 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             let steps = format_count(u64::from(ready), "step");
             format!("queued behind {steps} of this run")
         }
+        WaitReason::Ranks { phase, attempt, .. } => match phase {
+            GangPhase::Preparing => {
+                format!("attempt {attempt} starts when these ranks have their inputs")
+            }
+            GangPhase::Running => format!("attempt {attempt} is running"),
+            GangPhase::Stopping => {
+                format!("attempt {attempt} ends when these ranks have stopped or are lost")
+            }
+        },
         WaitReason::BehindRuns { runs: 1 } => "queued behind 1 other run".to_owned(),
         WaitReason::BehindRuns { runs } => format!("queued behind {runs} other runs"),
         WaitReason::Agenda => "waiting to be scheduled".to_owned(),
@@ -610,6 +662,7 @@ fn obstacle_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
         UnschedulableReason::Reserved => {
             "reserved for a step that is more urgent or has waited longer".to_owned()
         }
+        UnschedulableReason::AwaitsPeers => "has room for one rank".to_owned(),
         UnschedulableReason::Schedulable => "about to start the step".to_owned(),
     }
 }
@@ -632,6 +685,7 @@ mod tests {
             of_pool: &|_| {
                 Some(PoolOccupancy {
                     size: Some(1),
+                    rate: None,
                     used: 1,
                     holders: vec!["other-run/load".to_owned()],
                 })
@@ -757,6 +811,7 @@ mod tests {
             amounts: vec![("gpus".to_owned(), 2), ("memory".to_owned(), 4_000_000_000)],
             requires: vec![("zone".to_owned(), "a".to_owned())],
             priority: 0,
+            nodes: None,
         };
         let workers = vec![
             (

@@ -351,6 +351,7 @@ fn write_queue(out: &mut Gauges, demand: &[WorkerDemand]) {
             .filter(|(name, _)| ![MEMORY, GPUS, GPU_SHARE].contains(&&**name))
             .map(|(name, amount)| format!("{name}={amount}"))
             .collect();
+        let nodes = kind.placement.nodes.map(|nodes| nodes.to_string());
         let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
         out.sample(
             &[
@@ -360,6 +361,7 @@ fn write_queue(out: &mut Gauges, demand: &[WorkerDemand]) {
                 ("gpus", &gpus),
                 ("resources", &named.join(",")),
                 ("labels", &required.join(",")),
+                ("nodes", &nodes.unwrap_or_default()),
             ],
             kind.steps as f64,
         );
@@ -556,6 +558,7 @@ mod tests {
                 .to_vec(),
             requires: vec![("zone".to_owned(), "\"a\"".to_owned())],
             priority: 0,
+            nodes: None,
         };
         let demanding = WorkerDemand {
             steps: 3,

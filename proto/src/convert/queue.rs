@@ -19,6 +19,7 @@ impl From<&v1::QueuedSteps> for Placement {
             amounts: amounts.collect(),
             requires: requires.collect(),
             priority: 0,
+            nodes: group.nodes,
         }
     }
 }

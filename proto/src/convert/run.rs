@@ -4,8 +4,8 @@ use dagmar_common::context::RunContext;
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{
-    ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RepeatedFrames, RunLogEntry,
-    RunRecord, RunSummary, Submission,
+    ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RankRecord, RepeatedFrames,
+    RunLogEntry, RunRecord, RunSummary, Submission,
 };
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 
@@ -62,6 +62,7 @@ impl From<&TransferredSteps> for v1::TransferredSteps {
         v1::TransferredSteps {
             generation: transferred.generation,
             steps,
+            added_frames: transferred.added_frames.iter().map(Into::into).collect(),
         }
     }
 }
@@ -75,7 +76,16 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
             .into_iter()
             .map(NodeRecord::try_from)
             .collect::<Result<_, _>>()?;
-        Ok(TransferredSteps::new(message.generation, steps))
+        let added_frames = message
+            .added_frames
+            .into_iter()
+            .map(FrameRecord::try_from)
+            .collect::<Result<_, _>>()?;
+        Ok(TransferredSteps::new(
+            message.generation,
+            steps,
+            added_frames,
+        ))
     }
 }
 
@@ -172,11 +182,7 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
         use v1::run_log_entry::Entry as Wire;
         let entry = match entry {
             RunLogEntry::Node(node) => Wire::Node(node.into()),
-            RunLogEntry::Frame(frame) => Wire::Frame(v1::FrameRecord {
-                path: format_step_path(&frame.path),
-                label: frame.label.to_string(),
-                status: node_status_to_wire(frame.status),
-            }),
+            RunLogEntry::Frame(frame) => Wire::Frame(frame.into()),
             RunLogEntry::Repeated(repeated) => Wire::RepeatedFrames(v1::RepeatedFrames {
                 composite: format_step_path(&repeated.composite),
                 first_index: repeated.first_index,
@@ -197,11 +203,7 @@ impl TryFrom<v1::RunLogEntry> for RunLogEntry {
         use v1::run_log_entry::Entry as Wire;
         Ok(match required(message.entry, "entry")? {
             Wire::Node(node) => RunLogEntry::Node(node.try_into()?),
-            Wire::Frame(frame) => RunLogEntry::Frame(FrameRecord {
-                path: to_dot_path(&frame.path).into(),
-                label: frame.label.into(),
-                status: node_status_from_wire(frame.status)?,
-            }),
+            Wire::Frame(frame) => RunLogEntry::Frame(frame.try_into()?),
             Wire::RepeatedFrames(repeated) => {
                 RunLogEntry::Repeated(repeated_frames_from_wire(repeated)?)
             }
@@ -333,6 +335,16 @@ wire_struct! {
         parameters,
         grant_index,
         record_index,
+        ranks,
+    }
+}
+
+wire_struct! {
+    RankRecord <=> RankRecord {
+        worker,
+        status,
+        reason => exit_reason,
+        log,
     }
 }
 

@@ -223,6 +223,12 @@ impl Step {
         self.with("batch", size)
     }
 
+    /// For a map: starts each item as soon as the generator or map before it has produced it.
+    #[must_use]
+    pub fn stream(self) -> Self {
+        self.with("stream", true)
+    }
+
     /// Lets a map succeed if at most `count` items fail.
     #[must_use]
     pub fn allow_failures(self, count: u32) -> Self {
@@ -282,6 +288,17 @@ impl Step {
     #[must_use]
     pub fn reuse(self, is_reused: bool) -> Self {
         self.with("reuse", is_reused)
+    }
+
+    /// Runs up to this many calls of an async Python function at once in each process.
+    #[must_use]
+    pub fn concurrency(self, calls: u32) -> Self {
+        self.with("concurrency", calls)
+    }
+
+    /// Runs the step on this many workers at once. Each process finds its number in `$RANK`.
+    pub fn nodes(self, count: u32) -> Self {
+        self.with("nodes", count)
     }
 
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `pool`, `when` and so on.

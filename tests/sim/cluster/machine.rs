@@ -150,8 +150,10 @@ impl ReplicaMachine {
                 AgentOutput::Run(_)
                 | AgentOutput::Recall(_)
                 | AgentOutput::ExclusiveDeadline(_)
+                | AgentOutput::PassBarrier(_)
                 | AgentOutput::Forget(_)
                 | AgentOutput::ReleaseResidents(_)
+                | AgentOutput::Progress(_)
                 | AgentOutput::Rejoin => {}
             }
         }

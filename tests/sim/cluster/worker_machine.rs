@@ -172,6 +172,8 @@ impl WorkerMachine {
                 | AgentOutput::Run(_)
                 | AgentOutput::ExclusiveDeadline(_)
                 | AgentOutput::ReleaseResidents(_)
+                | AgentOutput::Progress(_)
+                | AgentOutput::PassBarrier(_)
                 | AgentOutput::Forget(_) => {}
             }
         }

@@ -27,6 +27,16 @@ pub const TOO_FEW_GPUS: Limitation = Limitation {
            `lint --for cluster`",
 };
 
+pub const NODES: Limitation = Limitation {
+    reason: "runs on several `nodes`",
+    help: "run the pipeline on a Dagmar cluster, or remove `nodes`",
+};
+
+pub const NODES_WITH_EXECUTOR: Limitation = Limitation {
+    reason: "sets `nodes` under an executor plugin",
+    help: "remove `nodes` and let the plugin start all machines, or run the step without the plugin",
+};
+
 pub const FARGATE_GPUS: Limitation = Limitation {
     reason: "requests `gpus`, which Fargate does not have",
     help: "launch_type: EC2    in the executor options",

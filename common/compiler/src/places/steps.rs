@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees, GPUS, Graph, NodeKind,
-    Placement, SecretSource, Secrets, Task, TaskEnvironment, Wait,
+    Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees, Function, Graph, NodeKind,
+    Placement, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 
@@ -146,6 +146,7 @@ impl Review<'_> {
         if let Some(limitation) = self
             .environment(environment)
             .or(self.container_names(step, environment))
+            .or(self.nodes(placement, environment))
             .or(self.placement(step, placement))
         {
             return Some(limitation);
@@ -161,8 +162,15 @@ impl Review<'_> {
         if cache.is_some() {
             self.ignore("cache", engine, "its steps are traced, and always run");
         }
-        if task.resident_function().is_some() {
-            self.ignore("reuse", engine, "each item runs in a container of its own");
+        if let Function::Process(TaskCommand::Python(function)) = &task.function
+            && function.is_resident
+        {
+            let key = if function.concurrency.is_some() {
+                "concurrency"
+            } else {
+                "reuse"
+            };
+            self.ignore(key, engine, "each item runs in a container of its own");
         }
 
         let ExecutionGuarantees {
@@ -245,9 +253,21 @@ impl Review<'_> {
         (!step.is_optional()).then_some(limitation)
     }
 
-    /// Of all placement, only GPUs change what a step can do.
+    /// Only Dagmar's own workers start the ranks of a step together, and know their addresses.
+    fn nodes(&self, placement: &Placement, environment: &TaskEnvironment) -> Option<Limitation> {
+        placement.nodes?;
+        if self.place.engine().is_some() {
+            return Some(limitations::NODES);
+        }
+        environment
+            .executor
+            .is_some()
+            .then_some(limitations::NODES_WITH_EXECUTOR)
+    }
+
+    /// Of all resources, only GPUs change what a step can do.
     fn placement(&self, step: Step<'_>, placement: &Placement) -> Option<Limitation> {
-        let needed = placement.whole_amount(GPUS);
+        let needed = placement.gpus_of_all_ranks();
         if needed == 0 {
             return None;
         }

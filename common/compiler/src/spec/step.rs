@@ -14,7 +14,7 @@ use super::key_tables::{self, Keys};
 use super::magnus_requests::ImplicitRequests;
 use super::{
     ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, cache, catalog, command, composite,
-    magnus_requests, retry_and_limits, returns, reuse, secrets, wait,
+    concurrency, magnus_requests, nodes, retry_and_limits, returns, reuse, secrets, wait,
 };
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -325,11 +325,13 @@ pub(super) fn read_task<'t>(
     if settings.is_resident {
         reuse::check(&task, fields, report);
     }
+    concurrency::apply(fields, &mut task, report);
 
     // A polled command checks external state that changes, so a cached result would be stale.
     if task.poll.is_none() {
         cache::apply(settings.caching, fields, &mut task, report);
     }
+    nodes::apply(fields, &mut task, report);
     StepKind::Task(Box::new(task))
 }
 

@@ -13,6 +13,7 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::AttemptProcess;
 use dagmar_common::record::AttemptRecord;
 use dagmar_common::record::watch::LogStream;
 use dagmar_common::step_path::format_step_path;
@@ -245,14 +246,16 @@ fn add_step_logs(
         let Some(attempt) = node.attempts.last() else {
             return Ok(());
         };
-        if attempt.log.is_some() {
-            logs.push(StepLog {
-                step: node.path.to_string(),
-                content: source.add_log(attempt),
-            });
-        } else if attempt.started_at.0 > 0 && attempt.started_at < run.record.submitted_at {
-            // `dagmar send` has left the log behind, but the catalog may have it already.
-            sent_steps.push(node.path.clone());
+        for AttemptProcess { path, attempt } in attempt.processes(&node.path) {
+            if attempt.log.is_some() {
+                logs.push(StepLog {
+                    step: path.to_string(),
+                    content: source.add_log(&attempt),
+                });
+            } else if attempt.started_at.0 > 0 && attempt.started_at < run.record.submitted_at {
+                // `dagmar send` has left the log behind, but the catalog may have it already.
+                sent_steps.push(path);
+            }
         }
         Ok(())
     })?;

@@ -218,6 +218,7 @@ fn write_attempt<W: Write>(
 
     write_attempt_code(json, node, attempt, header)?;
     json.text_field("worker", &attempt.worker)?;
+    write_ranks(json, attempt)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("usage")?;
     match &attempt.usage {
@@ -246,6 +247,22 @@ fn write_attempt<W: Write>(
         json.field("recorded_index", "null")?;
     }
     json.end_object()
+}
+
+fn write_ranks<W: Write>(json: &mut JsonWriter<W>, attempt: &AttemptRecord) -> io::Result<()> {
+    if attempt.ranks.is_empty() {
+        return Ok(());
+    }
+    json.array_field("ranks")?;
+    for rank in &attempt.ranks {
+        let message = rank.reason.map(display::exit_reason).unwrap_or_default();
+        json.begin_object()?;
+        json.text_field("worker", &rank.worker)?;
+        json.text_field("status", display::attempt_status(rank.status))?;
+        json.text_field("message", &message)?;
+        json.end_object()?;
+    }
+    json.end_array()
 }
 
 /// Writes which code an attempt ran, and which files of the project were edited meanwhile.

@@ -18,6 +18,7 @@ mod decisions;
 mod deliveries;
 mod discard_results;
 mod expiry;
+mod gangs;
 mod members;
 mod namespaces;
 mod observations;
@@ -29,6 +30,7 @@ mod results;
 mod retry_step;
 mod run_quota;
 mod runs;
+mod step_requests;
 mod submit;
 mod worker_loss;
 mod workers;
@@ -91,6 +93,7 @@ impl State {
         // 5. Work on the agendas with the units that are left.
         let remaining = self.units_for_next_phase(units);
         self.run_agendas(entry, remaining, out);
+        self.rerun_calls(entry, &mut units, out);
         self.after_runs_ended(entry, out);
         self.stop_oversized_runs(entry, out);
         self.raise_alerts(entry, out);
@@ -180,6 +183,7 @@ impl State {
                 namespace,
                 name,
                 size: None,
+                ..
             } if !self.scheduler.has_pool(&namespace, &name) => {
                 Reply::Refused(Refusal::NoSuchPool { name })
             }
@@ -187,10 +191,14 @@ impl State {
                 namespace,
                 name,
                 size,
+                rate,
             } => {
-                self.scheduler.set_pool(&namespace, name, size);
+                self.scheduler.set_pool(&namespace, name.clone(), size);
+                self.scheduler
+                    .update_rate(&namespace, &name, rate, entry.now);
                 Reply::Done
             }
+            Command::ObservePool(observed) => self.on_pool_observed(observed, out),
             Command::WorkerReady {
                 worker,
                 incarnation,
@@ -227,6 +235,10 @@ impl State {
             Command::SupplyReferences { run, outcome } => {
                 self.on_supply_references(entry, run, outcome, out)
             }
+            Command::StepRequests { worker, requests } => {
+                self.on_step_requests(entry, worker, requests, units, out)
+            }
+            Command::AtBarrier { worker, notice } => self.on_barrier_reached(worker, notice, out),
             Command::Checkpointed { fence } => self.on_checkpointed(fence),
             Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),

@@ -63,6 +63,10 @@ impl State {
             return;
         };
 
+        if self.gang_of(&lease).is_some() {
+            return self.on_rank_outcome(entry, worker, &lease, outcome, out);
+        }
+
         // Nobody has asked for this stop, so the worker is leaving. The step has neither ended nor
         // crashed, and runs again unless it is not idempotent.
         if outcome.status == TrialStatus::Cancelled
@@ -89,16 +93,28 @@ impl State {
         }
         self.leases.remove(fence);
         self.leases.record(fence, digest);
+        out.effects.push(Effect::Recorded { worker, fence });
+        self.accept_outcome(entry, &lease, worker, outcome, out);
+    }
+
+    /// Ends an attempt with this outcome. Its lease has been released and removed already.
+    pub(super) fn accept_outcome(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+        worker: WorkerNo,
+        outcome: Outcome,
+        out: &mut ApplyOutput,
+    ) {
         // A cancelled trial says nothing about how long trials of its class take.
         if outcome.status != TrialStatus::Cancelled {
             self.scheduler
                 .add_sample(lease.class, outcome.duration, &self.ruleset);
         }
 
-        out.effects.push(Effect::Recorded { worker, fence });
         let memory_increase = match outcome.status {
             TrialStatus::Failed(ExitReason::OutOfMemory) => {
-                self.prepare_memory_increase(entry, &lease)
+                self.prepare_memory_increase(entry, lease)
             }
             _ => None,
         };
@@ -109,7 +125,7 @@ impl State {
             .get_mut(lease.slot)
             .record_resident(lease.node, worker);
         self.turn(lease.slot, entry, out)
-            .record_outcome(&lease, worker, outcome, memory_increase);
+            .record_outcome(lease, worker, outcome, memory_increase);
         self.enqueue_run(lease.slot);
     }
 
@@ -118,10 +134,14 @@ impl State {
     fn increased_memory(&self, lease: &LeaseRow) -> Option<u64> {
         let class = &self.scheduler.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
-        let worker = self.fitting_workers(lease.class).next()?;
+        // A step with `nodes` needs that much on each of its workers.
+        let worker = self
+            .fitting_workers(lease.class)
+            .nth(self.workers_needed(lease.class) - 1)?;
         let largest_worker = amount_of(&self.workers.get(worker).resources, MEMORY);
         let quota = self.namespaces.quota(&class.namespace).memory;
-        let largest = largest_worker.min(quota.unwrap_or(u64::MAX));
+        let largest =
+            largest_worker.min(quota.unwrap_or(u64::MAX) / u64::from(class.placement.rank_count()));
         let memory = requested
             .saturating_mul(2)
             .max(INITIAL_MEMORY_BYTES)
@@ -159,14 +179,5 @@ impl State {
             memory,
             extra_attempts,
         })
-    }
-
-    /// Gives the lease's CPUs back to its worker.
-    pub(super) fn release_lease(&mut self, fence: Fence, lease: &LeaseRow) {
-        let worker = self.workers.get_mut(lease.worker);
-        worker.unlink(&mut self.leases, fence, &self.scheduler.classes);
-        self.workers.leases -= 1;
-        self.scheduler.candidates.insert(lease.worker);
-        self.scheduler.remove_lease(lease.class, fence);
     }
 }

@@ -202,7 +202,7 @@ impl State {
             + submission_footprint(&submit.tag, &context, &parameters, steps.as_ref());
         let root_bytes = graph.frame_costs(SectionNo(0)).rows;
         self.check_room(namespace, run_bytes + root_bytes, threshold)?;
-        let classes = self.intern_classes(namespace, &graph.graph.tasks, entry.now)?;
+        let classes = self.intern_classes(namespace, &graph.graph, 0, entry.now)?;
 
         // Nothing can refuse the run from here on.
         self.last_run = RunNo(self.last_run.0 + 1);
@@ -498,6 +498,7 @@ pub(super) fn new_run(
         groups: Default::default(),
         deciding: Default::default(),
         awaiting_content: Default::default(),
+        streams: Default::default(),
         awaiting_approval: Default::default(),
         waits: Default::default(),
         approvals: Default::default(),
@@ -511,6 +512,7 @@ pub(super) fn new_run(
         retried_by: Default::default(),
         memory_increases: Default::default(),
         avoidances: Default::default(),
+        gangs: Default::default(),
         resident_workers: Default::default(),
         ended_nodes: Default::default(),
         open_frames: Default::default(),
@@ -522,6 +524,8 @@ pub(super) fn new_run(
         is_touched: false,
         footprint: 0,
         open_steps: 0,
+        accepted_requests: Default::default(),
+        refused_steps: Default::default(),
         throttled_maps: Default::default(),
         last_resumed_map: 0,
         is_abandoned: false,

@@ -94,7 +94,8 @@ impl State {
         let is_charged = |fence| {
             self.leases
                 .live(fence)
-                .is_some_and(|lease| lease.is_charged)
+                // A lease that needs no CPUs of its own runs even behind prefetched ones.
+                .is_some_and(|lease| lease.is_charged || !lease.needs_cpus())
         };
         self.leases_of(worker)
             .map(|fence| LeaseSnapshot {
@@ -177,9 +178,23 @@ impl State {
         let Some(lease) = self.leases.live(fence).cloned() else {
             return;
         };
+        if self.gang_of(&lease).is_some() {
+            return self.on_rank_expired(entry, fence, &lease, expiry, out);
+        }
         self.release_lease(fence, &lease);
         self.leases.set_live(fence, false);
+        self.accept_expiry(entry, fence, &lease, expiry, out);
+    }
 
+    /// Ends an attempt without an outcome. Its lease has been released already.
+    pub(super) fn accept_expiry(
+        &mut self,
+        entry: EntryContext,
+        fence: Fence,
+        lease: &LeaseRow,
+        expiry: LeaseExpiry<'_>,
+        out: &mut ApplyOutput,
+    ) {
         // An exclusive step must never run twice at once, so the step and its pool slot stay
         // blocked until the old process has certainly stopped.
         if let LeaseExpiry::Lost(LeaseLoss {
@@ -194,9 +209,9 @@ impl State {
                 .keep_slot_until(lease.class, entry.now + wait);
         }
 
-        self.prepare_isolation(entry, &lease, expiry);
+        self.prepare_isolation(entry, lease, expiry);
         self.turn(lease.slot, entry, out)
-            .on_lease_expired(fence, &lease, expiry);
+            .on_lease_expired(fence, lease, expiry);
         self.enqueue_run(lease.slot);
     }
 
@@ -251,15 +266,24 @@ impl State {
             return false;
         };
         let class = &self.scheduler.classes[lease.class];
-        // Another trial may have taken its slot in the pool, or the quota, by now.
-        let is_allowed = self.may_lease(lease.class)
+        let rejoins_process = self.process_of(lease).is_some();
+        let has_share = if rejoins_process {
+            self.has_room_in_process(lease)
+        } else {
+            self.exhausted_quota(lease.class).is_none()
+        };
+        // Another trial may have taken its place in the pool, the process or the quota by now. The
+        // rate of the pool does not matter, because the trial has had its turn.
+        let is_allowed = has_share
+            && !self.awaits_other_processes(lease.class)
             && row.namespaces.contains(&class.namespace)
             && self.is_compatible(row, class);
         // Free CPUs go to the prefetched leases first, because they are earlier in the list.
         let has_prefetched = row.first_prefetched != 0;
-        let has_cpus = !has_prefetched && class.free_slots(row) > 0;
+        let has_cpus = !has_prefetched && (rejoins_process || class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
-        let may_queue = class.placement.amounts.is_empty();
+        let may_queue =
+            rejoins_process || (class.placement.amounts.is_empty() && lease.process.is_none());
         if !can_append
             || !is_allowed
             || !(has_cpus || may_queue)
@@ -275,13 +299,7 @@ impl State {
         lease.is_recalled = false;
         let slot = lease.slot;
         let node = lease.node;
-        let class = lease.class;
-        self.scheduler.add_lease(class, fence);
-        let class = &self.scheduler.classes[class];
-        self.workers
-            .get_mut(worker)
-            .link(&mut self.leases, fence, class, has_cpus);
-        self.workers.leases += 1;
+        self.occupy(fence, has_cpus);
         self.turn(slot, entry, out).on_lease_reacquired(node);
         true
     }

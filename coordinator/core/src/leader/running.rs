@@ -107,7 +107,24 @@ impl Leader {
 
     /// The trial of this lease, if users should see it as running.
     fn running_trial(&self, fence: Fence, state: &State) -> Option<RunningTrial> {
-        let lease = state.leases.live(fence)?;
+        let lease = state.leases.get(fence)?;
+        // Rank 0 stands for the whole attempt of a step with `nodes`, also if it has ended first.
+        if let Some(gang) = state.gang_of(lease) {
+            let first = gang.first();
+            if first.fence != fence {
+                return None;
+            }
+            if first.end.is_some() {
+                return Some(RunningTrial {
+                    run: state.runs.get(lease.slot).number,
+                    started_at: first.outcome().map(|outcome| outcome.started_at),
+                });
+            }
+        }
+        if !lease.is_live {
+            return None;
+        }
+
         let worker = state.workers.get(lease.worker);
         let report = self
             .reported_starts(worker.id)

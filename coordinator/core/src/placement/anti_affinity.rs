@@ -73,6 +73,10 @@ impl State {
         worker: WorkerNo,
     ) -> Option<LogTime> {
         let avoidance = run.avoidances.get(&row)?;
+        // A step with `nodes` may need every worker, so it only prefers the better ones.
+        if self.scheduler.classes[class].is_gang() {
+            return None;
+        }
         let index = avoidance
             .workers
             .iter()

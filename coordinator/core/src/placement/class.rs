@@ -17,6 +17,7 @@ use dagmar_common::pool::PoolId;
 use dagmar_common::time::{LogTime, Span};
 
 use super::quota::Allocation;
+use super::shared_processes::Concurrency;
 use crate::ruleset::Ruleset;
 use crate::state::worker::WorkerRow;
 
@@ -40,6 +41,9 @@ pub(crate) struct SchedulingClass {
     pub is_isolated: bool,
     /// The pool or mutex in which each of its leases holds a slot.
     pub pool: Option<PoolId>,
+    pub concurrency: Option<Concurrency>,
+    /// Set if its trials can wait for other steps: the number of composites around them.
+    pub waiting_depth: Option<u32>,
     /// Mean run time of its trials, in microseconds times [`MEAN_SCALE`]; None until one has ended.
     pub mean_duration: Option<u64>,
     /// Log time since which no trial of the class could be placed.
@@ -68,7 +72,7 @@ pub(crate) enum WaitStatus {
     Blocked,
     /// No worker could run it even when idle, so only a new or changed worker can.
     Parked,
-    /// It waits for a slot of its pool, or for exclusive processes from before a restore.
+    /// It waits for a slot or a turn in its pool, or for exclusive processes from before a restore.
     Withheld,
 }
 
@@ -127,6 +131,8 @@ impl SchedulingClass {
             guarantees,
             is_isolated: false,
             pool: None,
+            concurrency: None,
+            waiting_depth: None,
             mean_duration: None,
             waiting: BTreeSet::new(),
             blocked_since: now,
@@ -145,6 +151,7 @@ impl SchedulingClass {
             namespace: self.namespace.clone(),
             placement: self.placement.clone(),
             pool: self.pool.clone(),
+            concurrency: self.concurrency.clone(),
             waiting: BTreeSet::new(),
             ready: 0,
             queues: BTreeMap::new(),
@@ -303,7 +310,12 @@ impl SchedulingClass {
     /// since a queued lease can wait only for CPUs, or tasks in a pool, whose slot would be idle.
     pub fn prefetch_duration(&self) -> Option<Span> {
         let needs_more_than_cpus = !self.placement.amounts.is_empty() || self.pool.is_some();
-        if self.is_isolated || !self.guarantees.is_none() || needs_more_than_cpus {
+        if self.is_isolated || self.is_gang() || !self.guarantees.is_none() || needs_more_than_cpus
+        {
+            return None;
+        }
+        // The run time of these trials does not say how long they keep a CPU from the next one.
+        if self.concurrency.is_some() || self.waiting_depth.is_some() {
             return None;
         }
         Some(Span((self.mean_duration? / MEAN_SCALE).max(1)))

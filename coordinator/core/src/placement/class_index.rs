@@ -40,6 +40,8 @@ pub(super) struct ServingOrder {
     priority: Reverse<i32>,
     leases: u32,
     run: RunNo,
+    /// Steps of this class already wait for other steps of the run, so those go before any more.
+    has_waiting_leases: bool,
     ready_sequence: Option<u64>,
 }
 
@@ -67,6 +69,9 @@ pub(super) struct ClassSummary {
     pub unprotected_since: Option<LogTime>,
     /// From when its reservation against all priorities has to yield, if it has one.
     pub turn_ends_at: Option<LogTime>,
+    /// Since when the class has got no lease, if its steps have `nodes`. Such a class makes none of
+    /// the reservations above.
+    pub gang_since: Option<LogTime>,
 }
 
 impl ServingOrder {
@@ -97,7 +102,10 @@ impl ClassSummary {
     }
 
     pub fn blocked_since(&self) -> Option<LogTime> {
-        lowest(self.protected_since, self.unprotected_since)
+        lowest(
+            lowest(self.protected_since, self.unprotected_since),
+            self.gang_since,
+        )
     }
 }
 
@@ -121,6 +129,7 @@ impl Summary for ClassSummary {
         self.protected_since = lowest(self.protected_since, other.protected_since);
         self.unprotected_since = lowest(self.unprotected_since, other.unprotected_since);
         self.turn_ends_at = lowest(self.turn_ends_at, other.turn_ends_at);
+        self.gang_since = lowest(self.gang_since, other.gang_since);
     }
 }
 
@@ -193,11 +202,13 @@ impl State {
         let class = &self.scheduler.classes[class];
         let head = class.waiting.first()?;
         let run = self.runs.get(head.slot);
-        let first_row = run.queues[class.queue_in(head.slot)].first_row();
+        let queue = &run.queues[class.queue_in(head.slot)];
+        let first_row = queue.first_row();
         Some(ServingOrder {
             priority: Reverse(class.placement.priority),
             leases: head.leases,
             run: head.run,
+            has_waiting_leases: queue.waiting_leases > 0,
             ready_sequence: first_row.map(|row| run.nodes.get(row).ready_sequence()),
         })
     }
@@ -214,13 +225,15 @@ impl State {
             is_blocked: class.status == WaitStatus::Blocked,
             holds_quota: account.quota_reserved_for == Some(class_no),
             need: Room::needed_by(class),
-            allocation: class.allocation(),
+            allocation: class.attempt_allocation(),
             prefetch_duration: class.prefetch_duration(),
             order,
-            order_if_unreserved: (class.ready > class.reserved.len() as u64).then_some(order),
+            order_if_unreserved: (!class.is_gang() && class.ready > class.reserved.len() as u64)
+                .then_some(order),
             protected_since: is_protected.then_some(class.blocked_since),
             turn_ends_at: is_protected.then_some(class.turn_ends_at),
-            unprotected_since: (!is_protected).then_some(class.blocked_since),
+            unprotected_since: (!is_protected && !class.is_gang()).then_some(class.blocked_since),
+            gang_since: class.is_gang().then_some(class.blocked_since),
         })
     }
 

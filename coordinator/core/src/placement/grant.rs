@@ -54,6 +54,17 @@ struct Round {
     is_cut_short: bool,
 }
 
+/// How a new lease gets the resources of its worker.
+#[derive(Clone, Copy)]
+pub(super) enum Seat {
+    /// It occupies resources that are free.
+    Free,
+    /// It queues on the worker until CPUs are free.
+    Prefetched,
+    /// It runs in the shared process with this id, which has them already.
+    InProcess(Fence),
+}
+
 /// What a namespace has done with its turn.
 enum TurnResult {
     Granted,
@@ -65,7 +76,9 @@ enum TurnResult {
 impl State {
     /// Runs the round of an entry, after its commands have been applied.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
+        self.open_due_turns(out);
         self.catch_up();
+        self.watch_for_deadlocks(entry, out);
         self.scheduler.is_unfinished = false;
         self.scheduler.update_accounts(entry.now);
         let waiting: Vec<Namespace> = self
@@ -76,6 +89,7 @@ impl State {
             .cloned()
             .collect();
         self.enforce_reservation_limits(&waiting);
+        self.review_gang_reservation();
         self.index_candidates();
 
         let mut round = Round {
@@ -87,6 +101,8 @@ impl State {
             is_cut_short: false,
         };
         self.take_turns(&waiting, &mut round, out);
+        let grants_left = self.ruleset.grants.saturating_sub(round.grants);
+        round.is_cut_short |= !self.fill_processes(grants_left, entry, out);
 
         let mut offered = std::mem::take(&mut self.scheduler.candidates);
         self.prevent_starvation(&waiting, &offered);
@@ -95,6 +111,7 @@ impl State {
         self.scheduler.is_unfinished |=
             round.is_cut_short || has_new_candidates || self.has_futile_claim();
         self.requeue_avoided(&round.avoided);
+        self.recheck_gang_turn();
 
         if let Some(capacity) = round.shared {
             self.set_lead_rates(&waiting, capacity);
@@ -117,6 +134,10 @@ impl State {
         scheduler
             .candidates
             .extend(scheduler.claims.drain(..).map(|claim| claim.worker));
+        // Which steps must leave room for a step with `nodes` changes with the time.
+        if let Some(reservation) = &scheduler.gang_reservation {
+            scheduler.candidates.extend(&reservation.workers);
+        }
         for worker in &scheduler.candidates {
             scheduler.workers.add_candidate(*worker);
         }
@@ -132,6 +153,7 @@ impl State {
             self.protect_overdue(namespace, offered);
             self.reserve_quota(namespace);
         }
+        self.review_gang_reservation();
         // A namespace gives up reservations for others only now, so that the next round offers it
         // the room that they kept. During this round, its turn might have been over already.
         self.enforce_reservation_limits(waiting);
@@ -213,7 +235,7 @@ impl State {
         let Some(capacity) = round.shared else { return };
         let next = self
             .best_startable(contender.namespace, |class| Some(class.order), |_| true)
-            .map(|class| self.scheduler.classes[class].allocation());
+            .map(|class| self.scheduler.classes[class].attempt_allocation());
         contender.standing = self.standing(
             contender.namespace,
             contender.claimed,
@@ -295,13 +317,25 @@ impl State {
         round: &mut Round,
         out: &mut ApplyOutput,
     ) -> TurnResult {
+        if self.scheduler.classes[class].is_gang() {
+            return self.serve_gang(class, target.first, round, out);
+        }
+        // A process is filled before another one starts.
+        if self.join_process(target.first, class, round.entry, out) {
+            round.grants += self.grant_weight(target.first);
+            return TurnResult::Granted;
+        }
+
         let mut with_inputs = None;
         if target.pass == SearchPass::FreeCpus {
             let with_resident = self.best_by_resident(target.first, class);
             if with_resident.is_none() {
                 with_inputs = self.best_by_locality(target.first, class);
             }
-            if let Some(worker) = with_resident.or(with_inputs) {
+            let preferred = with_resident
+                .or(with_inputs)
+                .or_else(|| self.best_for_waiting(target.first, class));
+            if let Some(worker) = preferred {
                 target.worker = worker;
                 // The preference holds for this trial only.
                 target.capacity = 1;
@@ -319,6 +353,25 @@ impl State {
             self.record_inputs(target.first, worker);
         }
         round.grants += self.grant_batch(class, target, round, out);
+        TurnResult::Granted
+    }
+
+    /// Like `serve`, for a step with `nodes`.
+    fn serve_gang(
+        &mut self,
+        class: ClassNo,
+        trial: ReadyTrial,
+        round: &mut Round,
+        out: &mut ApplyOutput,
+    ) -> TurnResult {
+        let workers = self.choose_gang_workers(class, trial);
+        for &worker in &workers {
+            if self.reserve_for_overtaken(class, worker) {
+                round.grants += 1;
+                return TurnResult::KeptRoom;
+            }
+        }
+        round.grants += self.grant_gang(class, trial, &workers, round.entry, out);
         TurnResult::Granted
     }
 
@@ -345,8 +398,13 @@ impl State {
         Some(TurnResult::KeptRoom)
     }
 
-    /// Whether processes must end before a trial of the class starts, however idle the workers are.
-    pub(super) fn awaits_other_processes(&self, class: ClassNo) -> bool {
+    /// Whether its pool or a restore keeps the class from starting, however idle the workers are.
+    pub(super) fn is_withheld(&self, class: ClassNo) -> bool {
+        self.awaits_other_processes(class) || self.scheduler.next_turn_in_pool(class).is_some()
+    }
+
+    /// Whether processes must end before a trial of the class may run.
+    pub(crate) fn awaits_other_processes(&self, class: ClassNo) -> bool {
         !self.scheduler.has_slot(class) || self.held_after_restore(class).is_some()
     }
 
@@ -380,7 +438,10 @@ impl State {
             pass,
         } = target;
         let entry = round.entry;
-        let is_charged = pass == SearchPass::FreeCpus;
+        let seat = match pass {
+            SearchPass::FreeCpus => Seat::Free,
+            SearchPass::Prefetch => Seat::Prefetched,
+        };
         let allowed = self
             .quota_slots(class_no, Allocation::default())
             .min(capacity.into());
@@ -392,15 +453,20 @@ impl State {
         let is_uncontended = class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
         class.turns_lost = 0;
-        let count = if is_uncontended { allowed } else { 1 };
-        self.grant(first, class_no, worker, is_charged, entry, out);
+        // Further trials join the process of the first, if they can share one.
+        let count = if is_uncontended && !class.shares_processes() {
+            allowed
+        } else {
+            1
+        };
+        self.grant(first, class_no, worker, seat, entry, out);
         let mut granted = 1;
         let mut weight = self.grant_weight(first);
         while granted < count
             && round.grants + weight < self.ruleset.grants
             && let Ok(trial) = self.next_trial(class_no, worker)
         {
-            self.grant(trial, class_no, worker, is_charged, entry, out);
+            self.grant(trial, class_no, worker, seat, entry, out);
             granted += 1;
             weight += self.grant_weight(trial);
         }
@@ -411,18 +477,18 @@ impl State {
 
     /// How much a trial counts towards the limit on grants in one entry. A task whose
     /// placeholders are costly to fill in counts as several.
-    fn grant_weight(&self, trial: ReadyTrial) -> u32 {
+    pub(super) fn grant_weight(&self, trial: ReadyTrial) -> u32 {
         let run = self.runs.get(trial.slot);
         1 + run.binding_units(trial.row, &self.ruleset)
     }
 
     /// Grants one lease.
-    fn grant(
+    pub(super) fn grant(
         &mut self,
         ReadyTrial { slot, row }: ReadyTrial,
         class: ClassNo,
         worker: WorkerNo,
-        is_charged: bool,
+        seat: Seat,
         entry: EntryContext,
         out: &mut ApplyOutput,
     ) {
@@ -440,6 +506,18 @@ impl State {
             self.leases.remove(old_fence);
         }
 
+        let process = match seat {
+            Seat::InProcess(process) => Some(process),
+            _ => self.scheduler.classes[class]
+                .shares_processes()
+                .then_some(fence),
+        };
+        let is_charged = match seat {
+            Seat::Free => true,
+            Seat::Prefetched => false,
+            // The charged leases must stay at the front of the worker's list.
+            Seat::InProcess(_) => !self.workers.get(worker).has_prefetched(),
+        };
         self.leases.insert(
             fence,
             LeaseRow {
@@ -450,18 +528,17 @@ impl State {
                 is_live: true,
                 is_charged,
                 is_recalled: false,
+                is_waiting: false,
+                has_blocked_consumers: false,
+                process,
                 granted_at: entry.index.0,
-                // `link` sets the neighbours below.
+                // `occupy` sets the neighbours below.
                 previous: 0,
                 next: 0,
             },
         );
-        self.scheduler.add_lease(class, fence);
-        let class = &self.scheduler.classes[class];
-        self.workers
-            .get_mut(worker)
-            .link(&mut self.leases, fence, class, is_charged);
-        self.workers.leases += 1;
+        self.occupy(fence, is_charged);
+        self.scheduler.take_turn(class, entry.now);
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(slot, entry, out);
         turn.report_status(row, NodeStatus::Ready, NodeStatus::Leased);

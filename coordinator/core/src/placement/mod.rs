@@ -9,22 +9,31 @@
 //! which `changes` keeps up to date (decision 0154).
 
 mod anti_affinity;
+mod blockages;
 mod changes;
 pub(crate) mod claims;
 pub(crate) mod class;
 mod class_index;
+pub(crate) mod deadlocks;
 pub(crate) mod fair_share;
+pub(crate) mod gang_reservation;
+mod gangs;
 mod grant;
 mod interning;
+pub(crate) mod local_pools;
 pub(crate) mod locality;
+mod occupancy;
 mod parking;
+pub(crate) mod pool_rates;
 pub(crate) mod pool_slots;
 pub(crate) mod quota;
 mod recall;
 mod reservations;
 mod resident_affinity;
 mod room;
+pub(crate) mod shared_processes;
 mod summary_tree;
+mod waiting_steps;
 mod worker_index;
 mod worker_selection;
 
@@ -33,13 +42,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use claims::Claim;
 pub(crate) use class::{ClassNo, SchedulingClass, WaitingRun};
 use class_index::ClassIndex;
-use dagmar_common::ids::WorkerNo;
+use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
+use deadlocks::DeadlockCheck;
 use fair_share::Account;
+use gang_reservation::GangReservation;
 use interning::ClassDirectory;
 use pool_slots::Pools;
 use reservations::NamespaceReservations;
+use shared_processes::OpenProcess;
 use worker_index::WorkerIndex;
 
 use crate::ruleset::Ruleset;
@@ -65,12 +77,20 @@ pub(crate) struct Scheduler {
     pub accounted_until: LogTime,
     /// The claims of the latest round, in the order in which they were made.
     pub claims: Vec<Claim>,
+    /// The workers that keep room for a step with `nodes`.
+    pub gang_reservation: Option<GangReservation>,
     /// Whether exclusive steps had to wait in the latest round, because of a restore.
     pub withholds_exclusive: bool,
+    pub deadlock_check: DeadlockCheck,
+    /// The classes with `concurrency` whose ready trials have yet to look for room in a process.
+    pub classes_to_fill: BTreeSet<ClassNo>,
     /// This and all further fields are derived.
     pub workers: WorkerIndex,
     pub waiting: ClassIndex,
     pub directory: ClassDirectory,
+    /// The live leases whose processes wait for other steps.
+    pub waiting_leases: BTreeSet<Fence>,
+    pub open_processes: BTreeSet<OpenProcess>,
     pub reservations: PerNamespace<NamespaceReservations>,
     /// The classes whose queues, pools or quotas have changed. It is empty between entries.
     pub changed_classes: BTreeSet<ClassNo>,
@@ -88,7 +108,10 @@ impl Scheduler {
             accounts: self.accounts.clone(),
             accounted_until: self.accounted_until,
             claims: self.claims.clone(),
+            gang_reservation: self.gang_reservation.clone(),
             withholds_exclusive: self.withholds_exclusive,
+            deadlock_check: self.deadlock_check,
+            classes_to_fill: self.classes_to_fill.clone(),
             ..Scheduler::default()
         }
     }

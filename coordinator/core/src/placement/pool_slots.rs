@@ -10,6 +10,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
+use super::pool_rates::{PoolDeadlines, RateLimit};
 use super::{ClassNo, Scheduler, SchedulingClass};
 use crate::state::per_namespace::PerNamespace;
 
@@ -21,6 +22,13 @@ pub(crate) struct Pools {
     pub usage: PerNamespace<BTreeMap<PoolId, PoolUsage>>,
     /// The worker enforces the pools, because other coordinators share them.
     pub are_external: bool,
+    /// The slots of such pools that other runs hold, as far as `local_pools` has been told.
+    pub used_by_other_runs: BTreeMap<PoolId, u32>,
+    pub rates: PerNamespace<BTreeMap<PoolId, RateLimit>>,
+    /// For each pool whose rate allows no lease at the moment, the time at which it does.
+    pub next_leases: PoolDeadlines,
+    /// For each pool with trials at the start barrier, the time at which the next may pass.
+    pub next_starts: PoolDeadlines,
     /// When the slots of lost trials become free. Derived from `usage`.
     pub releases: BTreeSet<SlotRelease>,
 }
@@ -39,6 +47,8 @@ pub(crate) struct PoolUsage {
     pub lost_until: Vec<LogTime>,
     /// The size has changed since a slot was last taken, so more slots than that may be in use.
     pub was_resized: bool,
+    /// The leases that are prepared, and wait until the rate of the pool lets them start.
+    pub at_barrier: BTreeSet<Fence>,
 }
 
 impl PoolUsage {
@@ -71,6 +81,11 @@ impl Pools {
     pub fn free_slots(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
         self.limit(namespace, pool)
             .saturating_sub(self.used(namespace, pool))
+            .saturating_sub(self.used_elsewhere(pool))
+    }
+
+    pub fn used_elsewhere(&self, pool: &PoolId) -> u32 {
+        self.used_by_other_runs.get(pool).copied().unwrap_or(0)
     }
 
     /// When the next slot of a lost trial becomes free.
@@ -94,6 +109,12 @@ impl Pools {
     }
 
     pub fn remove_namespace(&mut self, namespace: &Namespace) {
+        for pool in self.rates[namespace].keys() {
+            let key = (namespace.clone(), pool.clone());
+            self.next_leases.remove(&key);
+            self.next_starts.remove(&key);
+        }
+        self.rates.remove(namespace);
         self.sizes.remove(namespace);
         self.usage.remove(namespace);
         self.releases
@@ -141,6 +162,18 @@ impl Scheduler {
         if let Some((namespace, pool)) = self.pool_of(class) {
             self.change_usage(&namespace, &pool, |usage| {
                 usage.leases.remove(&fence);
+                usage.at_barrier.remove(&fence);
+            });
+        }
+    }
+
+    /// Hands the slot of one lease, if it has one, to another rank of the same attempt.
+    pub fn pass_slot(&mut self, class: ClassNo, from: Fence, to: Fence) {
+        if let Some((namespace, pool)) = self.pool_of(class) {
+            self.change_usage(&namespace, &pool, |usage| {
+                if usage.leases.remove(&from) {
+                    usage.leases.insert(to);
+                }
             });
         }
     }
@@ -180,7 +213,7 @@ impl Scheduler {
         self.pools.sizes[namespace].contains_key(name)
     }
 
-    fn pool_of(&self, class: ClassNo) -> Option<(Namespace, PoolId)> {
+    pub(super) fn pool_of(&self, class: ClassNo) -> Option<(Namespace, PoolId)> {
         let class = &self.classes[class];
         let pool = class.pool.clone()?;
         Some((class.namespace.clone(), pool))
@@ -207,7 +240,7 @@ impl Scheduler {
     }
 
     /// Makes the scheduler check whether the classes that wait for a pool have a slot.
-    fn note_pool_change(&mut self, namespace: &Namespace, pool: &PoolId) {
+    pub(super) fn note_pool_change(&mut self, namespace: &Namespace, pool: &PoolId) {
         if let Some(classes) = self.waiting.by_pool.get(&(namespace.clone(), pool.clone())) {
             self.changed_classes.extend(classes);
         }

@@ -64,6 +64,13 @@ impl Allocation {
         self.combine(other, u64::saturating_sub)
     }
 
+    pub(crate) fn without_cpus(self) -> Allocation {
+        Allocation {
+            cpu_millis: 0,
+            ..self
+        }
+    }
+
     pub(crate) fn times(self, count: u64) -> Allocation {
         Allocation {
             cpu_millis: self.cpu_millis.saturating_mul(count),
@@ -105,7 +112,7 @@ impl QuotaUsage {
 impl State {
     /// Whether a trial of the class lacks nothing but a worker.
     pub(crate) fn may_lease(&self, class: ClassNo) -> bool {
-        !self.awaits_other_processes(class) && self.quota_slots(class, Allocation::default()) > 0
+        !self.is_withheld(class) && self.quota_slots(class, Allocation::default()) > 0
     }
 
     /// The number of further trials of the class that its quota allows; `u64::MAX` without a quota.
@@ -133,7 +140,7 @@ impl State {
         let quota = self.namespaces.quota(&class.namespace);
         QuotaResource::ALL.into_iter().filter_map(move |resource| {
             let limit = resource.limit(&quota)?;
-            let needed = class.allocation().of(resource);
+            let needed = class.attempt_allocation().of(resource);
             let account = self.scheduler.account(&class.namespace);
             let reserved_for = account
                 .quota_reserved_for
@@ -143,7 +150,8 @@ impl State {
                 resource,
                 limit,
                 used: account.used.of(resource),
-                reserved: reserved_for.map_or(0, |other| classes[other].allocation().of(resource)),
+                reserved: reserved_for
+                    .map_or(0, |other| classes[other].attempt_allocation().of(resource)),
                 needed,
             })
         })
@@ -168,8 +176,14 @@ impl State {
         let account = self.scheduler.account(namespace);
         let reserved = account
             .quota_reserved_for
-            .map(|class| self.scheduler.classes[class].allocation());
+            .map(|class| self.scheduler.classes[class].attempt_allocation());
         self.quota_beside(namespace, account.used.plus(reserved.unwrap_or_default()))
+    }
+
+    /// The quota that becomes free if no further step starts. A step that waits for other steps
+    /// would never end then, so setting quota aside for what it holds would be a deadlock.
+    fn attainable_quota(&self, namespace: &Namespace) -> Allocation {
+        self.quota_beside(namespace, self.scheduler.account(namespace).kept_by_waiting)
     }
 
     /// Sets quota aside for the class of a namespace that has waited longest for it, once that
@@ -197,16 +211,16 @@ impl State {
     fn longest_without_quota(&self, namespace: &Namespace) -> Option<ClassNo> {
         let classes = self.scheduler.waiting.competing.get(namespace)?;
         let free = self.free_quota(namespace);
-        let whole = self.quota_beside(namespace, Allocation::default());
+        let whole = self.attainable_quota(namespace);
         classes.best(
             |class| {
                 let since = class.blocked_since()?;
-                // No reservation helps a step that exceeds the whole quota.
+                // No reservation helps a step that exceeds all that can become free.
                 let would_help =
                     !free.covers(class.allocation) && whole.covers(class.smallest_allocation());
                 (would_help && self.is_overdue(since)).then_some(since)
             },
-            |_| true,
+            |class| whole.covers(self.scheduler.classes[class].attempt_allocation()),
         )
     }
 
@@ -215,8 +229,10 @@ impl State {
         let class = &self.scheduler.classes[class_no];
         !class.waiting.is_empty()
             && self.is_overdue(class.blocked_since)
-            && !self.awaits_other_processes(class_no)
-            && !self.quotas_of(class_no).any(|quota| quota.is_too_small())
+            && !self.is_withheld(class_no)
+            && self
+                .attainable_quota(&class.namespace)
+                .covers(class.attempt_allocation())
             && self.has_usable_worker(class_no)
     }
 }

@@ -68,7 +68,9 @@ impl State {
                 && let Some(namespace) = self.prefetching_namespace(row)
                 && self.has_rival(namespace, worker)
             {
-                let leases = self.prefetched(row).filter(|(_, lease)| !lease.is_recalled);
+                let leases = self
+                    .prefetched(row)
+                    .filter(|(_, lease)| lease.needs_cpus() && !lease.is_recalled);
                 fences.extend(leases.map(|(fence, _)| fence));
             }
         }
@@ -118,11 +120,16 @@ impl State {
         // arrives. Prefetched leases are last in the worker's list, so stop at a charged one.
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
+            if !lease.needs_cpus() {
+                fence = Fence(lease.previous);
+                continue;
+            }
             let cpu_millis = self.scheduler.cpu_millis(lease.class);
             let class = &self.scheduler.classes[lease.class];
             let idle = self.workers.get(to);
             let fits = class.fits(idle) && class.fits_lifetime(idle, now);
-            if u64::from(cpu_millis) > free_cpu_millis || !fits {
+            let is_reserved = self.reserving_gang(lease.class, to).is_some();
+            if u64::from(cpu_millis) > free_cpu_millis || !fits || is_reserved {
                 break;
             }
 

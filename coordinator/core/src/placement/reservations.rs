@@ -307,12 +307,15 @@ impl State {
     /// Whether a trial of the class starts on the worker once that has room.
     pub(super) fn waits_for(&self, class: ClassNo, worker: WorkerNo) -> bool {
         self.is_usable(self.workers.get(worker), &self.scheduler.classes[class])
+            && !self.scheduler.classes[class].is_gang()
+            && self.reserving_gang(class, worker).is_none()
+            && self.fits_beside_waiting(class, worker)
             && self.next_trial(class, worker).is_ok()
     }
 
     /// The number of ready trials of the class that its pool and its quota would let start.
     fn startable_trials(&self, class_no: ClassNo) -> u64 {
-        if self.awaits_other_processes(class_no) {
+        if self.is_withheld(class_no) {
             return 0;
         }
         let class = &self.scheduler.classes[class_no];
@@ -451,9 +454,14 @@ impl State {
             || classes.may_include(reservation.class, holder)
     }
 
-    /// The number of trials of a class for which the reservation of its namespace leaves room on a
-    /// worker; `u64::MAX` if it need not respect one.
-    pub(crate) fn unreserved_slots(&self, class_no: ClassNo, worker: WorkerNo) -> u64 {
+    /// The number of trials of a class for which reservations leave room on a worker; `u64::MAX` if
+    /// it need not respect any.
+    pub(crate) fn unreserved_slots(&self, class: ClassNo, worker: WorkerNo) -> u64 {
+        self.slots_beside_reservation(class, worker)
+            .min(self.slots_beside_gang(class, worker))
+    }
+
+    fn slots_beside_reservation(&self, class_no: ClassNo, worker: WorkerNo) -> u64 {
         let class = &self.scheduler.classes[class_no];
         let worker = self.workers.get(worker);
         if !worker.is_reserved_against(class_no, class) {

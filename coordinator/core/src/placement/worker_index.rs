@@ -80,6 +80,8 @@ pub(super) struct WorkerLoad {
     /// The same number, or 0 while a recall is pending; the highest among several.
     pub recallable: u32,
     pub prefetchers: Prefetchers,
+    /// The number of its steps that wait for other steps; the lowest among several.
+    pub waiting: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -181,6 +183,7 @@ impl Summary for WorkerLoad {
         self.is_unreserved |= other.is_unreserved;
 
         self.prefetched = self.prefetched.min(other.prefetched);
+        self.waiting = self.waiting.min(other.waiting);
         self.recallable = self.recallable.max(other.recallable);
         match &self.prefetchers {
             Prefetchers::Nobody => self.prefetchers = other.prefetchers.clone(),
@@ -317,7 +320,7 @@ impl State {
 
     fn load_of(&self, worker: &WorkerRow, size: &WorkerSize) -> WorkerLoad {
         let is_full =
-            worker.free_cpu_millis() == 0 || worker.has_prefetched() || self.has_isolated(worker);
+            worker.free_cpu_millis() == 0 || worker.has_prefetched() || worker.runs_isolated();
         let free = if size.is_schedulable && !is_full {
             Room::free_on(worker, size.total)
         } else {
@@ -356,6 +359,7 @@ impl State {
             prefetched,
             recallable: if worker.recalled == 0 { prefetched } else { 0 },
             prefetchers,
+            waiting: worker.waiting.len(),
         }
     }
 
@@ -364,9 +368,17 @@ impl State {
         Room::needed_by(&self.scheduler.classes[class]).starting_at(self.log_time())
     }
 
-    /// Whether some worker takes trials of the class once it has capacity.
+    /// Whether some worker takes trials of the class once it has capacity. A step with `nodes` needs
+    /// that many.
     pub(crate) fn has_usable_worker(&self, class: ClassNo) -> bool {
-        self.any_usable_worker(class, |_| true)
+        let namespace = &self.scheduler.classes[class].namespace;
+        match self.workers_needed(class) {
+            1 => self.any_usable_worker(class, |_| true),
+            needed => self
+                .usable_workers(class, namespace)
+                .nth(needed - 1)
+                .is_some(),
+        }
     }
 
     pub(super) fn any_usable_worker(

@@ -7,7 +7,7 @@
 //! A class that has found no room examines only the *candidates* from then on: the workers that may
 //! have gained capacity since the last round.
 
-use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
 
 use super::anti_affinity::{AvoidedWorker, ReadyTrial};
@@ -129,6 +129,9 @@ impl State {
 
     /// The first worker that has capacity for the class, and that one of its trials accepts.
     pub(super) fn find_target(&self, class: ClassNo) -> SearchResult<GrantTarget> {
+        if self.scheduler.classes[class].is_gang() {
+            return self.gang_target(class).ok_or_else(Vec::new);
+        }
         let mut avoided = Vec::new();
         let found = self
             .search(class, SearchPass::FreeCpus, &mut avoided)
@@ -226,11 +229,21 @@ impl State {
     }
 
     /// The number of trials of the class that a worker can take; None instead of 0.
-    fn capacity_at(&self, class_no: ClassNo, worker_no: WorkerNo, pass: SearchPass) -> Option<u32> {
+    pub(super) fn capacity_at(
+        &self,
+        class_no: ClassNo,
+        worker_no: WorkerNo,
+        pass: SearchPass,
+    ) -> Option<u32> {
         let class = &self.scheduler.classes[class_no];
         // A worker that is remembered for its files or processes may have been removed.
         let worker = self.workers.find(worker_no)?;
         if !self.is_usable(worker, class) || !self.is_compatible(worker, class) {
+            return None;
+        }
+
+        // A prefetched lease would take the CPUs that are being freed for a step with `nodes`.
+        if pass == SearchPass::Prefetch && self.reserving_gang(class_no, worker_no).is_some() {
             return None;
         }
 
@@ -256,14 +269,9 @@ impl State {
         (allowed > 0).then_some(allowed)
     }
 
-    /// An isolated trial shares its worker with no other lease.
+    /// An isolated trial shares its worker only with steps that wait for other steps. Without that
+    /// exception, a function and its call could never both run on a single worker.
     pub(crate) fn is_compatible(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
-        worker.leases == 0 || (!class.is_isolated && !self.has_isolated(worker))
-    }
-
-    pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {
-        // An isolated trial is its worker's only lease, so checking the first is enough.
-        let held = self.leases.live(Fence(worker.first_lease));
-        held.is_some_and(|lease| self.scheduler.classes[lease.class].is_isolated)
+        worker.is_idle() || (!class.is_isolated && !worker.runs_isolated())
     }
 }

@@ -126,7 +126,8 @@ impl State {
                 time_limit,
                 class: trials.class.0,
             });
-            demand.steps += trials.count();
+            // Trials that share a process need its resources only once.
+            demand.steps += trials.count().div_ceil(class.trials_per_process().into());
             // None means unlimited, so it wins over any limit.
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
         }
@@ -219,9 +220,17 @@ impl State {
         for most in [1, u64::MAX] {
             for trials in &mut *waiting {
                 let class = &self.scheduler.classes[trials.class];
+                // The rate of the pool is the bottleneck, and another worker would not raise it.
+                if self.scheduler.next_turn_in_pool(trials.class).is_some() {
+                    continue;
+                }
+                let per_process = u64::from(class.trials_per_process());
                 let planned = planned_by_namespace.entry(&class.namespace).or_default();
-                let wanted = most.min(trials.queue.startable - trials.leasable);
-                let mut steps = wanted.min(self.quota_slots(trials.class, *planned));
+                let wanted = most
+                    .saturating_mul(per_process)
+                    .min(trials.queue.startable - trials.leasable);
+                let processes = self.quota_slots(trials.class, *planned);
+                let mut steps = wanted.min(processes.saturating_mul(per_process));
                 if let Some(pool) = &class.pool {
                     let free = free_slots_by_pool
                         .entry((&class.namespace, pool))
@@ -231,7 +240,11 @@ impl State {
                     steps = steps.min(*free);
                     *free -= steps;
                 }
-                *planned = planned.plus(class.allocation().times(steps));
+                *planned = planned.plus(
+                    class
+                        .attempt_allocation()
+                        .times(steps.div_ceil(per_process)),
+                );
                 trials.leasable += steps;
             }
         }
@@ -267,6 +280,7 @@ impl State {
                 | UnschedulableReason::ResourceInUse { .. }
                 | UnschedulableReason::Isolation
                 | UnschedulableReason::Reserved
+                | UnschedulableReason::AwaitsPeers
                 | UnschedulableReason::Avoided { .. }
                 | UnschedulableReason::Schedulable => &mut unavailable.busy,
             };

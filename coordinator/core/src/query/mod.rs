@@ -1,7 +1,9 @@
 //! Queries over the state; none of them changes it.
 
+mod added_frame_records;
 mod approval;
 mod binding;
+mod call_outcome;
 mod decision;
 mod demand;
 mod end_reason;
@@ -12,6 +14,7 @@ mod output_owners;
 mod pool_views;
 mod preceding_steps;
 mod queue_clock;
+mod ranks;
 mod records;
 pub(crate) mod resident_work;
 mod run_lists;
@@ -19,6 +22,7 @@ mod run_view;
 pub(crate) mod running;
 pub(crate) mod scope;
 mod start;
+mod step_progress;
 mod totals;
 mod unstarted;
 mod wait_reasons;
@@ -34,6 +38,7 @@ pub use namespace_view::NamespaceView;
 pub use output_owners::{OutputOwner, OutputOwnerSearch, WorkerAttempt};
 pub use pool_views::PoolView;
 pub use queue_clock::QueueClock;
+pub use ranks::{AwaitedRank, GangPhase};
 pub use records::NodeRecords;
 pub use run_view::RunView;
 pub use running::{LeaderView, RunningTrials};
@@ -46,6 +51,7 @@ pub use waits::ChildRequest;
 pub use worker::{LeaseView, LeasedStep, WorkerView};
 pub use worker_lists::{WorkerCounts, WorkerQuery};
 
+pub use crate::placement::local_pools::PoolToObserve;
 pub use crate::placement::quota::{Allocation, QuotaResource, QuotaUsage};
 pub use crate::state::census::{ConditionChange, WorkerCondition, WorkerPosition, WorkerSums};
 pub use crate::state::run_lists::SortKey;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use dagmar_common::ids::{Fence, RunId, RunNo, ShortWorkerId, WorkerNo};
+use dagmar_common::lease::LogRange;
 use dagmar_common::namespace::Namespace;
 
 use crate::state::State;
@@ -84,6 +85,25 @@ impl OutputOwnerSearch {
         }
     }
 
+    fn examine_log(
+        &mut self,
+        state: &State,
+        run: &RunRow,
+        worker: WorkerNo,
+        log: Option<LogRange>,
+    ) {
+        let Some(log) = log else { return };
+        // The fence alone rules out nearly all attempts, without a lookup of their worker.
+        let oldest = self.without_lease.first();
+        if oldest.is_none_or(|oldest| log.fence < oldest.fence) {
+            return;
+        }
+        let attempt = attempt_of(state, worker, log.fence);
+        if self.without_lease.remove(&attempt) {
+            self.owners.insert(attempt, owner(run));
+        }
+    }
+
     /// Examines up to `limit` ended attempts of a run, and returns how many there were.
     fn examine_trials(&mut self, state: &State, run: &RunRow, limit: usize) -> usize {
         // The run at which the last part stopped may have been archived since.
@@ -95,17 +115,12 @@ impl OutputOwnerSearch {
         let end = run.trials.len().min(start + limit);
         for row in start..end {
             let trial = run.trials.get(row as u32);
-            let Some(log) = trial.details.as_ref().and_then(|details| details.log) else {
+            let Some(details) = &trial.details else {
                 continue;
             };
-            // The fence alone rules out nearly all attempts, without a lookup of their worker.
-            let oldest = self.without_lease.first();
-            if oldest.is_none_or(|oldest| log.fence < oldest.fence) {
-                continue;
-            }
-            let attempt = attempt_of(state, trial.worker, log.fence);
-            if self.without_lease.remove(&attempt) {
-                self.owners.insert(attempt, owner(run));
+            self.examine_log(state, run, trial.worker, details.log);
+            for rank in &details.ranks {
+                self.examine_log(state, run, rank.worker, rank.log);
             }
         }
 

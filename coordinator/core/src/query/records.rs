@@ -22,6 +22,7 @@ use dagmar_common::value::Value;
 use dagmar_common::{json_list, map_items};
 
 use super::RunningTrials;
+use super::added_frame_records::label_of;
 use super::inputs::InputTracker;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
@@ -57,6 +58,8 @@ pub struct NodeRecords<'a> {
 enum Level {
     Frame(FrameCursor),
     Composite(CompositeCursor),
+    /// The result of [`RunRow::unreached_items`].
+    Unreached(iter::Flatten<std::vec::IntoIter<Vec<RunLogEntry>>>),
 }
 
 /// The nodes of one frame.
@@ -118,6 +121,29 @@ impl<'a> NodeRecords<'a> {
         }
     }
 
+    /// Makes the frames of a composite the next entries. `group` is None if it has not started.
+    fn enter_composite(
+        &mut self,
+        kind: NodeKind,
+        record: &mut NodeRecord,
+        group: Option<u32>,
+        enclosing: &[ValueView],
+    ) {
+        let row = group.map(|group| self.run.groups.get(group));
+        let unreached = self.run.unreached_items(kind, record, row);
+        if !unreached.is_empty() {
+            record.frame_count += unreached.len() as u32;
+            self.stack
+                .push(Level::Unreached(unreached.into_iter().flatten()));
+        }
+        if let (Some(group), Some(row)) = (group, row) {
+            let enclosing = enclosing.iter().chain([&row.view]).cloned().collect();
+            self.stack.push(Level::Composite(CompositeCursor::new(
+                self.run, group, enclosing,
+            )));
+        }
+    }
+
     /// Only the tasks and waits that have records of their own, each with its kind. A path would
     /// not tell the kind, because generated sections can have different steps of one name.
     pub(crate) fn tasks_and_waits(mut self) -> impl Iterator<Item = (NodeKind, NodeRecord)> + 'a {
@@ -145,6 +171,7 @@ impl<'a> NodeRecords<'a> {
             // its contents. Popping that level skips them.
             let status = match (&entry, self.stack.last()) {
                 (RunLogEntry::Node(node), Some(Level::Composite(_))) => node.status,
+                (RunLogEntry::Frame(frame), _) if frame.is_dropped() => NodeStatus::Skipped,
                 (RunLogEntry::Frame(frame), _) => frame.status,
                 _ => return Some(entry),
             };
@@ -176,15 +203,11 @@ impl Iterator for NodeRecords<'_> {
                         continue;
                     }
 
-                    let record = self.run.node_record(self.state, cursor, no);
-                    if let Some(group) = self.run.node_summary(cursor.location, no).group()
-                        && matches!(kind, NodeKind::Composite(_))
-                    {
-                        let view = &self.run.groups.get(group).view;
-                        let enclosing = cursor.enclosing.iter().chain([view]).cloned().collect();
-                        self.stack.push(Level::Composite(CompositeCursor::new(
-                            self.run, group, enclosing,
-                        )));
+                    let mut record = self.run.node_record(self.state, cursor, no);
+                    if matches!(kind, NodeKind::Composite(_)) {
+                        let group = self.run.node_summary(cursor.location, no).group();
+                        let enclosing = cursor.enclosing.clone();
+                        self.enter_composite(kind, &mut record, group, &enclosing);
                     }
 
                     let adjusted = match self.running {
@@ -192,6 +215,12 @@ impl Iterator for NodeRecords<'_> {
                         None => record,
                     };
                     return Some(RunLogEntry::Node(adjusted));
+                }
+                Level::Unreached(entries) => {
+                    if let Some(entry) = entries.next() {
+                        return Some(entry);
+                    }
+                    self.stack.pop();
                 }
                 Level::Composite(items) => match items.next_entry(self.state, self.run) {
                     Some(CompositeEntry::Frame(frame, cursor)) => {
@@ -245,6 +274,23 @@ impl CompositeCursor {
         while group.retried.contains(&self.next) {
             self.advance(run);
         }
+        if let Some(added) = &group.added {
+            // These numbers have gaps, and a frame can be cancelled before it is opened.
+            let numbers = added
+                .frames
+                .iter_from(&self.next)
+                .map(|(number, _)| *number);
+            let reducer = group.is_reducing.then(|| group.count - 1);
+            let is_opened = |number: &u32| {
+                run.frame_of_item(self.group, *number).is_some()
+                    || group.range_starting_at(*number).is_some()
+            };
+            let next = numbers
+                .chain(reducer)
+                .filter(|number| *number >= self.next)
+                .find(is_opened)?;
+            self.next = next;
+        }
         let item = self.next;
         if item >= group.next {
             return None;
@@ -289,10 +335,13 @@ impl CompositeCursor {
             run.composite_path(self.group),
             composite.frame_key(item, body)
         );
+        let listed_label = self.advance(run);
+        let added = group.added_frame_record(item);
         let frame = FrameRecord {
             path: path.into(),
-            label: self.advance(run),
+            label: added.as_ref().map_or(listed_label, label_of),
             status,
+            added: added.map(Box::new),
         };
         let mut cursor = FrameCursor::new(location, body, indices);
         let inputs = group.initial_values(item, composite.is_loop());
@@ -398,6 +447,18 @@ impl RunRow {
         }
 
         let group = self.groups.get(group);
+        if group.added.is_some() {
+            // Added frames never share a range, and each call has a section of its own.
+            let range = group.range_starting_at(*item)?;
+            return (self.body(group, *item) == section).then(|| FrameLocation::of_range(range));
+        }
+        // A call that has run again can have another definition by now.
+        if group
+            .added_frame(*item)
+            .is_some_and(|frame| frame.body != section)
+        {
+            return None;
+        }
         // Ranges are indexed only by their first item, so search backwards for the nearest.
         let range = (0..=*item)
             .rev()
@@ -540,7 +601,7 @@ impl RunRow {
                 .into_iter()
                 .map(|output| (output.name, output.value))
                 .collect(),
-            frame_count: group.map_or(0, |group| group.frame_count()),
+            frame_count: group.map_or(0, GroupRow::recorded_frame_count),
         }
     }
 
@@ -636,7 +697,9 @@ impl RunRow {
             return None;
         };
         let node = self.nodes.get(first + no.0);
-        let lease = state.leases.live(Fence(node.fence))?;
+        // The lease is live, unless it is that of a rank 0 that has ended before the other ranks.
+        let lease = state.leases.get(Fence(node.fence))?;
+        let gang = self.gangs.get(&(first + no.0));
         let view = self.attempt_view(first + no.0);
         let parameters = cursor.input_tracker.inputs(&cursor.enclosing, &view, task);
         Some(AttemptRecord {
@@ -660,6 +723,7 @@ impl RunRow {
             parameters,
             grant_index: LogIndex(lease.granted_at),
             record_index: LogIndex::default(),
+            ranks: gang.map_or_else(Vec::new, |gang| state.rank_records(&gang.summaries())),
         })
     }
 }
@@ -707,6 +771,10 @@ fn attempt_record(
         parameters,
         grant_index: LogIndex(trial.granted_at),
         record_index: LogIndex(trial.recorded_at),
+        ranks: trial
+            .details
+            .as_ref()
+            .map_or_else(Vec::new, |details| state.rank_records(&details.ranks)),
     }
 }
 

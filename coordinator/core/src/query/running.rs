@@ -91,10 +91,10 @@ impl RunningTrials {
         self.trials.clear();
     }
 
-    /// Drops the trials that have no live lease.
+    /// Drops the trials that have no lease.
     pub fn retain_leased(&mut self, state: &State) {
         self.trials
-            .retain(|fence, _| state.leases.live(*fence).is_some());
+            .retain(|fence, _| state.leases.get(*fence).is_some());
     }
 
     pub fn len(&self) -> usize {

@@ -61,7 +61,9 @@ impl State {
 
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
         let step = run.section(node.frame).name(frame.node(row));
-        let reuse = if task.cache.is_some() && context.forces(step) {
+        // A stored result would contain steps that repeat the calls of the earlier attempts.
+        let has_calls = run.calls_group(row).is_some();
+        let reuse = if has_calls || (task.cache.is_some() && context.forces(step)) {
             Reuse::Nothing
         } else {
             let allowed = allowed_reuse(run, row, &path, preceding_steps.is_some());
@@ -70,7 +72,7 @@ impl State {
         let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
         let build_inputs = untraced_inputs(context, &task);
 
-        Some(StartTrial {
+        let mut start = StartTrial {
             fence,
             name: trial_name(run, lease, path, maps),
             task,
@@ -84,11 +86,23 @@ impl State {
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             outdated_checkpoint,
+            added_work: run.added_work(row),
             build_inputs,
-            shared_gpu: self.workers.get(lease.worker).gpu_shares.device_of(fence),
+            shared_gpu: self
+                .workers
+                .get(lease.worker)
+                .gpu_shares
+                .device_of(lease.process.unwrap_or(fence)),
+            process: lease.process,
+            start_spacing: self.scheduler.start_spacing(lease.class),
             project,
             in_place_snapshot: context.in_place_snapshot,
-        })
+            rank: None,
+        };
+        if let Some(gang) = self.gang_of(lease) {
+            self.adapt_to_rank(&mut start, gang);
+        }
+        Some(start)
     }
 
     /// People rebuild a partition because its data was wrong. The fix is usually on a server, where
@@ -174,6 +188,7 @@ fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapName
             scope::item_numbers(run, node.frame)
         },
         maps,
+        call_identity: run.call_identity(row),
         granted: LogIndex(lease.granted_at),
     }
 }

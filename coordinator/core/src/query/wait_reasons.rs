@@ -9,11 +9,12 @@ use std::sync::Arc;
 use dagmar_common::graph::{NodeKind, Placement, amount_of};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::pool::{PoolId, PoolOccupancy};
+use dagmar_common::pool::{PoolId, PoolOccupancy, Rate};
 use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
+use super::ranks::{AwaitedRank, GangPhase};
 use crate::placement::quota::QuotaUsage;
 use crate::placement::{ClassNo, SchedulingClass};
 use crate::state::State;
@@ -135,6 +136,12 @@ pub enum WaitReason {
         /// Set while the worker is disconnected.
         suspended_since: Option<LogTime>,
     },
+    /// A step with `nodes` has its leases.
+    Ranks {
+        phase: GangPhase,
+        attempt: u32,
+        awaited: Vec<AwaitedRank>,
+    },
     /// The step waits for an approval.
     Approval {
         /// The question, and the command that answers it.
@@ -151,6 +158,20 @@ pub enum WaitReason {
         attempt: u32,
         /// None if the step is leased, and waits for locks that other coordinators share.
         occupancy: Option<PoolOccupancy>,
+    },
+    /// The step's pool has a free slot, but its rate allows no start before this time.
+    PoolRate {
+        pool: PoolId,
+        rate: Rate,
+        until: LogTime,
+    },
+    /// The step's process waits for its calls or its consumers, and has released its CPUs.
+    WaitingForSteps {
+        is_producer: bool,
+    },
+    /// The step does not start, because this many similar steps of its run wait for other steps.
+    TooManyWaiting {
+        count: u32,
     },
     /// A composite whose items are running.
     Items {
@@ -237,6 +258,8 @@ pub enum UnschedulableReason {
     },
     /// The worker keeps its free room for a trial that goes first.
     Reserved,
+    /// The worker has room for one rank of a step with `nodes`, but too few others have.
+    AwaitsPeers,
     /// The worker lacks nothing: the next entry grants the lease.
     Schedulable,
 }
@@ -291,7 +314,7 @@ pub fn wait_reasons(
             reasons.push(WaitReason::ItemPending {
                 noun,
                 open: group.open,
-                next: group.next,
+                next: group.first_queued().unwrap_or(group.next),
             });
             reasons.extend(throttle_reason(state, run, group_no));
         }
@@ -302,7 +325,8 @@ pub fn wait_reasons(
 /// The limit that keeps a map from opening its next item.
 fn throttle_reason(state: &State, run: &RunRow, group: u32) -> Option<WaitReason> {
     let row = run.groups.get(group);
-    if !run.throttled_maps.contains(&group) || row.next == row.count || row.is_truncated() {
+    let has_unopened_frames = row.next < row.count || row.first_queued().is_some();
+    if !run.throttled_maps.contains(&group) || !has_unopened_frames || row.is_truncated() {
         return None;
     }
     let ruleset = &state.ruleset;
@@ -445,6 +469,10 @@ fn add_node_reasons(
         status => reasons.push(WaitReason::Ended { status }),
     }
 
+    if state.scheduler.waiting_leases.contains(&Fence(node.fence)) {
+        let is_producer = run.produces_items(row);
+        reasons.push(WaitReason::WaitingForSteps { is_producer });
+    }
     if matches!(node.status, NodeStatus::Waiting | NodeStatus::Ready)
         && let Some(avoidance) = run.avoidances.get(&row)
         && let Some((worker, reason)) = &avoidance.last_staging_failure
@@ -489,6 +517,19 @@ fn lease_reason(
     attempt: u32,
 ) -> Option<WaitReason> {
     let fence = Fence(run.nodes.get(row).fence);
+    if let Some(gang) = run.gangs.get(&row) {
+        let phase = gang.phase();
+        // Between the barrier and its start, rank 0 waits for the same things as any other trial.
+        if phase != GangPhase::Running || running.contains(fence) {
+            let awaited = state.awaited_ranks(gang);
+            return Some(WaitReason::Ranks {
+                phase,
+                attempt,
+                awaited,
+            });
+        }
+    }
+
     let lease = state.leases.live(fence)?;
     let class = &state.scheduler.classes[lease.class];
     let has_started = running.contains(fence);
@@ -597,7 +638,13 @@ fn add_upstream_reasons(
 
 fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<WaitReason>) {
     let Some(task) = run.task_of(row) else { return };
-    let class_no = run.queues[run.queue_index(row, task)].class;
+    let queue = &run.queues[run.queue_index(row, task)];
+    if queue.is_held {
+        let count = queue.waiting_leases;
+        reasons.push(WaitReason::TooManyWaiting { count });
+        return;
+    }
+    let class_no = queue.class;
     if let Some(reason) = withheld_reason(state, run, row, class_no) {
         reasons.push(reason);
         return;
@@ -650,6 +697,11 @@ fn withheld_reason(state: &State, run: &RunRow, row: u32, class: ClassNo) -> Opt
         });
     }
 
+    if let Some(until) = state.scheduler.next_turn_in_pool(class) {
+        let pool = state.scheduler.classes[class].pool.clone()?;
+        let rate = state.scheduler.pools.rate(&run.namespace, &pool)?;
+        return Some(WaitReason::PoolRate { pool, rate, until });
+    }
     if let Some(until) = state.held_after_restore(class) {
         return Some(WaitReason::Restored { until });
     }
@@ -696,6 +748,8 @@ fn idle_worker_reason(
         UnschedulableReason::Avoided { until }
     } else if state.unclaimed_slots(&state.scheduler.classes[class], worker) == 0 {
         UnschedulableReason::Reserved
+    } else if state.scheduler.classes[class].placement.rank_count() > 1 {
+        UnschedulableReason::AwaitsPeers
     } else {
         UnschedulableReason::Schedulable
     }
@@ -828,7 +882,10 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
 
         // The first test is the cheaper one, and settles the usual case.
         if !state.has_usable_worker(queue.class)
-            && state.fitting_workers(queue.class).next().is_none()
+            && state
+                .fitting_workers(queue.class)
+                .nth(state.workers_needed(queue.class) - 1)
+                .is_none()
         {
             let reason = WaitReason::Unschedulable {
                 cpu_millis: class.cpu_millis(),
@@ -908,9 +965,12 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
         let group = group?;
 
         let row = run.groups.get(group);
-        // A composite runs only one of the sections that were generated for it.
+        // A frame runs only one of the sections that were generated for its composite.
         let mut frames = composite.frames_with_key(key).into_iter();
-        let (item, body) = frames.find(|(_, body)| !composite.is_dynamic() || *body == row.body)?;
+        let (item, body) = frames.find(|(item, body)| match row.added_frame(*item) {
+            Some(added) => *body == added.body,
+            None => !composite.is_dynamic() || *body == row.body,
+        })?;
         let is_reducer = composite.reducer() == Some(body);
         if is_reducer && !row.is_reducing {
             return Some(StepLocation::Unopened { group });

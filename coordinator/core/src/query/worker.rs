@@ -220,7 +220,8 @@ impl State {
 
     /// Whether the lease was taken from this worker while its trial still waits under that fence,
     /// so that the worker can reacquire it. Never for `exclusive` trials, which have stopped by
-    /// then, nor for `idempotent: false` ones, which do not wait.
+    /// then, nor for `idempotent: false` ones, which do not wait, nor for a rank, whose peers have
+    /// been stopped.
     pub fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
         let lease = self
             .leases
@@ -228,7 +229,9 @@ impl State {
             .filter(|row| !row.is_live && row.worker == worker);
         lease.is_some_and(|lease| {
             let guarantees = self.scheduler.classes[lease.class].guarantees;
-            guarantees.is_none() && self.runs.get(lease.slot).stop.is_none()
+            guarantees.is_none()
+                && self.gang_of(lease).is_none()
+                && self.runs.get(lease.slot).stop.is_none()
         })
     }
 
@@ -243,7 +246,11 @@ impl State {
             worker: lease.worker,
             run: run.number,
             task: run.locate(lease.node),
-            is_cancelled,
+            is_cancelled: is_cancelled
+                || run
+                    .gangs
+                    .get(&lease.node)
+                    .is_some_and(|gang| gang.is_stopping),
             is_isolated: self.scheduler.classes[lease.class].is_isolated,
         })
     }

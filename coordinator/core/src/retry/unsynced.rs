@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Fence, LogIndex, RunNo};
-use dagmar_common::record::{NodeRecord, NodeStatus};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 
-use super::{MAY_HAVE_RUN, encode, without_result};
+use super::{MAY_HAVE_RUN, encode, encode_frame, without_result};
 use crate::query::NodeRecords;
 use crate::state::State;
-use crate::state::imported::ImportedSteps;
+use crate::state::imported::{ImportedSteps, added_frame_key};
 use crate::state::run::RunRow;
 
 /// The results that [`Command::DiscardResults`](crate::command::Command) discards.
@@ -70,7 +70,7 @@ impl UnsyncedResults {
         for step in steps_of(state, run) {
             for attempt in step.record.attempts.iter().skip(step.imported_attempts) {
                 if attempt.grant_index >= since {
-                    later_fences.extend(attempt.log.map(|log| log.fence));
+                    later_fences.extend(attempt.logs().map(|log| log.fence));
                 }
             }
         }
@@ -86,8 +86,12 @@ impl UnsyncedResults {
         // The run may not have reached all steps whose records it has imported.
         let mut steps = run.imported.as_deref().cloned().unwrap_or_default();
         let mut failed_waits = Vec::new();
+        let mut discarded = BTreeSet::new();
         for step in steps_of(state, run) {
             let is_kept = self.keeps(&step);
+            if step.has_result() && !is_kept {
+                discarded.insert(step.record.path.clone());
+            }
             let mut record = step.record;
             if is_kept && step.is_wait && record.status == NodeStatus::Failed {
                 failed_waits.push(record.path.clone());
@@ -109,6 +113,7 @@ impl UnsyncedResults {
                 .records
                 .insert(record.path.clone(), encode(record).into());
         }
+        import_added_frames(state, run, &discarded, &mut steps);
         KeptResults {
             steps,
             failed_waits,
@@ -160,6 +165,31 @@ impl Step {
         // An earlier generation had another log, and its files were synced when this one started.
         // But the retry of an item in a live run also reuses results, which come from this log.
         (attempt.started_at >= run.submitted).then_some(attempt.record_index)
+    }
+}
+
+/// Calls and streamed items keep their numbers, and their ends unless one of their steps is among
+/// the `discarded` ones.
+fn import_added_frames(
+    state: &State,
+    run: &RunRow,
+    discarded: &BTreeSet<Arc<str>>,
+    steps: &mut ImportedSteps,
+) {
+    for entry in state.node_records(run.number).into_iter().flatten() {
+        let mut frame = match entry {
+            RunLogEntry::Frame(frame) if frame.added.is_some() => frame,
+            _ => continue,
+        };
+        let prefix: Arc<str> = format!("{}.", frame.path).into();
+        let next_discarded = discarded.range(prefix.clone()..).next();
+        let has_result = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed);
+        if !has_result || next_discarded.is_some_and(|path| path.starts_with(&*prefix)) {
+            frame = frame.reserved();
+        }
+        steps
+            .records
+            .insert(added_frame_key(&frame), encode_frame(frame).into());
     }
 }
 

@@ -12,14 +12,17 @@
 //! Most arguments are row numbers in the run: `row` is a node, `frame` an instance of a section
 //! (such as one map item), and `group` a started composite with its frames.
 
+mod added_frames;
 mod attempts;
 mod budget;
+pub(crate) mod calls;
 pub(crate) mod composites;
 mod decisions;
 mod fail_fast;
 mod failure_causes;
 mod finalizers;
 pub(crate) mod frame;
+mod gangs;
 pub(crate) mod join;
 pub(crate) mod lease_expiry;
 pub(crate) mod merge;
@@ -27,6 +30,8 @@ pub(crate) mod node_end;
 pub(crate) mod retry_step;
 mod reuse;
 mod staging_failures;
+mod step_requests;
+pub(crate) mod streams;
 mod waits;
 
 use dagmar_common::ids::LogIndex;
@@ -90,6 +95,7 @@ impl RunTurn<'_> {
                 AgendaItem::OpenFrames { group } => self.open_next_frame(group),
                 AgendaItem::GroupEnded { group } => self.on_frames_ended(group),
                 AgendaItem::Merge { group } => self.merge(group, unit_limit),
+                AgendaItem::AdvanceStream { node } => self.advance_stream(node, unit_limit),
                 AgendaItem::Sweep { row } => self.sweep(row, unit_limit),
                 AgendaItem::HaltFrames { group, frame } => {
                     self.halt_frames(group, frame, unit_limit)

@@ -70,6 +70,7 @@ impl RunTurn<'_> {
             outputs: Vec::new(),
             log: None,
             last_lines: last_lines.into(),
+            ranks: Box::default(),
         };
         let trial = TrialRow {
             previous: NONE,

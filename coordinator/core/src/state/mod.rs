@@ -4,8 +4,10 @@
 //! and is reused once the run is archived. Fields described as *derived* can be rebuilt from the
 //! rows.
 
+pub(crate) mod added_frames;
 pub(crate) mod archived;
 pub(crate) mod budget;
+pub(crate) mod calls;
 pub(crate) mod census;
 #[cfg(any(test, debug_assertions))]
 mod check;
@@ -14,6 +16,7 @@ pub(crate) mod cow_table;
 pub(crate) mod fifo;
 pub(crate) mod footprint;
 pub(crate) mod frame;
+pub(crate) mod gang;
 pub(crate) mod gpu_shares;
 pub(crate) mod graph;
 pub(crate) mod imported;
@@ -27,6 +30,7 @@ pub(crate) mod run;
 pub(crate) mod run_lists;
 pub(crate) mod run_quota;
 pub(crate) mod staging;
+pub(crate) mod stream;
 pub(crate) mod timer;
 pub(crate) mod trial;
 pub(crate) mod worker;
@@ -249,6 +253,9 @@ impl State {
         lease_deadlines
             .chain(timers)
             .chain(self.scheduler.recheck_at)
+            .chain(self.scheduler.pools.next_leases.earliest())
+            .chain(self.scheduler.pools.next_starts.earliest())
+            .chain(self.scheduler.deadlock_check.due_at)
             .min()
     }
 

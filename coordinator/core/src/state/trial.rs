@@ -10,6 +10,7 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_common::usage::ResourceUsage;
 
 use super::cow_table::Freeze;
+use super::gang::RankSummary;
 use super::node::from_link;
 
 #[derive(Clone, Debug)]
@@ -34,11 +35,13 @@ pub(crate) struct TrialRow {
     pub usage: Option<Box<ResourceUsage>>,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct TrialDetails {
     pub outputs: Vec<OutputValue>,
     pub log: Option<LogRange>,
     pub last_lines: Arc<str>,
+    /// The processes of a step with `nodes`. The log of rank 0 is in `log`.
+    pub ranks: Box<[RankSummary]>,
 }
 
 impl TrialRow {

@@ -13,7 +13,7 @@ use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
 use dagmar_common::member::MemberName;
 use dagmar_common::namespace::{Namespace, NamespaceSet};
-use dagmar_common::pool::PoolId;
+use dagmar_common::pool::{PoolId, Rate};
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::results::{RegistryRefusal, ResultRegistry};
 use dagmar_common::rule_level::RETIRED_LEVEL;
@@ -33,15 +33,20 @@ use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;
 use crate::placement::class::{Reservation, WaitStatus};
+use crate::placement::deadlocks::DeadlockCheck;
 use crate::placement::fair_share::Account;
+use crate::placement::gang_reservation::GangReservation;
+use crate::placement::pool_rates::RateLimit;
 use crate::placement::pool_slots::{PoolUsage, Pools};
 use crate::placement::quota::Allocation;
+use crate::placement::shared_processes::Concurrency;
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};
 use crate::state::composite::{
     GroupRow, ItemCursors, ItemRange, ItemsScope, MergeState, MergedValue, Phase,
 };
 use crate::state::frame::{FrameFlags, FrameRow};
+use crate::state::gang::{Gang, RankSummary};
 use crate::state::gpu_shares::{GpuShares, SharedGpu};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
@@ -112,6 +117,8 @@ numbered!(EndReason {
     ArgumentsTooLarge = 26,
     Blocked = 27,
     BlockedBeforeFail = 28,
+    Deadlock = 40,
+    RequestRefused = 41,
 });
 
 type SharedRegistry = Arc<ResultRegistry>;
@@ -233,6 +240,9 @@ fields!(GroupRow {
     retried,
     failing_items,
     item_cursors,
+    added,
+    calls,
+    stream,
 });
 
 /// The cursors are not stored, because they are rebuilt from the map's list of items.
@@ -313,11 +323,15 @@ fields!(RunRow {
     retried_by,
     memory_increases,
     avoidances,
+    gangs,
     resident_workers,
     awaits_admission,
     quota_status,
     footprint,
     open_steps,
+    accepted_requests,
+    refused_steps,
+    streams,
     throttled_maps,
     last_resumed_map,
     is_abandoned;
@@ -369,6 +383,8 @@ fields!(ReadyQueue {
     tail,
     len,
     key,
+    waiting_leases,
+    is_held,
     isolated
 });
 fields!(WorkerRow {
@@ -397,7 +413,7 @@ fields!(WorkerRow {
     resources,
     unhealthy_reason;
     2: certificate, gpu_shares;
-    derived: used_resources
+    derived: used_resources, processes, waiting, isolated
 });
 fields!(Tombstone { id, name });
 fields!(GpuShares { devices });
@@ -410,6 +426,9 @@ fields!(LeaseRow {
     is_live,
     is_charged,
     is_recalled,
+    is_waiting,
+    has_blocked_consumers,
+    process,
     granted_at,
     previous,
     next,
@@ -419,7 +438,8 @@ fields!(Resources { cpu_millis });
 fields!(Placement {
     amounts,
     requires,
-    priority
+    priority;
+    2: nodes
 });
 fields!(ExecutionGuarantees {
     exclusive,
@@ -434,8 +454,8 @@ fields!(Scheduler {
     accounts,
     accounted_until,
     claims;
-    2: withholds_exclusive;
-    derived: workers, waiting, directory, reservations, changed_classes
+    2: withholds_exclusive, gang_reservation, deadlock_check, classes_to_fill;
+    derived: workers, waiting, waiting_leases, open_processes, directory, reservations, changed_classes
 });
 fields!(Account {
     used,
@@ -445,12 +465,19 @@ fields!(Account {
     lead_limit,
     overclaiming_since,
     last_fence,
-    quota_reserved_for
+    quota_reserved_for;
+    2: kept_by_waiting
 });
 fields!(Allocation {
     cpu_millis,
     gpu_millis,
     memory
+});
+encoded!(Gang, RankSummary);
+fields!(GangReservation {
+    class,
+    workers,
+    turn_ends_at
 });
 fields!(Claim { class, worker });
 fields!(Reservation { class, up_to });
@@ -461,13 +488,23 @@ fields!(Pools {
     sizes,
     usage,
     are_external;
+    2: used_by_other_runs, rates, next_leases, next_starts;
     derived: releases
 });
 fields!(PoolUsage {
     leases,
     lost_until,
-    was_resized
+    was_resized;
+    2: at_barrier
 });
+encoded!(Rate);
+fields!(RateLimit {
+    rate,
+    last_lease,
+    last_start
+});
+fields!(DeadlockCheck { due_at, visited });
+fields!(Concurrency { function, limit });
 fields!(LostProcesses {
     deadlines,
     unknown_until
@@ -616,6 +653,7 @@ impl Pack for Arc<TrialDetails> {
         self.outputs.pack(writer);
         self.log.pack(writer);
         self.last_lines.pack(writer);
+        self.ranks.to_vec().pack(writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -625,6 +663,7 @@ impl Pack for Arc<TrialDetails> {
             outputs,
             log,
             last_lines: Pack::unpack(reader)?,
+            ranks: Vec::<RankSummary>::unpack(reader)?.into(),
         }))
     }
 }
@@ -798,6 +837,8 @@ impl Pack for SchedulingClass {
         } else {
             self.turn_ends_at.pack(writer);
             self.turns_lost.pack(writer);
+            self.concurrency.pack(writer);
+            self.waiting_depth.pack(writer);
         }
         self.is_isolated.pack(writer);
         self.pool.pack(writer);
@@ -818,6 +859,8 @@ impl Pack for SchedulingClass {
         } else {
             class.turn_ends_at = Pack::unpack(reader)?;
             class.turns_lost = Pack::unpack(reader)?;
+            class.concurrency = Pack::unpack(reader)?;
+            class.waiting_depth = Pack::unpack(reader)?;
         }
         class.is_isolated = Pack::unpack(reader)?;
         class.pool = Pack::unpack(reader)?;
@@ -846,6 +889,7 @@ impl Pack for AgendaItem {
             AgendaItem::HaltFrames { group, frame } => (7, group, frame),
             AgendaItem::HaltNodes { frame, from } => (8, frame, from),
             AgendaItem::StartFinalizers { frame, from } => (9, frame, from),
+            AgendaItem::AdvanceStream { node } => (10, node, 0),
         };
         (kind, (first, second)).pack(writer);
     }
@@ -878,6 +922,7 @@ impl Pack for AgendaItem {
                 frame: first,
                 from: second,
             },
+            10 => AgendaItem::AdvanceStream { node: first },
             _ => return Err(RestoreError::Malformed("an unknown agenda item")),
         })
     }

@@ -98,7 +98,10 @@ impl State {
             copy.runs.add(row.clone());
             lease_count += row.leases;
             if lease_count <= COPIED_LEASES_MAX {
-                let leases = self.leases.of_run(slot).filter(|(_, lease)| lease.is_live);
+                let leases = self
+                    .leases
+                    .of_run(slot)
+                    .filter(|(_, lease)| lease.is_live || row.gangs.contains_key(&lease.node));
                 for (fence, lease) in leases {
                     copy.leases.load(fence, lease.clone());
                 }
@@ -151,6 +154,13 @@ impl State {
             .map(|queue| queue.class)
             .chain(leases)
             .chain(claims)
+            .chain(
+                self.scheduler
+                    .gang_reservation
+                    .iter()
+                    .map(|gang| gang.class),
+            )
+            .chain(self.scheduler.classes_to_fill.iter().copied())
             .chain(reservations.map(|reservation| reservation.class))
             .chain(reserved);
         classes.all(|class| (class.0 as usize) < self.scheduler.classes.len())

@@ -14,8 +14,8 @@ use dagmar_common::ids::{
     Session, Term, WorkerId,
 };
 use dagmar_common::lease::{
-    ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
-    TrialStatus,
+    Barrier, BarrierNotice, ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource,
+    OutputValue, ReturnedLease, TrialStatus,
 };
 use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
@@ -48,6 +48,7 @@ use crate::members::{
 use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph, map, stub, task};
+use crate::tests::calls;
 use crate::tests::harness::{Harness, WORKER, hello};
 use crate::tests::quotas::{many, named};
 
@@ -93,6 +94,7 @@ fn batch_with_all_commands() -> CommandBatch {
             namespace: Namespace::DEFAULT,
             name: "warehouse".into(),
             size: Some(4),
+            rate: None,
         },
         Command::TestOnly,
     ]);
@@ -104,11 +106,25 @@ fn batch_with_all_commands() -> CommandBatch {
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
     commands.push(Command::Checkpointed { fence: Fence(9) });
+    commands.push(calls::command(
+        WorkerId(7),
+        Fence(9),
+        3,
+        calls::calls_of("one", &[1]),
+    ));
     commands.push(Command::DiscardResults {
         run: RunId::new("r"),
         synced: LogIndex(7),
     });
     commands.push(Command::Maintenance { enabled: true });
+    commands.push(Command::AtBarrier {
+        worker: WorkerId(7),
+        notice: BarrierNotice {
+            fence: Fence(9),
+            barrier: Barrier::Start,
+            address: "10.0.0.1:4000".parse().ok(),
+        },
+    });
     commands.extend(release_commands());
     for outcome in [Ok(Payload::Inline(vec![1])), Err("no alias".to_owned())] {
         let run = RunNo(4);

@@ -232,6 +232,10 @@ impl Step {
         self.with_placement(|placement| placement.requires.push((key.to_owned(), value.to_owned())))
     }
 
+    pub fn nodes(self, count: u32) -> Self {
+        self.with_placement(|placement| placement.nodes = Some(count))
+    }
+
     pub fn priority(self, priority: i32) -> Self {
         self.with_placement(|placement| placement.priority = priority)
     }
@@ -501,7 +505,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 body,
                 items: items.clone(),
                 allowance: allowance.clone(),
-                index_as: Some("i".into()),
+                index_as: (!items.stream).then(|| "i".into()),
                 max_parallel: *parallel,
                 reducer,
             };
@@ -538,6 +542,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     pass_env: None,
                     project_defaults: Default::default(),
                     secrets: SecretSource::default(),
+                    has_calls: false,
                     sections: Vec::new(),
                 },
                 Mode::Conditional { parameter } => CompositeMode::Conditional {

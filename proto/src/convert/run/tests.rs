@@ -66,6 +66,7 @@ fn node(reason: ExitReason) -> NodeRecord {
         parameters: vec![("x".into(), Value::text("1"))],
         grant_index: LogIndex(4),
         record_index: LogIndex(5),
+        ranks: Vec::new(),
     };
     NodeRecord {
         path: "m.1.w".into(),
@@ -102,6 +103,7 @@ fn records_and_run_logs_round_trip() {
                 path: "m.1".into(),
                 label: "b".into(),
                 status: NodeStatus::Ready,
+                added: None,
             }),
             RunLogEntry::Repeated(RepeatedFrames {
                 composite: "m".into(),

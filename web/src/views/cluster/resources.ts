@@ -74,12 +74,18 @@ export function formatLabel({ key = "", value = "" }: Label): string {
 }
 
 /** What each step of a group needs, such as `2 CPUs` and `zone=a`. */
-export function listNeeds({ cpuMillis = 0, resources = [], labels = [] }: QueuedSteps): string[] {
+export function listNeeds({
+  cpuMillis = 0,
+  resources = [],
+  labels = [],
+  nodes = 1,
+}: QueuedSteps): string[] {
   const amounts = resources.map(({ name, amount = 0 }) => {
     if (name === "memory") return `${formatSize(amount)} of memory`;
     return name === "gpus" ? plural(amount, "GPU") : `${formatCount(amount)} ${name}`;
   });
-  return [plural(cpuMillis / 1000, "CPU"), ...amounts, ...labels.map(formatLabel)];
+  const needs = [plural(cpuMillis / 1000, "CPU"), ...amounts, ...labels.map(formatLabel)];
+  return nodes > 1 ? [...needs, `on each of ${nodes} nodes`] : needs;
 }
 
 const OBSTACLES = [

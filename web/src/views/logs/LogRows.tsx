@@ -11,6 +11,8 @@ import styles from "./Lines.module.css";
 import type { Log } from "./log";
 import type { VirtualRows } from "./use-virtual-rows";
 
+/** The log of a rank, such as `train[1]`, belongs to the page of its step. */
+const RANK_SUFFIX = /\[\d+\]$/;
 const MAX_STEP_WIDTH = 28;
 
 interface Display {
@@ -111,7 +113,7 @@ function RowContent({ line, tone, startsStep, isAtTop, path, showsTimes, pattern
         {line.path !== path && (
           <a
             class={classes("truncate", styles.step)}
-            href={urls.step(runId, line.path, { tab: "logs" })}
+            href={urls.step(runId, line.path.replace(RANK_SUFFIX, ""), { tab: "logs" })}
             title={line.path}
             tabIndex={tabIndex}
           >

@@ -118,3 +118,36 @@ export function AttemptTable({ attempts }: { attempts: AttemptRecord[] }) {
     </Card>
   );
 }
+
+/** The processes of an attempt of a step with `nodes`. */
+export function RankTable({ attempt }: { attempt?: AttemptRecord }) {
+  const stateOfAttempt = useAttemptState();
+  const ranks = (attempt?.ranks ?? []).map((rank, number) => ({ ...rank, number }));
+  const { rows, pager } = usePage("ranks", ranks, PAGE_SIZE);
+  if (ranks.length === 0) return null;
+  return (
+    <Card title={`Ranks of attempt ${attempt?.number}`} flush>
+      <Table label="Ranks">
+        <thead>
+          <tr>
+            <th scope="col">Rank</th>
+            <th scope="col">Outcome</th>
+            <th scope="col">Worker</th>
+          </tr>
+        </thead>
+        <tbody>
+          {rows.map((rank) => (
+            <tr key={rank.number}>
+              <th scope="row">{rank.number}</th>
+              <td>
+                <StatusBadge state={stateOfAttempt(rank)} /> {formatExit(rank)}
+              </td>
+              <td>{rank.worker}</td>
+            </tr>
+          ))}
+        </tbody>
+      </Table>
+      <Pager {...pager} />
+    </Card>
+  );
+}

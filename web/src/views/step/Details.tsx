@@ -8,7 +8,7 @@ import { Card, type Fact, Facts } from "@/components/Page";
 import { Values } from "@/components/Values";
 import { capitalize } from "@/lib/format";
 import { visibleValues } from "@/lib/values";
-import { AttemptTable } from "./Attempts";
+import { AttemptTable, RankTable } from "./Attempts";
 import { Environment } from "./Environment";
 import styles from "./Step.module.css";
 import { attemptsOf, lastAttemptNote, type Step, tabsOf } from "./step";
@@ -21,6 +21,7 @@ export function Details({ step }: { step: Step }) {
   return (
     <div class="stack">
       {attempts.length > 0 && <AttemptTable attempts={attempts} />}
+      <RankTable attempt={attempts.at(-1)} />
       <div class="columns">
         <div class="stack">
           <Definition step={step} />

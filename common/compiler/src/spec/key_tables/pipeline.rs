@@ -516,6 +516,13 @@ pub const TASK: Keys = Keys {
         )
         .guide("guides/resources"),
         key(
+            "nodes",
+            Integer,
+            "Run the step on this many workers at once, for distributed training. Each process \
+             gets the step's `resources`, and the variables that torchrun expects.",
+        )
+        .guide("guides/multi-node"),
+        key(
             "priority",
             Integer,
             "The scheduling priority, from -1000000 to 1000000. Queued steps with a higher \
@@ -561,6 +568,13 @@ pub const TASK: Keys = Keys {
         )
         .default("`false`")
         .guide("guides/python-steps"),
+        key(
+            "concurrency",
+            Integer,
+            "Run up to this many calls of an async Python function at once in each process, which \
+             takes the step's `resources` once. Implies `reuse`.",
+        )
+        .guide("guides/concurrency"),
         key(
             "convert_values",
             Boolean,
@@ -666,6 +680,21 @@ pub const MAP: Keys = Keys {
              items, as a list of objects with `index` and `item`.",
         )
         .default("`failed_items`"),
+        key(
+            "stream",
+            Boolean,
+            "Start each item as soon as the step before this one has produced it: a Python \
+             generator, or another map. Items then run before that step has succeeded.",
+        )
+        .default("`false`")
+        .guide("guides/streams"),
+        key(
+            "fill",
+            Any,
+            "With `stream`, over the results of a map with `allow_failures`: the item that takes \
+             the place of each failed one. A literal, or a parameter such as `$fallback`.",
+        )
+        .guide("guides/streams"),
         key(
             "index_as",
             Text,
@@ -809,6 +838,14 @@ pub const USE: Keys = Keys {
             "The parameter that holds a dynamically generated pipeline, as an object or as YAML \
              text.",
         ),
+        key(
+            "calls",
+            Boolean,
+            "Let the Python function that returns `from` run tasks in this section, and wait for \
+             their results. `@dg.dynamic` sets it.",
+        )
+        .default("`false`")
+        .guide("guides/await-tasks"),
         WITH,
         FAIL_FAST,
     ],

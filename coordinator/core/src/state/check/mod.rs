@@ -4,12 +4,15 @@
 //! `apply` maintains counters, indexes and linked lists incrementally. Most checks recompute one of
 //! them from the rows, the slow and obvious way, and compare. They hold only between log entries.
 
+mod added_work;
 mod budgets;
 mod census;
 mod deployments;
+mod gangs;
 mod placement;
 mod quotas;
 mod run;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,7 +118,13 @@ impl State {
         let mut holders: BTreeMap<_, BTreeSet<Fence>> = BTreeMap::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class];
-            if let Some(pool) = &class.pool {
+            // The ranks of an attempt share one slot.
+            let first_rank = self
+                .gang_of(lease)
+                .and_then(|gang| gang.unfinished().next());
+            if let Some(pool) = &class.pool
+                && first_rank.is_none_or(|rank| rank.fence == fence)
+            {
                 holders
                     .entry((&class.namespace, pool))
                     .or_default()
@@ -169,6 +178,7 @@ impl State {
                 run.number
             );
             self.check_waits(run)?;
+            self.check_gangs(run)?;
 
             if run.is_queued {
                 queued.insert(slot);
@@ -231,6 +241,15 @@ impl State {
                 return Err(format!("fence {fence} belongs to no run"));
             };
 
+            // `check_gangs` covers the leases of ranks.
+            if let Some(gang) = run.gangs.get(&lease.node) {
+                holds!(
+                    gang.ranks.iter().any(|rank| rank.fence == fence),
+                    "fence {fence} is no rank"
+                );
+                continue;
+            }
+
             let node = run.nodes.get(lease.node);
             holds!(
                 node.fence == fence.0,
@@ -256,7 +275,7 @@ impl State {
         self.check_recorded_outcomes()?;
 
         for (slot, run) in self.runs.unarchived() {
-            let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
+            let leases = live_by_slot.get(&slot).copied().unwrap_or(0) + run.gangs.len() as u32;
             holds!(
                 run.leases == leases,
                 "run {} has {leases} leases",
@@ -365,10 +384,16 @@ impl State {
         }
 
         // An isolated trial is suspected of crashing its workers, so it must have one to itself.
-        for (fence, lease) in &list {
+        // Steps that can wait for other steps are exempt, since they resume without asking.
+        let mut never_waiting = list.clone();
+        never_waiting.retain(|(_, row)| self.scheduler.classes[row.class].waiting_depth.is_none());
+        for (fence, lease) in &never_waiting {
             let is_isolated = self.scheduler.classes[lease.class].is_isolated;
             holds!(
-                !is_isolated || list.len() == 1,
+                !is_isolated
+                    || never_waiting
+                        .iter()
+                        .all(|(_, other)| (other.slot, other.node) == (lease.slot, lease.node)),
                 "fence {fence} is isolated but shares its worker"
             );
         }
@@ -377,7 +402,10 @@ impl State {
         let first_prefetched = prefetched.first().map_or(NO_FENCE, |(fence, _)| *fence);
         let cpu_millis: u64 = charged
             .iter()
-            .map(|(_, lease)| u64::from(self.scheduler.cpu_millis(lease.class)))
+            .filter(|(_, lease)| lease.needs_cpus())
+            .map(|(_, lease)| lease.class)
+            .chain(worker.processes.values().map(|process| process.class))
+            .map(|class| u64::from(self.scheduler.cpu_millis(class)))
             .sum();
         check_field("leases", worker.leases.into(), list.len() as u64)?;
         check_field("charged", worker.charged.into(), charged.len() as u64)?;
@@ -393,6 +421,17 @@ impl State {
     fn check_used_resources(&self, worker: &WorkerRow) -> Result<(), String> {
         let mut counted = worker.clone();
         counted.recount(&self.leases, &self.scheduler.classes);
+        holds!(
+            counted.processes == worker.processes
+                && counted.waiting == worker.waiting
+                && counted.isolated == worker.isolated,
+            "its leases should be indexed as in {counted:?}"
+        );
+        for process in worker.processes.values() {
+            let limit = self.scheduler.classes[process.class].trials_per_process();
+            holds!(process.leases <= limit, "{process:?} is overfull");
+        }
+
         // A released resource stays in the stored map with the amount 0.
         counted.used_resources.retain(|_, amount| *amount > 0);
         let stored = worker
@@ -407,8 +446,11 @@ impl State {
 
         for device in worker.gpu_shares.devices.values() {
             for (fence, share) in &device.shares {
-                let lease = self.leases.live(*fence);
-                let class = lease.map(|lease| &self.scheduler.classes[lease.class]);
+                let holder = match worker.processes.get(fence) {
+                    Some(process) => Some(process.class),
+                    None => self.leases.live(*fence).map(|lease| lease.class),
+                };
+                let class = holder.map(|class| &self.scheduler.classes[class]);
                 let is_leased = class.is_some_and(|class| {
                     class.namespace == device.namespace
                         && class.placement.gpu_share() == Some(*share)

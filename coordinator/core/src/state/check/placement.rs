@@ -7,6 +7,7 @@ use dagmar_common::ids::WorkerNo;
 
 use super::holds;
 use crate::placement::class::{ALL_PRIORITIES, ListedQueue, WaitStatus};
+use crate::placement::quota::Allocation;
 use crate::placement::{ClassNo, SchedulingClass, WaitingRun};
 use crate::state::State;
 
@@ -14,10 +15,48 @@ impl State {
     pub(super) fn check_schedule(&self) -> Result<(), String> {
         self.check_listed_runs()?;
         self.check_reservations()?;
+        self.check_waiting_leases()?;
         let stale = self.stale_placement_index();
         holds!(stale.is_none(), "the index of {stale:?} is out of date");
         for class in self.scheduler.waiting_classes() {
             self.check_waiting_class(class)?;
+        }
+        Ok(())
+    }
+
+    fn check_waiting_leases(&self) -> Result<(), String> {
+        let mut fences = BTreeSet::new();
+        let mut by_queue: BTreeMap<_, u32> = BTreeMap::new();
+        let mut kept: BTreeMap<_, Allocation> = BTreeMap::new();
+        for (fence, lease) in self.leases.iter() {
+            if lease.is_live && lease.is_waiting {
+                let class = &self.scheduler.classes[lease.class];
+                fences.insert(fence);
+                *by_queue.entry((lease.slot, lease.class)).or_default() += 1;
+                let sum = kept.entry(&class.namespace).or_default();
+                *sum = sum.plus(class.allocation().without_cpus());
+            }
+        }
+
+        holds!(
+            self.scheduler.waiting_leases == fences,
+            "the waiting leases are {fences:?}"
+        );
+        for (namespace, account) in &self.scheduler.accounts {
+            let sum = kept.remove(namespace).unwrap_or_default();
+            holds!(
+                account.kept_by_waiting == sum,
+                "the waiting steps of {namespace} keep {sum:?}"
+            );
+        }
+        for (slot, run) in self.runs.unarchived() {
+            for queue in run.queues.iter() {
+                let count = by_queue.remove(&(slot, queue.class)).unwrap_or(0);
+                holds!(
+                    queue.waiting_leases == count && (count > 0 || !queue.is_held),
+                    "{queue:?} has {count} waiting leases"
+                );
+            }
         }
         Ok(())
     }
@@ -34,7 +73,7 @@ impl State {
             );
             let may_run = run.is_live() && run.may_start();
             for (index, queue) in run.queues.iter().enumerate() {
-                let key = (may_run && queue.len > 0).then(|| run.listing_key());
+                let key = (may_run && queue.has_startable()).then(|| run.listing_key());
                 holds!(
                     queue.key == key,
                     "run {}: {:?} is not {key:?}",
@@ -124,7 +163,9 @@ impl State {
         let has_worker = self
             .workers
             .values()
-            .any(|worker| self.is_usable(worker, class));
+            .filter(|worker| self.is_usable(worker, class))
+            .count()
+            >= self.workers_needed(number);
         holds!(
             self.has_usable_worker(number) == has_worker,
             "the index misses a worker for class {number}"
@@ -148,6 +189,12 @@ impl State {
     /// Finds a worker that could run a trial of the class now.
     fn find_idle_worker(&self, class: ClassNo) -> Option<WorkerNo> {
         let required = &self.scheduler.classes[class];
+        if required.is_gang() {
+            let workers = self.workers.iter().map(|(number, _)| number);
+            return workers
+                .filter(|worker| self.has_room_for_ranks(class, *worker))
+                .nth(self.workers_needed(class) - 1);
+        }
         // A retry may leave the worker on which it failed idle, to wait for a better one. The
         // scheduler then keeps that worker as a candidate, and sets a time to look at it again.
         let is_avoided = |number| {

@@ -30,6 +30,7 @@ class TaskKeys(TypedDict, total=False):
     varies: Sequence[str]
     resources: Mapping[str, int | float | str]
     requires: Mapping[str, str]
+    nodes: int
     priority: int
     mutex: str
     pool: str
@@ -39,3 +40,4 @@ class PythonKeys(TypedDict, total=False):
     python: str | PathLike[str] | Mapping[str, Any] | bool
     warm: bool | Sequence[str]
     reuse: bool
+    concurrency: int

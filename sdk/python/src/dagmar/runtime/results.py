@@ -22,6 +22,9 @@ _SEARCHED_DEPTH = 2
 
 
 def of_function(function: Any, value: Any, returns: Returns, target: str) -> list[str]:
+    # In a step with `nodes`, only rank 0 gives the result.
+    if "DAGMAR_IGNORE_RESULT" in os.environ:
+        return []
     if not returns:
         return [] if value is None else _undeclared(value, target)
     is_exact = attempt.conversion != attempt.ALL
@@ -146,7 +149,7 @@ def _is_private(path: str) -> bool:
     is_in_copy = b"DAGMAR_IN_COPY" in ENVIRONMENT
     is_in_copy = is_in_copy and staging.is_inside(os.path.realpath(path), os.getcwd())
     # The clock of files lags behind by up to one tick.
-    is_new = os.stat(path).st_ctime_ns >= attempt.began_ns - 10_000_000
+    is_new = os.stat(path).st_ctime_ns >= attempt.current().began_ns - 10_000_000
     return staging.is_in_scratch(path) or (is_in_copy and is_new)
 
 

@@ -1,0 +1,180 @@
+//! Whether some waiting steps alone keep a trial from starting, and how to say so to the user.
+//!
+//! A step that waits for other steps keeps all of its resources except CPUs. The functions here
+//! pretend that every other lease has ended. `deadlocks` decides what follows from the answer.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dagmar_common::graph::GPUS;
+use dagmar_common::ids::{Fence, WorkerNo};
+use dagmar_common::step_path::{format_step_path, format_step_reference};
+
+use super::quota::QuotaResource;
+use super::{ClassNo, SchedulingClass};
+use crate::state::State;
+use crate::state::run::RunRow;
+use crate::state::worker::Readiness;
+
+const HOLDERS_NAMED_MAX: usize = 5;
+
+/// Something that a trial needs, and the waiting steps that hold it.
+pub(super) struct Blockage {
+    /// Completes the sentence "the call needs ...".
+    needed: String,
+    holders: Vec<Fence>,
+}
+
+impl State {
+    /// What the `holders`, which are waiting leases, keep from the trials of a class.
+    pub(super) fn blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+        self.pool_blockage(class, holders)
+            .or_else(|| self.quota_blockage(class, holders))
+            .or_else(|| self.worker_blockage(class, holders))
+    }
+
+    /// Whether the class could not start even if nothing else ran.
+    pub(super) fn cannot_start_at_all(&self, class: ClassNo) -> bool {
+        let pools = &self.scheduler.pools;
+        let pool = self.scheduler.pool_of(class);
+        pool.is_some_and(|(namespace, pool)| pools.limit(&namespace, &pool) == 0)
+            || self.quotas_of(class).any(|quota| quota.is_too_small())
+            || self
+                .possible_workers(class)
+                .nth(self.workers_needed(class) - 1)
+                .is_none()
+    }
+
+    /// The workers that are large enough for the class. One that is draining or disconnected may
+    /// take trials again, so no call fails because of it until it is lost.
+    fn possible_workers(&self, class: ClassNo) -> impl Iterator<Item = WorkerNo> {
+        self.fitting_workers(class)
+            .filter(|worker| self.workers.get(*worker).readiness != Readiness::Lost)
+    }
+
+    fn pool_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+        let (namespace, pool) = self.scheduler.pool_of(class)?;
+        let pools = &self.scheduler.pools;
+        let leases = &pools.usage[&namespace].get(&pool)?.leases;
+        let holders: Vec<Fence> = leases.intersection(holders).copied().collect();
+        // A pool without slots is closed for a while, which is not the fault of its holders.
+        let size = pools.limit(&namespace, &pool) as usize;
+        (size > 0 && holders.len() >= size).then(|| Blockage {
+            needed: format!("the {pool}"),
+            holders,
+        })
+    }
+
+    fn quota_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+        for quota in self.quotas_of(class).filter(|quota| !quota.is_too_small()) {
+            let resource = match quota.resource {
+                QuotaResource::Cpus => continue,
+                QuotaResource::Gpus => "GPU",
+                QuotaResource::Memory => "memory",
+            };
+            let mut left = quota.limit;
+            let mut users = Vec::new();
+            for (fence, held) in self.classes_of(holders.iter()) {
+                let amount = held.allocation().of(quota.resource);
+                if held.namespace == quota.namespace && amount > 0 {
+                    left = left.saturating_sub(amount);
+                    users.push(fence);
+                }
+            }
+            if left < quota.needed {
+                return Some(Blockage {
+                    needed: format!("the {resource} quota of namespace {}", quota.namespace),
+                    holders: users,
+                });
+            }
+        }
+        None
+    }
+
+    fn worker_blockage(&self, class: ClassNo, holders: &BTreeSet<Fence>) -> Option<Blockage> {
+        let mut found: Option<Blockage> = None;
+        let mut missing = self.workers_needed(class);
+        // With too few workers for its `nodes`, the step would also wait without the holders.
+        self.possible_workers(class).nth(missing - 1)?;
+        for worker in self.possible_workers(class) {
+            let Some(blockage) = self.blockage_on(worker, class, holders) else {
+                missing -= 1;
+                if missing == 0 {
+                    return None;
+                }
+                continue;
+            };
+            match &mut found {
+                Some(first) => first.holders.extend(blockage.holders),
+                None => found = Some(blockage),
+            }
+        }
+        found
+    }
+
+    fn blockage_on(
+        &self,
+        worker: WorkerNo,
+        class: ClassNo,
+        holders: &BTreeSet<Fence>,
+    ) -> Option<Blockage> {
+        let on_worker = self.workers.get(worker).waiting.intersection(holders);
+        if on_worker.clone().count() >= self.ruleset.worker_leases as usize {
+            return Some(Blockage {
+                needed: "one of the leases that a worker can have".to_owned(),
+                holders: on_worker.copied().collect(),
+            });
+        }
+
+        let resource = self.resource_kept_by(class, worker, |fence| holders.contains(&fence))?;
+        let users = self
+            .classes_of(on_worker)
+            .filter(|(_, held)| held.placement.whole_amount(resource) > 0);
+        Some(Blockage {
+            needed: if resource == GPUS { "GPUs" } else { resource }.to_owned(),
+            holders: users.map(|(fence, _)| fence).collect(),
+        })
+    }
+
+    fn classes_of<'a>(
+        &'a self,
+        fences: impl Iterator<Item = &'a Fence>,
+    ) -> impl Iterator<Item = (Fence, &'a SchedulingClass)> {
+        fences.filter_map(|fence| {
+            let lease = self.leases.get(*fence)?;
+            Some((*fence, &self.scheduler.classes[lease.class]))
+        })
+    }
+
+    /// The reason with which a call of this run fails.
+    pub(super) fn describe_blockage(&self, blockage: &Blockage, run: &RunRow) -> Arc<str> {
+        let mut names: Vec<String> = blockage
+            .holders
+            .iter()
+            .filter_map(|fence| self.holder_name(*fence, run))
+            .take(HOLDERS_NAMED_MAX)
+            .collect();
+        let unnamed = blockage.holders.len() - names.len();
+        if unnamed > 0 {
+            names.push(format!("{unnamed} not listed"));
+        }
+        format!(
+            "deadlock: it needs {}, held by functions that wait for their calls ({}); request \
+             that only in the tasks that they call",
+            blockage.needed,
+            names.join(", ")
+        )
+        .into()
+    }
+
+    /// None for a step of another namespace, whose names the reader must not learn.
+    fn holder_name(&self, fence: Fence, reader: &RunRow) -> Option<String> {
+        let lease = self.leases.get(fence)?;
+        let run = self.runs.get(lease.slot);
+        let path = run.path(lease.node);
+        if run.number == reader.number {
+            return Some(format_step_path(&path));
+        }
+        (run.namespace == reader.namespace).then(|| format_step_reference(&run.id, &path))
+    }
+}

@@ -1,0 +1,206 @@
+//! Keeps small steps from starving a step with `nodes`, which needs room on several workers at once.
+//!
+//! Only one such step in the cluster reserves workers at a time, because two could each keep what
+//! the other lacks. At first the reservation binds only the lower priorities of its namespace. When
+//! its class has got no lease for a minute, it binds all steps that have not waited even longer.
+//!
+//! One of the workers may be busy for days while the others stay idle. So the step then has a *turn*,
+//! after which it yields for a minute. Each turn is twice as long as the last, so that one of them is
+//! long enough (decision 0164).
+
+use std::collections::BTreeSet;
+
+use dagmar_common::ids::WorkerNo;
+use dagmar_common::time::{LogTime, Span};
+
+use super::ClassNo;
+use super::class_index::ClassSummary;
+use super::worker_index::WorkerLoad;
+use crate::state::State;
+
+/// The first turn, as a multiple of the wait before it. Changing this needs a new rule level.
+const FIRST_TURN_FACTOR: u64 = 5;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GangReservation {
+    pub class: ClassNo,
+    pub workers: BTreeSet<WorkerNo>,
+    /// Set while the reservation holds against all priorities and namespaces.
+    pub turn_ends_at: Option<LogTime>,
+}
+
+impl State {
+    /// Starts the minute anew after which a class may reserve workers against all others. This also
+    /// happens when one of its attempts ends, or a queue of long gangs would keep its workers forever.
+    pub(crate) fn restart_gang_wait(&mut self, class: ClassNo) {
+        self.scheduler.classes[class].blocked_since = self.time;
+        self.scheduler.changed_classes.insert(class);
+    }
+
+    /// Decides which step reserves which workers. The cost depends only on its number of nodes.
+    pub(super) fn review_gang_reservation(&mut self) {
+        let previous = self.scheduler.gang_reservation.clone();
+        if let Some(previous) = &previous
+            && previous.turn_ends_at.is_some_and(|end| end <= self.time)
+        {
+            let class = &mut self.scheduler.classes[previous.class];
+            class.turns_lost = class.turns_lost.saturating_add(1);
+            self.restart_gang_wait(previous.class);
+            self.review_changes();
+        }
+
+        let next = self.next_gang().map(|class| self.reserve_for_gang(class));
+        if next != previous {
+            // Steps that had to leave room may fit now, and others have to give up reservations.
+            for reservation in previous.iter().chain(&next) {
+                for &worker in &reservation.workers {
+                    self.scheduler.candidates.insert(worker);
+                    self.scheduler.workers.add_candidate(worker);
+                }
+            }
+            // Another namespace may have had its turn in this round already.
+            self.scheduler.is_unfinished |= self.scheduler.accounts.len() > 1;
+        }
+        self.scheduler.gang_reservation = next;
+    }
+
+    /// Requests a round for the time at which the reservation has to yield.
+    pub(super) fn recheck_gang_turn(&mut self) {
+        let reservation = self.scheduler.gang_reservation.as_ref();
+        if let Some(end) = reservation.and_then(|reservation| reservation.turn_ends_at) {
+            self.scheduler.recheck(end);
+        }
+    }
+
+    /// The overdue class with `nodes` that has waited longest, or else the first in serving order.
+    fn next_gang(&self) -> Option<ClassNo> {
+        let rank = |summary: &ClassSummary| {
+            let since = summary.gang_since?;
+            let overdue_since = if self.is_overdue(since) {
+                since
+            } else {
+                self.time
+            };
+            Some((overdue_since, summary.order))
+        };
+        let has_enough_workers = |class| {
+            let needed = self.workers_needed(class);
+            self.kept_workers(class).len() == needed
+                || self.reservable_workers(class).nth(needed - 1).is_some()
+        };
+
+        let namespaces = self.scheduler.waiting.competing.iter();
+        let best_of_each = namespaces.filter_map(|(namespace, classes)| {
+            // Most namespaces have no such step, and need no search.
+            classes.summary()?.gang_since?;
+            let class = self.best_startable(namespace, rank, has_enough_workers)?;
+            Some((rank(classes.get(class)?), class))
+        });
+        best_of_each.min().map(|(_, class)| class)
+    }
+
+    /// The workers that will have room for a rank if nothing more starts on them. Those that have it
+    /// already come first, and then the idlest.
+    fn reservable_workers(&self, class: ClassNo) -> impl Iterator<Item = WorkerNo> {
+        let need = self.need_of(class);
+        let rank = move |load: &WorkerLoad| {
+            let is_busy = !load.free.covers(&need);
+            load.total
+                .covers(&need)
+                .then(|| (is_busy, load.idlest_first()))
+        };
+        let workers = &self.scheduler.workers.by_load;
+        workers.ranked(rank, move |worker| self.is_reservable(class, worker))
+    }
+
+    fn is_reservable(&self, class: ClassNo, worker: WorkerNo) -> bool {
+        let row = self.workers.find(worker);
+        row.is_some_and(|row| self.is_usable(row, &self.scheduler.classes[class]))
+            && self.fits_beside_waiting(class, worker)
+    }
+
+    fn gang_reservation_of(&self, class: ClassNo) -> Option<&GangReservation> {
+        let reservation = self.scheduler.gang_reservation.as_ref();
+        reservation.filter(|reservation| reservation.class == class)
+    }
+
+    /// The workers that the class has reserved so far, and that are still of use to it.
+    fn kept_workers(&self, class: ClassNo) -> BTreeSet<WorkerNo> {
+        let reservation = self.gang_reservation_of(class);
+        let mut workers = reservation
+            .map(|own| own.workers.clone())
+            .unwrap_or_default();
+        workers.retain(|worker| self.is_reservable(class, *worker));
+        workers
+    }
+
+    fn reserve_for_gang(&self, class_no: ClassNo) -> GangReservation {
+        let class = &self.scheduler.classes[class_no];
+        let needed = self.workers_needed(class_no);
+        let previous = self.gang_reservation_of(class_no);
+        let kept = self.kept_workers(class_no);
+
+        let mut workers = Vec::from_iter(kept.iter().copied());
+        if kept.len() < needed {
+            let others = self
+                .reservable_workers(class_no)
+                .filter(|worker| !kept.contains(worker));
+            workers.extend(others.take(needed));
+        } else {
+            // Only a worker that has just gained capacity can be a better choice, so most entries
+            // need no search.
+            let freed = self.scheduler.candidates.difference(&kept);
+            workers.extend(freed.filter(|worker| self.is_reservable(class_no, **worker)));
+        }
+        // The sort is stable, so a worker that is being emptied yields only to one that has room.
+        workers.sort_by_key(|worker| class.free_slots(self.workers.get(*worker)) == 0);
+        workers.truncate(needed);
+
+        let factor = 2_u64
+            .saturating_pow(class.turns_lost.into())
+            .saturating_mul(FIRST_TURN_FACTOR);
+        let new_turn = Span(self.ruleset.reserve_after.0.saturating_mul(factor));
+        let turn_ends_at = previous
+            .and_then(|previous| previous.turn_ends_at)
+            .unwrap_or(self.time + new_turn);
+        GangReservation {
+            class: class_no,
+            workers: workers.into_iter().collect(),
+            turn_ends_at: self.is_overdue(class.blocked_since).then_some(turn_ends_at),
+        }
+    }
+
+    /// The class with `nodes` for which the trials of `class_no` must leave room on the worker.
+    pub(super) fn reserving_gang(&self, class_no: ClassNo, worker: WorkerNo) -> Option<ClassNo> {
+        let reservation = self.scheduler.gang_reservation.as_ref()?;
+        if reservation.class == class_no || !reservation.workers.contains(&worker) {
+            return None;
+        }
+        let holder = &self.scheduler.classes[reservation.class];
+        let class = &self.scheduler.classes[class_no];
+        if self.is_overdue(class.blocked_since) && class.blocked_since < holder.blocked_since {
+            return None;
+        }
+        let is_less_urgent = class.namespace == holder.namespace
+            && class.placement.priority < holder.placement.priority;
+        (is_less_urgent || reservation.turn_ends_at.is_some()).then_some(reservation.class)
+    }
+
+    /// The number of trials of a class for which the reservation leaves room on a worker; `u64::MAX`
+    /// if it need not respect one.
+    pub(super) fn slots_beside_gang(&self, class: ClassNo, worker: WorkerNo) -> u64 {
+        let Some(holder) = self.reserving_gang(class, worker) else {
+            return u64::MAX;
+        };
+        let worker = self.workers.get(worker);
+        let ranks = vec![&self.scheduler.classes[holder]; self.ranks_per_worker(holder)];
+        // The ranks also need leases of the worker, which tiny steps could use up.
+        let leases_left = self
+            .ruleset
+            .worker_leases
+            .saturating_sub(worker.leases + ranks.len() as u32);
+        self.scheduler.classes[class]
+            .slots_beside(worker, &ranks)
+            .min(leases_left.into())
+    }
+}

@@ -1,0 +1,110 @@
+//! What workers and users are told about the processes of a step with `nodes`, its *ranks*.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::Function;
+use dagmar_common::lease::{Barrier, LogRange, Reuse, StartTrial, TrialRank};
+use dagmar_common::record::RankRecord;
+
+use crate::state::State;
+use crate::state::gang::{Gang, Rank, RankSummary};
+
+/// What an attempt with ranks is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GangPhase {
+    Preparing,
+    Running,
+    Stopping,
+}
+
+/// A rank that has yet to finish the current [`GangPhase`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AwaitedRank {
+    pub index: usize,
+    pub worker: Arc<str>,
+    pub is_disconnected: bool,
+}
+
+impl Gang {
+    pub(super) fn phase(&self) -> GangPhase {
+        if self.is_stopping {
+            GangPhase::Stopping
+        } else if self.has_started {
+            GangPhase::Running
+        } else {
+            GangPhase::Preparing
+        }
+    }
+}
+
+impl State {
+    /// Turns the message that would start an ordinary trial into that for one rank.
+    pub(super) fn adapt_to_rank(&self, start: &mut StartTrial, gang: &Gang) {
+        let index = gang.index_of(start.fence);
+        let count = gang.ranks.len() as u32;
+        start.rank = Some(TrialRank {
+            index: index as u32,
+            count,
+            is_local: self.is_local(),
+            address: None,
+        });
+        // The others would wait in vain for a rank that takes a stored result.
+        start.reuse = Reuse::Nothing;
+        // What one rank yields does not count until all have succeeded.
+        start.added_work = None;
+
+        let task = Arc::make_mut(&mut start.task);
+        if self.is_local() {
+            let share = self.workers.get(gang.ranks[index].worker).cpu_millis / count;
+            task.resources.cpu_millis = task.resources.cpu_millis.min(share.max(1));
+        }
+        if index == 0 {
+            return;
+        }
+
+        // Rank 0 alone gives the result, and takes the lock of the pool in a local run.
+        task.returns.clear();
+        task.catalog.put.clear();
+        task.trace = false;
+        task.pool = None;
+        task.mutex = None;
+        // A reproduction takes the recorded result of this step, which needs no process.
+        if task.replay.take().is_some() {
+            task.function = Function::Noop;
+        }
+    }
+
+    pub(super) fn rank_records(&self, ranks: &[RankSummary]) -> Vec<RankRecord> {
+        let mut records = Vec::new();
+        for rank in ranks {
+            let worker = self.workers.id(rank.worker).short();
+            records.push(RankRecord {
+                worker: self.workers.name(rank.worker).clone(),
+                status: rank.status,
+                reason: rank.reason,
+                log: rank.log.map(|log| LogRange { worker, ..log }),
+            });
+        }
+        records
+    }
+
+    pub(super) fn awaited_ranks(&self, gang: &Gang) -> Vec<AwaitedRank> {
+        let is_awaited = |rank: &&Rank| match gang.phase() {
+            GangPhase::Preparing => rank.barrier.is_none(),
+            // At the end barrier, rank 0 waits for the others before it stores its files.
+            GangPhase::Running => {
+                rank.barrier != Some(Barrier::End) || gang.unfinished().count() == 1
+            }
+            GangPhase::Stopping => true,
+        };
+        let describe = |rank: &Rank| {
+            let worker = self.workers.get(rank.worker);
+            AwaitedRank {
+                index: gang.index_of(rank.fence),
+                worker: worker.name.clone(),
+                is_disconnected: worker.suspended_since(self.leader_epoch).is_some(),
+            }
+        };
+        gang.unfinished().filter(is_awaited).map(describe).collect()
+    }
+}

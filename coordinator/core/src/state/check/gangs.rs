@@ -1,0 +1,43 @@
+//! The invariants of the running attempts of steps with `nodes`.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::record::NodeStatus;
+
+use super::holds;
+use crate::state::State;
+use crate::state::run::RunRow;
+
+impl State {
+    pub(super) fn check_gangs(&self, run: &RunRow) -> Result<(), String> {
+        for (row, gang) in &run.gangs {
+            let node = run.nodes.get(*row);
+            holds!(
+                node.status == NodeStatus::Leased && gang.unfinished().next().is_some(),
+                "{gang:?} has outlived its attempt"
+            );
+            for (fence, rank) in (node.fence..).zip(&gang.ranks) {
+                let has_lease = self.leases.get(rank.fence).is_some_and(|lease| {
+                    lease.node == *row
+                        && lease.worker == rank.worker
+                        && lease.is_live == rank.end.is_none()
+                });
+                holds!(
+                    rank.fence.0 == fence && has_lease,
+                    "{rank:?} differs from its lease"
+                );
+                holds!(
+                    rank.end.is_none() || rank.has_succeeded() || gang.is_stopping,
+                    "the peers of {rank:?} were not stopped"
+                );
+            }
+
+            let workers: BTreeSet<_> = gang.ranks.iter().map(|rank| rank.worker).collect();
+            holds!(
+                self.is_local() || workers.len() == gang.ranks.len(),
+                "ranks share a worker in {gang:?}"
+            );
+        }
+        Ok(())
+    }
+}
