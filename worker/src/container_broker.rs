@@ -123,11 +123,23 @@ impl Gatekeeper {
                 return Ok(());
             }
         };
+        // The ranks of a step connect to each other on ports that they choose. But the host's network
+        // includes the abstract sockets of other namespaces, so the operator has to allow it.
+        let has_host_network = task.placement.nodes.is_some();
+        if has_host_network && !self.access.allows_host_network() {
+            let message = format!(
+                "a step with `nodes` needs the host's network; start the worker with `--allow-host-network {}`",
+                self.access.namespace
+            );
+            step_socket::send_first_reply(connection, &json!({"error": message}));
+            return Ok(());
+        }
         let login = selected
             .login
             .map(|login| login.to_variable())
             .unwrap_or_default();
         let grant = Grant {
+            has_host_network,
             gpus: self.gpus.allocated_to(fence),
             extra_mounts: selected.mounts,
             credentials: task.environment.registry_credentials.clone(),

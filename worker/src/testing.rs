@@ -30,6 +30,7 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
             attempt: 2,
             indices: [].into(),
             maps: Arc::default(),
+            call_identity: None,
             granted: LogIndex(1),
         },
         task: Arc::new(Task {
@@ -52,7 +53,11 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

@@ -232,18 +232,22 @@ impl ScalingPolicy {
                 .min(demand.steps),
             None => demand.steps,
         };
-        let wanted = lasting_steps.div_ceil(demand.concurrency(self.steps_per_job(demand)));
+        // A step with `nodes` needs that many different workers, however large they are.
+        let nodes = u64::from(demand.placement.rank_count());
+        let wanted = lasting_steps.div_ceil(demand.concurrency(self.steps_per_job(demand))) * nodes;
         let allowed = match self.backoffs.get(&prefix) {
             Some(backoff) if now < backoff.until => 0,
-            // After a backoff, probe with a single job, which leaves capacity for other steps.
-            Some(_) => wanted.min(1),
+            // After a backoff, probe with the jobs of one step, which leaves capacity for others.
+            Some(_) => wanted.min(nodes),
             None => wanted,
         };
 
         // Subtract the jobs whose workers have yet to join. Also subtract idle workers that cannot
-        // take the steps, since an identical replacement would be idle too.
-        let is_unusable =
-            |worker: &JoinedWorker| worker.is_idle && worker.mismatch(demand).is_some();
+        // take the steps, since an identical replacement would be idle too, and those that wait
+        // for the other workers of a step with `nodes`.
+        let is_unusable = |worker: &JoinedWorker| {
+            worker.is_idle && (nodes > 1 || worker.mismatch(demand).is_some())
+        };
         let jobs = observed.jobs.keys().filter(|job| job.starts_with(&prefix));
         let unused = jobs.filter(|job| observed.workers.get(*job).is_none_or(is_unusable));
         allowed.saturating_sub(unused.count() as u64)

@@ -119,6 +119,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         attempt: 1,
         indices: Arc::from([]),
         maps: Arc::default(),
+        call_identity: None,
         granted: LogIndex(1),
     };
     StartTrial {
@@ -135,7 +136,11 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

@@ -33,6 +33,10 @@ pub struct ContainerGrants {
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_credentials)]
     #[arg(env = CREDENTIALS_VARIABLE, value_delimiter = ',')]
     registry_credentials: Vec<Granted<NamedCredentials>>,
+    /// Give the host's network to the containers of this namespace's steps with `nodes`
+    /// (repeatable). Only for clusters with several namespaces
+    #[arg(long, value_name = "NAMESPACE")]
+    allow_host_network: Vec<Namespace>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -97,6 +101,13 @@ impl ContainerAccess {
             }
         }
         Ok(selected)
+    }
+
+    /// Whether the broker may put a container into the host's network.
+    pub fn allows_host_network(&self) -> bool {
+        self.grants
+            .as_ref()
+            .is_some_and(|grants| grants.allow_host_network.contains(&self.namespace))
     }
 
     fn find_mount(&self, name: &str) -> Result<NamedMount, Error> {

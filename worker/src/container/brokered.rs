@@ -74,6 +74,7 @@ pub struct Grant {
     pub limits: ContainerLimits,
     /// The step's GPUs, as `CUDA_VISIBLE_DEVICES` names them on the host.
     pub gpus: Vec<String>,
+    pub has_host_network: bool,
 }
 
 /// In a client: runs the command line `argv` in the specified container.
@@ -284,6 +285,9 @@ impl Request {
         let mut body = client::create_body(&spec, self.process, &grant.user, binds);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
+        if grant.has_host_network {
+            body.host_config.get_or_insert_default().network_mode = Some("host".to_owned());
+        }
         let random = getrandom::u64().map_err(ContainerError::RandomName)?;
         let name = format!("dagmar-{random:016x}");
         let exit = client::execute(engine, &name, &spec, image, body, next_interrupt).await;

@@ -1,6 +1,6 @@
 //! The command-line flags of the worker daemon, and their parsers.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -34,6 +34,10 @@ pub struct WorkerArguments {
     /// Display name of the worker [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
+    /// IP address at which other workers reach this one, for steps with `nodes` [default: the
+    /// address from which it reaches the coordinator]
+    #[arg(long, value_name = "IP")]
+    pub advertise: Option<IpAddr>,
     /// Number of CPUs available to steps [default: all]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub cpus: Option<u32>,

@@ -40,6 +40,7 @@ use crate::run_as::{self, RunAs, StepRights, set_mode};
 use crate::stages::{STEP_DIRS, Stages, StorageSettings};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::homes::{HOMES_DIR, RunHomes};
+use crate::task::ranks::HostAddress;
 use crate::task::secret_grants::HostSecrets;
 use crate::task::thread_counts;
 use crate::trial_records::{self, Leftovers};
@@ -160,6 +161,7 @@ impl Tenants {
             limits: Some(limits),
             containers,
             on_disconnect: keep_running(&root),
+            host_address: self.host_address(),
             gpus: GpuOffer {
                 names: self.gpus.clone(),
                 default_visible,
@@ -175,6 +177,14 @@ impl Tenants {
             stages,
             broker,
         })
+    }
+
+    fn host_address(&self) -> HostAddress {
+        if let Some(address) = self.arguments.advertise {
+            return HostAddress::Fixed(address);
+        }
+        let coordinators = self.endpoints.all().into_iter();
+        HostAddress::Towards(coordinators.map(|address| address.host).collect())
     }
 
     /// Opens the tenant's directory to its user, and confines the steps of a namespace to it.

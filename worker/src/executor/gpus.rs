@@ -10,7 +10,7 @@
 
 mod registry;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -104,11 +104,11 @@ fn millis_per_device(start: &StartTrial) -> u64 {
 }
 
 impl TenantGpus {
-    /// All grants of the tenant. A busy resident process shares its grant with its trial, so only
-    /// idle ones are added, to avoid counting a grant twice.
+    /// All grants of the tenant, each once. A resident process shares its grant with its trials.
     fn grants(&self) -> impl Iterator<Item = &Arc<Grant>> {
-        let idle = self.idle_process_sets().map(|(_, grant)| grant);
-        self.trials.values().chain(idle)
+        let mut seen = BTreeSet::new();
+        let all = self.trials.values().chain(self.process_sets.values());
+        all.filter(move |grant| seen.insert(Arc::as_ptr(grant)))
     }
 
     fn idle_process_sets(&self) -> impl Iterator<Item = (&u64, &Arc<Grant>)> {
@@ -185,6 +185,12 @@ impl GpuAllocator {
             return Ok(());
         }
         let offered = self.offered.names.len() as u64;
+        if start.local_rank().is_some() && placement.gpus_of_all_ranks() > offered {
+            return Err(GpuError::TooFew {
+                requested_millis: placement.gpus_of_all_ranks().saturating_mul(WHOLE_GPU),
+                offered,
+            });
+        }
         if count > offered {
             return Err(GpuError::TooFew {
                 requested_millis: placement.gpu_millis(),

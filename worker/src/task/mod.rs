@@ -10,6 +10,7 @@ pub mod outputs;
 pub mod parameters;
 pub mod pass_env;
 pub mod python;
+pub mod ranks;
 pub mod resident_functions;
 pub mod secret_cache;
 pub mod secret_grants;

@@ -265,6 +265,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
             attempt: 1,
             indices: [2].into(),
             maps: Arc::default(),
+            call_identity: None,
             granted: LogIndex(1),
         },
         task: Arc::new(Task {
@@ -287,7 +288,11 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        added_work: None,
         shared_gpu: None,
+        rank: None,
+        start_spacing: None,
+        process: None,
         outdated_checkpoint: None,
         build_inputs: None,
     }

@@ -101,6 +101,13 @@ fn a_worker_is_started_once_for_each_step_up_to_the_limit() {
 }
 
 #[test]
+fn a_step_with_nodes_gets_a_worker_for_each_rank() {
+    let mut demand = queued(1, 250);
+    demand.placement.nodes = Some(3);
+    assert_eq!(Harness::new(group()).poll(&[demand]), [1, 1, 1]);
+}
+
+#[test]
 fn steps_share_a_worker_if_they_need_fractional_cpus_or_the_group_allows_it() {
     assert_eq!(Harness::new(group()).poll(&[queued(8, 250)]), [1, 1]);
     let mut several = Harness::new(ScalingGroup {
@@ -121,6 +128,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
         amounts,
         requires,
         priority: 0,
+        nodes: None,
     };
     let time_limit = Some(Span::from_secs(600));
     let demand = [Demand {

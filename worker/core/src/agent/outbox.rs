@@ -3,7 +3,9 @@
 use std::mem;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{FromWorker, Outcome, ReturnedLease, StartedTrial, TrialStatus};
+use dagmar_common::lease::{
+    BarrierNotice, FromWorker, Outcome, ReturnedLease, StartedTrial, TrialStatus,
+};
 use dagmar_common::limits::{OUTCOME_BATCH_DELAY, OUTCOME_BATCH_MAX, OUTCOMES_MESSAGE_BYTES_MAX};
 use dagmar_common::time::Span;
 
@@ -18,6 +20,7 @@ pub(super) struct Outbox {
     pub started: Vec<StartedTrial>,
     pub outcomes: Vec<Outcome>,
     pub returned: Vec<ReturnedLease>,
+    pub barriers: Vec<BarrierNotice>,
 }
 
 impl Agent {
@@ -106,6 +109,9 @@ impl Agent {
         }
         if !outbox.returned.is_empty() {
             stream.send(FromWorker::Returned(outbox.returned), out);
+        }
+        for notice in outbox.barriers {
+            stream.send(FromWorker::AtBarrier(notice), out);
         }
         stream.send_heartbeat_if_due(self.now.boot, out);
         self.outbox.outcomes = delayed;

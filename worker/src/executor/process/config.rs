@@ -23,6 +23,7 @@ use crate::task::environment::Environments;
 use crate::task::homes::RunHomes;
 use crate::task::pass_env::PassEnvRules;
 use crate::task::python::PythonSdk;
+use crate::task::ranks::HostAddress;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::thread_counts;
 
@@ -51,6 +52,8 @@ pub struct ExecutorConfig {
     /// The directory of locks that several workers share. None: the coordinator alone decides who
     /// holds one.
     pub mutexes: Option<PathBuf>,
+    /// Where the other ranks of a step with `nodes` reach this host.
+    pub host_address: HostAddress,
     pub gpus: GpuOffer,
     pub gpu_claims: GpuClaims,
     /// None: tasks are measured, but not limited.
@@ -101,6 +104,7 @@ impl ExecutorConfig {
             grace: TERMINATION_GRACE_PERIOD,
             on_disconnect,
             mutexes: None,
+            host_address: HostAddress::LOOPBACK,
             limits: None,
             shared_python: None,
             read_large_value: large_value::no_catalog(),

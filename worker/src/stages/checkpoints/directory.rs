@@ -36,13 +36,17 @@ pub struct CheckpointDir {
     /// An unpacked checkpoint, which is moved to `path` when the attempt starts.
     restored: Mutex<Option<Restored>>,
     /// What the stored checkpoint holds. Locked during a save, and None once the attempt has
-    /// finished, which prevents further saves.
+    /// finished, which prevents further saves. Always None for a rank other than 0.
     pub(super) saved: Mutex<Option<SavedFiles>>,
 }
 
 impl CheckpointDir {
     pub fn new(parent: &Path, start: &StartTrial) -> CheckpointDir {
-        let step = format!("{}/{}", start.name.run_id, start.name.path);
+        let mut step = format!("{}/{}", start.name.run_id, start.name.path);
+        // Each rank has a copy of its own, as it would on a cluster.
+        if let Some(rank) = start.local_rank().filter(|rank| rank.index > 0) {
+            step += &format!(" rank {}", rank.index);
+        }
         CheckpointDir {
             path: parent.join(format!("{PREFIX}{:.24}", Digest::of(step.as_bytes()))),
             is_open: AtomicBool::new(false),
@@ -50,7 +54,7 @@ impl CheckpointDir {
             is_unused: AtomicBool::new(false),
             origin: OnceLock::new(),
             restored: Mutex::default(),
-            saved: Mutex::new(Some(SavedFiles::default())),
+            saved: Mutex::new(start.gives_result().then(SavedFiles::default)),
         }
     }
 
@@ -99,7 +103,9 @@ impl CheckpointDir {
 
     pub(super) fn set_restored(&self, mut restored: Restored) {
         self.origin.get_or_init(|| restored.origin);
-        *lock(&self.saved) = Some(std::mem::take(&mut restored.files));
+        if let Some(saved) = &mut *lock(&self.saved) {
+            *saved = std::mem::take(&mut restored.files);
+        }
         *lock(&self.restored) = Some(restored);
     }
 

@@ -98,12 +98,20 @@ impl Workspaces {
                 self.checkpoints.announce(start.fence);
                 return Ok(());
             }
+            // The other ranks leave the discarding to rank 0.
+            Ok(None) if !start.gives_result() => return Ok(()),
             Ok(None) => {}
             Err(error) if is_staging_failure(&error) => return Err(error),
             // A late save of the previous attempt has replaced the checkpoint while it was
             // unpacked, and freed its blobs. Restore the new one.
             Err(_) if self.current_checkpoint(start)? != Some(root) => {
                 return self.restore_checkpoint(start);
+            }
+            // Another rank may have restored it. A staging failure makes all of them start again.
+            Err(error) if start.rank.is_some() => {
+                self.discard_checkpoint(start, &NOT_AWAITED)?;
+                let cause = io::Error::other(error.to_string());
+                return Err(Error::storage("restore", attempt.checkpoint.path(), &cause));
             }
             Err(error) => warn!(
                 "cannot restore the checkpoint of {}; starting without it: {error}",
