@@ -287,6 +287,9 @@ mod tests {
         });
         check("pool", Policy, |task| task.pool = Some("db".into()));
         check("reuse", Execution, |task| function(task).is_resident = true);
+        check("concurrency", Execution, |task| {
+            function(task).concurrency = Some(2)
+        });
         check("cache", Observation, |task| {
             task.cache = Some(CachePolicy::default());
         });

@@ -164,6 +164,7 @@ fn python_function(path: &str, defaults: &Defaults<'_>) -> PythonFunction {
         cold_start: defaults.cold_start,
         warm_modules: defaults.warm_modules.clone(),
         is_resident: defaults.is_resident,
+        concurrency: None,
         conversion: defaults.conversion,
         python_values: Vec::new(),
     }

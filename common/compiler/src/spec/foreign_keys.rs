@@ -255,7 +255,7 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         "write `max_parallel: 4`; `dagmar run --jobs N` limits a whole local run",
     ),
     entry(
-        "concurrency resource_group synchronization slots lock",
+        "resource_group synchronization slots lock",
         &[&TASK],
         "write `pool: warehouse` to limit such steps across all runs, or `mutex: warehouse` to run \
          one at a time",

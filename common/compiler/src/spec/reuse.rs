@@ -52,7 +52,13 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
 /// Warns if the task runs in a container or under an executor plugin, where no process is reused.
 /// The configuration can select either, so it must have been applied to `task` already.
 pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
-    let Some(reuse) = fields.get("reuse") else {
+    // `concurrency` implies `reuse`. Name the key that the user wrote.
+    let key = if fields.get("concurrency").is_some() {
+        "concurrency"
+    } else {
+        "reuse"
+    };
+    let Some(field) = fields.get(key) else {
         return;
     };
     if task.resident_function().is_none() {
@@ -64,13 +70,13 @@ pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut
         return;
     }
     let message = match (&task.environment.executor, &task.environment.container) {
-        (Some(_), _) => "`reuse` has no effect under an executor plugin",
-        (None, Some(_)) => "`reuse` has no effect in a container",
+        (Some(_), _) => format!("`{key}` has no effect under an executor plugin"),
+        (None, Some(_)) => format!("`{key}` has no effect in a container"),
         (None, None) => return,
     };
 
     let help = "each attempt starts a new process; use `batch` on the map to do more work in each";
     report
-        .warning(DiagnosticCode::IneffectiveReuse, reuse.key.span, message)
+        .warning(DiagnosticCode::IneffectiveReuse, field.key.span, message)
         .help(help);
 }

@@ -194,6 +194,33 @@ fn reuse_needs_a_python_function_that_is_not_exclusive() {
 }
 
 #[test]
+fn concurrency_implies_reuse_and_refuses_what_needs_a_process_of_its_own() {
+    let step = |keys: &str| {
+        format!("steps:\n  a: {{concurrency: 8, command_type: python, command: a.b, {keys}}}\n")
+    };
+    let mut graph = graph(&step("retry: 2"));
+    assert_eq!(graph.tasks[0].resident_function(), Some("a.b"));
+    assert_eq!(graph.tasks[0].concurrency(), Some(8));
+    graph.tasks[0].guarantees.at_most_once = true;
+    assert!(graph.verify().is_err());
+
+    check(
+        &step("idempotent: false"),
+        &[
+            "2:7 E0124 `concurrency` cannot be combined with `idempotent: false` (an item runs again \
+           if another one ends their process; remove one of the two)",
+        ],
+    );
+    check(
+        &step("exclusive: true"),
+        &[
+            "2:7 E0124 `concurrency` cannot be combined with `exclusive` (an exclusive attempt needs \
+           a process of its own; remove one of the two)",
+        ],
+    );
+}
+
+#[test]
 fn reuse_in_a_container_is_a_warning() {
     check(
         "container: tools\nsteps:\n  a: {reuse: true, command_type: python, command: a.b}\n",

@@ -325,6 +325,7 @@ impl SingleStep {
         if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
             // One call has nothing to share a process with, and a debugger needs its own.
             function.is_resident = false;
+            function.concurrency = None;
         }
 
         let graph = Graph {

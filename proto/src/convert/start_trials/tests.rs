@@ -34,6 +34,8 @@ fn trial(script: &str) -> StartTrial {
             indices: [].into(),
             maps: Arc::default(),
             call_identity: None,
+            is_in_stream: false,
+            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {
