@@ -157,12 +157,13 @@ impl Supervisor {
             usage: Usage::default(),
         });
         // Released first, so that the next task can start while the exit is reported.
-        self.spawners.release(task.cpu_millis);
+        self.spawners.release(std::mem::take(&mut task.cpu_millis));
         self.finish(slot, reaped, leader_exit.at, now);
     }
 
     /// Removes a task whose processes are all gone, and reports its exit.
     pub(crate) fn finish(&mut self, slot: u32, reaped: Reaped, at_us: u64, now: u64) {
+        self.on_shared_process_gone(slot, &reaped, now);
         let Some(task) = self.tasks.remove(slot) else {
             return;
         };
@@ -294,7 +295,7 @@ impl Supervisor {
         marks.fence
     }
 
-    fn process(&mut self, slot: u32) -> Option<&mut Process> {
+    pub(crate) fn process(&mut self, slot: u32) -> Option<&mut Process> {
         self.tasks.get_mut(slot)?.process.as_mut()
     }
 }

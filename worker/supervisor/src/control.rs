@@ -12,7 +12,8 @@ use rustix::net::sockopt::socket_peercred;
 
 use crate::event_loop::Supervisor;
 use crate::limits::EXCLUSIVE_GRACE_US;
-use crate::protocol::{Event, ExitCause, Exited, FrameReader, ListedTask, OnClose, SpawnStage};
+use crate::protocol::{Event, ExitCause, Exited, FrameReader, OnClose, SpawnStage};
+use crate::task::Task;
 
 impl Supervisor {
     /// Handles a closed control socket. Returns whether the supervisor continues without a daemon.
@@ -86,20 +87,18 @@ impl Supervisor {
             self.send_welcome();
         }
 
-        let tasks = self.tasks.iter().filter(|task| !task.is_idle).map(|task| {
-            let process = task.process.as_ref();
-            let cause = process.map_or(ExitCause::Natural, |process| process.cause());
-            let started = process.map(|process| process.started(task.fence));
-            ListedTask {
-                fence: task.fence,
-                started,
-                cause,
-            }
-        });
+        let tasks = self
+            .tasks
+            .iter()
+            .filter(|task| !task.is_idle)
+            .map(Task::listed);
         self.outgoing.push(&Event::TaskList(tasks.collect()));
         self.outgoing.push_backlog();
         for exited in self.unacknowledged.values() {
             self.outgoing.push(&exited.event());
+        }
+        for fence in self.awaiting_turn.keys().copied() {
+            self.outgoing.push(&Event::AwaitsTurn { fence });
         }
     }
 

@@ -28,8 +28,9 @@ use crate::output::PipeState;
 use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream, unread_file};
 use crate::requests::SpawnSettings;
+use crate::shared_processes::SharedSets;
 use crate::spawn::{SpawnError, Spawned};
-use crate::spawners::{FinishedJob, JobOutcome, Spawners};
+use crate::spawners::{FinishedJob, JobOutcome, PendingJob, Spawners};
 use crate::started_fences::StartedFences;
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
@@ -99,6 +100,9 @@ pub struct Supervisor {
     pub(crate) mask_cache: MaskCache,
     /// Released process sets that still have processes or tasks.
     pub(crate) released_process_sets: BTreeSet<u64>,
+    pub(crate) shared_sets: SharedSets,
+    /// The jobs that wait for `Request::GiveTurn`, by their fences.
+    pub(crate) awaiting_turn: BTreeMap<u64, PendingJob>,
     pub(crate) tasks: TaskTable,
     pub(crate) spawners: Spawners,
     pub(crate) outgoing: Outgoing,
@@ -189,6 +193,8 @@ impl Supervisor {
             spawn_settings: BTreeMap::new(),
             mask_cache: MaskCache::default(),
             released_process_sets: BTreeSet::new(),
+            shared_sets: SharedSets::default(),
+            awaiting_turn: BTreeMap::new(),
             tasks: TaskTable::default(),
             spawners: Spawners::start(epoll.clone(), waker.clone())?,
             outgoing: Outgoing::default(),
@@ -269,6 +275,7 @@ impl Supervisor {
             }
 
             self.dismiss_released(now);
+            self.queue_held_items();
             self.start_resident_tasks(now);
             self.stop_overdue(now);
             self.sweep_orphans_if_due(now);
@@ -276,6 +283,8 @@ impl Supervisor {
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
             }
+
+            self.throttle_shared_processes();
 
             if self
                 .reconnect_deadline
@@ -405,6 +414,9 @@ impl Supervisor {
         self.spawners.take_finished(&mut finished);
         for FinishedJob { slot, outcome } in finished.drain(..) {
             match outcome {
+                JobOutcome::Running(spawned) if self.is_in_shared_set(slot) => {
+                    self.track_shared_process(slot, spawned, now);
+                }
                 JobOutcome::Running(spawned) => self.track_running(slot, spawned, now),
                 JobOutcome::Exited {
                     spawned,
@@ -447,8 +459,12 @@ impl Supervisor {
         };
         let due = task.due();
         let stop_request = task.stop_request.take();
+        let is_waiting = task.wait.is_some();
         self.tasks.set_timer(slot, due);
         self.watch_pipes(slot);
+        if is_waiting {
+            self.apply_wait(slot, now);
+        }
         // This request arrived during the spawn, when there was no process to signal yet.
         if let Some(stop_request) = stop_request {
             self.request_stop(slot, stop_request, now);
@@ -525,19 +541,16 @@ impl Supervisor {
         }
     }
 
-    /// Watches for the socket of a resident process to become writable while a task is unsent.
-    pub(crate) fn watch_writable(&mut self, slot: u32) {
+    /// Updates the events for which epoll watches the socket of a resident process.
+    pub(crate) fn watch_socket(&mut self, slot: u32) {
         let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) else {
             return;
         };
-        let has_unsent = resident.has_unsent();
-        if resident.awaits_writable != has_unsent {
-            resident.awaits_writable = has_unsent;
-            let flags = if has_unsent {
-                EventFlags::IN | EventFlags::OUT
-            } else {
-                EventFlags::IN
-            };
+        let mut flags = EventFlags::empty();
+        flags.set(EventFlags::IN, !resident.is_throttled);
+        flags.set(EventFlags::OUT, resident.has_unsent());
+        if resident.watched_events != flags {
+            resident.watched_events = flags;
             let data = EventData::new_u64(token(slot, TaskFd::Socket));
             // Unlike adding a registration, changing one needs no memory, so it does not fail.
             let _ = epoll::modify(&*self.polling.epoll, resident.socket(), data, flags);
@@ -611,6 +624,9 @@ impl Supervisor {
         budget: usize,
         now: u64,
     ) -> PipeState {
+        if self.is_in_shared_set(slot) {
+            return self.read_shared_pipe(slot, stream, budget, now);
+        }
         let flush_by = self.flush_by(now);
         let Some(task) = self.tasks.get_mut(slot) else {
             return PipeState::Closed;
@@ -633,6 +649,10 @@ impl Supervisor {
             let Some(task) = self.tasks.get_mut(slot) else {
                 continue;
             };
+            if task.item.is_some() {
+                self.on_item_timer(slot, now);
+                continue;
+            }
             task.on_timer(now);
             let due = task.due();
             self.tasks.set_timer(slot, due);

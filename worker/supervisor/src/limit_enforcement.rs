@@ -171,6 +171,7 @@ impl Supervisor {
             .tasks
             .slots()
             .into_iter()
+            .chain(self.shared_sets.busy_slots())
             .filter_map(|slot| self.target(slot))
             .collect();
         if targets.is_empty() {
@@ -212,9 +213,12 @@ impl Supervisor {
     fn apply_sample(&mut self, target: &Target, sample: &Sample) {
         // The task may have ended while the thread was sampling, and its slot may have been reused.
         let task = self.tasks.get_mut(target.slot);
-        let Some(task) = task.filter(|task| task.fence == target.fence && !task.is_idle) else {
+        let Some(task) = task.filter(|task| task.fence == target.fence) else {
             return;
         };
+        if task.is_idle && !self.shared_sets.has_items(task) {
+            return;
+        }
         let Some(process) = &mut task.process else {
             return;
         };

@@ -135,3 +135,9 @@ pub const IMPORT_WAIT_US: u64 = 100_000;
 
 /// A fork key that failed gets a new server after this long without a task.
 pub const COLD_KEY_TTL_US: u64 = 60_000_000;
+
+/// A task in a shared process cannot be killed alone. It gets this long to end, and then the whole
+/// process is killed.
+pub const SHARED_KILL_GRACE_US: u64 = 1_000_000;
+/// How often a task that has timed out checks whether another one still blocks their event loop.
+pub const BLOCKED_LOOP_POLL_INTERVAL_US: u64 = 100_000;

@@ -56,6 +56,10 @@ impl Lock {
         })
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Takes the lock if it is free.
     pub fn try_acquire(&self) -> Result<Option<OwnedFd>, Errno> {
         let file = if self.path.is_dir() {
@@ -96,34 +100,48 @@ impl Lock {
 fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     // Whoever has locked the directory is the only one to count and take slots.
-    let Some(directory) = try_lock(rustix::fs::open(pool, flags, Mode::empty())?)? else {
+    let Some(_directory) = try_lock(rustix::fs::open(pool, flags, Mode::empty())?)? else {
         return Ok(None);
     };
+
+    // Counting takes long in a large pool, and is needed only if the pool has shrunk.
+    let size = pool_size(pool);
+    let has_shrunk = size.is_some_and(|size| slot_file(pool, size).exists());
 
     let mut slots = 0;
     let mut held = 0;
     let mut free = None;
     while slot_file(pool, slots).exists() {
         match try_lock(open(&slot_file(pool, slots))?)? {
+            Some(file) if !has_shrunk => return Ok(Some(file)),
             Some(file) => free = free.or(Some(file)),
             None => held += 1,
         }
         slots += 1;
     }
 
-    if pool_size(pool).is_some_and(|size| held >= size) {
+    if size.is_some_and(|size| held >= size) {
         return Ok(None);
     }
     if free.is_some() {
         return Ok(free);
     }
 
-    // All existing slots are held, so add one. It gets the owner of the pool, who could otherwise
-    // not open a file that was created under `sudo`.
-    let file = open(&slot_file(pool, slots))?;
-    let owner = rustix::fs::fstat(&directory)?;
+    // All existing slots are held, so add one.
+    try_lock(open_in_pool(pool, &slot_file(pool, slots))?)
+}
+
+/// Opens or creates a file of a pool. It gets the owner of the pool, who could otherwise not open a
+/// file that was created under `sudo`.
+pub(crate) fn open_in_pool(pool: &Path, path: &Path) -> Result<OwnedFd, Errno> {
+    let file = open(path)?;
+    let owner = rustix::fs::lstat(pool)?;
+    // A second link could lead to any file of the system, which must keep its owner.
+    if rustix::fs::fstat(&file)?.st_nlink > 1 {
+        return Err(Errno::MLINK);
+    }
     let _ = std::os::unix::fs::fchown(&file, Some(owner.st_uid), Some(owner.st_gid));
-    try_lock(file)
+    Ok(file)
 }
 
 fn open(path: &Path) -> Result<OwnedFd, Errno> {
@@ -131,7 +149,7 @@ fn open(path: &Path) -> Result<OwnedFd, Errno> {
     rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)
 }
 
-fn try_lock(file: OwnedFd) -> Result<Option<OwnedFd>, Errno> {
+pub(crate) fn try_lock(file: OwnedFd) -> Result<Option<OwnedFd>, Errno> {
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(file)),
         Err(Errno::WOULDBLOCK) => Ok(None),

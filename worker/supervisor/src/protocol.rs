@@ -121,6 +121,26 @@ pub enum Request<'a> {
     Shutdown {
         grace_us: u64,
     },
+    /// The next spawn with this fence waits for `GiveTurn`. It then starts at least `spacing_us`
+    /// after the previous one that had the same number as its `pool`.
+    Pace {
+        fence: u64,
+        pool: u64,
+        spacing_us: u64,
+    },
+    /// A running task starts to wait for other tasks, or continues if `wait` is None.
+    SetWaiting {
+        fence: u64,
+        wait: Option<Wait>,
+    },
+    /// Follows `Resident`. The set has a single process, which runs all its tasks at the same time.
+    Concurrent {
+        fence: u64,
+    },
+    /// Answers [`Event::AwaitsTurn`].
+    GiveTurn {
+        fence: u64,
+    },
 }
 
 impl<'a> Request<'a> {
@@ -142,6 +162,12 @@ impl<'a> Request<'a> {
             _ => true,
         }
     }
+}
+
+/// The state of a task that waits for others, and leaves its CPUs to them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Wait {
+    pub pauses_time_limit: bool,
 }
 
 /// Behaviour of the supervisor when the control socket closes.
@@ -257,6 +283,11 @@ pub enum Event<'a> {
     /// Tasks that could be forked start cold from now on.
     ForkUnavailable {
         reason: &'a str,
+    },
+    /// A task with [`Request::Pace`] lacks nothing but the leader's permission to start. This is
+    /// repeated to each new daemon.
+    AwaitsTurn {
+        fence: u64,
     },
 }
 

@@ -16,19 +16,23 @@ use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
+use crate::pacing::Pace;
 use crate::packed::PackedView;
 use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, Spawn};
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{CgroupJob, GuardJob, Job, SpawnError};
+use crate::spawners::PendingJob;
 use crate::task::{StopRequest, Task};
 
 /// The optional settings of a task, each from a request of its own.
 #[derive(Default)]
 pub(crate) struct SpawnSettings {
     lock: Option<Lock>,
+    pace: Option<Pace>,
     masks: Option<Masks>,
     fork_key: Option<ForkKey>,
     process_set: Option<u64>,
+    is_concurrent: bool,
     /// Whether the task waits until the idle processes of released process sets are gone.
     awaits_released: bool,
 }
@@ -102,6 +106,13 @@ impl Supervisor {
                     self.settings_for(fence).lock = Some(lock);
                 }
             }
+            Request::Pace {
+                fence,
+                pool,
+                spacing_us,
+            } => {
+                self.settings_for(fence).pace = Some(Pace::Spacing { pool, spacing_us });
+            }
             Request::Secrets { fence, values } => self.set_secrets(fence, values)?,
             Request::Fork {
                 fence,
@@ -112,6 +123,7 @@ impl Supervisor {
             Request::Resident { fence, process_set } => {
                 self.settings_for(fence).process_set = Some(process_set);
             }
+            Request::Concurrent { fence } => self.settings_for(fence).is_concurrent = true,
             Request::AwaitReleased { fence } => {
                 self.settings_for(fence).awaits_released = true;
             }
@@ -125,6 +137,12 @@ impl Supervisor {
             }
             Request::Kill { fence } => self.request_stop_by_fence(fence, StopRequest::Kill, now),
             Request::Recall { fence } => self.recall_task(fence),
+            Request::SetWaiting { fence, wait } => self.set_waiting(fence, wait, now),
+            Request::GiveTurn { fence } => {
+                if let Some(pending) = self.awaiting_turn.remove(&fence) {
+                    self.pass_to_spawners(pending);
+                }
+            }
             Request::List => self.send_task_list(),
             Request::Acknowledge { fence } => {
                 self.unacknowledged.remove(&fence);
@@ -193,7 +211,7 @@ impl Supervisor {
     /// Drops a task if it is still queued.
     fn recall_task(&mut self, fence: u64) {
         if let Some(slot) = self.tasks.slot_of(fence)
-            && self.spawners.dequeue(slot)
+            && self.dequeue(slot)
         {
             self.report_dequeued(slot);
         }
@@ -212,9 +230,11 @@ impl Supervisor {
         // Take the settings first, so that a rejected spawn leaves none behind.
         let SpawnSettings {
             lock,
+            pace,
             masks,
             fork_key,
             process_set,
+            is_concurrent,
             awaits_released,
         } = self.spawn_settings.remove(&fence).unwrap_or_default();
         let Some(environment) = self.admit_or_reject(spawn) else {
@@ -244,10 +264,40 @@ impl Supervisor {
             lock: None,
         };
 
-        let Some(lock) = lock else {
-            return self.spawners.push(job);
-        };
-        if let Err(error) = self.spawners.push_when_locked(job, lock) {
+        let pending = PendingJob { job, lock, pace };
+        match process_set {
+            Some(process_set) if is_concurrent => {
+                self.shared_sets.hold(process_set, fence, pending)
+            }
+            _ => self.queue_job(pending),
+        }
+    }
+
+    /// Removes the job of a task from wherever it waits; false if it has started.
+    fn dequeue(&mut self, slot: u32) -> bool {
+        if let Some(task) = self.tasks.get(slot)
+            && self.awaiting_turn.remove(&task.fence).is_some()
+        {
+            return true;
+        }
+        self.withdraw_held(slot) || self.spawners.dequeue(slot)
+    }
+
+    pub(crate) fn queue_job(&mut self, pending: PendingJob) {
+        // Only the leader knows when the tasks of this pool start on other workers.
+        if pending.pace.is_some()
+            && let Some(task) = self.tasks.get(pending.job.slot)
+        {
+            self.outgoing.push(&Event::AwaitsTurn { fence: task.fence });
+            self.awaiting_turn.insert(task.fence, pending);
+        } else {
+            self.pass_to_spawners(pending);
+        }
+    }
+
+    fn pass_to_spawners(&mut self, PendingJob { job, lock, pace }: PendingJob) {
+        let slot = job.slot;
+        if let Err(error) = self.spawners.push_when_locked(job, lock, pace) {
             let errno = Errno::from_io_error(&error).unwrap_or(Errno::AGAIN);
             self.report_spawn_failure(slot, SpawnError::lock_failed(errno));
         }
@@ -309,10 +359,13 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
         };
+        if task.item.is_some() {
+            return self.request_item_stop(slot, stop_request, now);
+        }
         let Some(process) = &mut task.process else {
-            if self.spawners.dequeue(slot) {
+            if self.dequeue(slot) {
                 self.report_dequeued(slot);
-            } else {
+            } else if let Some(task) = self.tasks.get_mut(slot) {
                 // A spawn thread is starting the process. `track_running` applies the request.
                 task.stop_request = Some(stop_request);
             }

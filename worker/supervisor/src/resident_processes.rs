@@ -16,6 +16,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
@@ -93,8 +94,10 @@ pub struct Resident {
     peer: OwnedFd,
     /// The rest of a task that did not fit into the socket.
     unsent: Vec<u8>,
-    /// Whether epoll watches for the socket to become writable.
-    pub awaits_writable: bool,
+    /// The events for which epoll watches the socket.
+    pub watched_events: EventFlags,
+    /// Whether its messages stay unread, because they carry output for which there is no room.
+    pub is_throttled: bool,
     is_dismissed: bool,
     /// What the latest task was given.
     environment: Environment,
@@ -110,7 +113,8 @@ impl Resident {
             socket,
             peer,
             unsent: Vec::new(),
-            awaits_writable: false,
+            watched_events: EventFlags::IN,
+            is_throttled: false,
             is_dismissed: false,
             environment: job.full_environment().after_launchers(),
             argv: job.argv.clone(),
@@ -145,7 +149,7 @@ impl Resident {
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Write);
     }
 
-    fn enqueue(&mut self, job: Job) {
+    pub fn enqueue(&mut self, job: Job) {
         let argv = if job.argv == self.argv {
             PackedView::default()
         } else {
@@ -156,15 +160,18 @@ impl Resident {
         let changes = self.environment.changes_to(&environment);
 
         let count = format!("{}\0", argv.iter().count());
-        let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        self.unsent.extend((length as u32).to_ne_bytes());
-        for part in parts.iter() {
-            self.unsent.extend_from_slice(part);
-        }
+        self.enqueue_message(&[count.as_bytes(), argv.bytes(), changes.view().bytes()]);
 
         self.environment = environment;
         self.argv = job.argv;
+    }
+
+    pub fn enqueue_message(&mut self, parts: &[&[u8]]) {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        self.unsent.extend((length as u32).to_ne_bytes());
+        for part in parts {
+            self.unsent.extend_from_slice(part);
+        }
     }
 
     /// Sends as much as the socket takes.
@@ -185,6 +192,10 @@ impl Supervisor {
     /// so that the end of one task and the start of the next cost one wakeup.
     pub(crate) fn start_resident_tasks(&mut self, now: u64) {
         while let Some((job, ResidentJob { process_set, fence })) = self.spawners.pop_resident() {
+            if self.is_in_shared_set(job.slot) {
+                self.start_item(job, ResidentJob { process_set, fence }, now);
+                continue;
+            }
             let Some(slot) = self.tasks.start_in_idle_process(job.slot, process_set, now) else {
                 self.spawners.start_process(job);
                 continue;
@@ -210,12 +221,15 @@ impl Supervisor {
     pub(crate) fn send_to_resident(&mut self, slot: u32) {
         if let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) {
             resident.send();
-            self.watch_writable(slot);
+            self.watch_socket(slot);
         }
     }
 
     /// Starts the time of a task whose process has loaded, and ends a task that has finished.
     pub(crate) fn receive_from_resident(&mut self, slot: u32, now: u64) {
+        if self.is_in_shared_set(slot) {
+            return self.receive_from_shared(slot, now);
+        }
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
         };
@@ -304,6 +318,7 @@ impl Supervisor {
     pub(crate) fn release_all_process_sets(&mut self, now: u64) {
         self.released_process_sets
             .extend(self.tasks.iter().filter_map(|task| task.process_set));
+        self.released_process_sets.extend(self.shared_sets.ids());
         self.dismiss_released(now);
     }
 
@@ -321,6 +336,7 @@ impl Supervisor {
             };
             if tasks().next().is_none() {
                 self.released_process_sets.remove(&process_set);
+                self.shared_sets.remove(process_set);
                 self.outgoing
                     .push(&Event::ProcessSetReleased { process_set });
                 continue;

@@ -21,7 +21,7 @@ pub fn cancel_queued(supervisor: &mut Supervisor) {
 pub fn dismiss_residents(supervisor: &mut Supervisor) {
     let kill_at = clock::boot_us() + RESIDENT_EXIT_GRACE_US;
     for task in supervisor.tasks.iter_mut() {
-        if task.is_idle {
+        if task.is_idle && !supervisor.shared_sets.has_items(task) {
             task.dismiss(kill_at);
         } else if let Some(process) = &task.process {
             process.signal(Signal::KILL);

@@ -115,7 +115,7 @@ pub struct SpawnError {
 pub struct SpawnContext {
     null: OwnedFd,
     attributes: sys::Attributes,
-    file_limit: FileLimit,
+    pub file_limit: FileLimit,
     /// Reports the exit of fork servers.
     epoll: Arc<OwnedFd>,
     pub fork_servers: ForkServers,

@@ -15,6 +15,7 @@ use crate::cpu_queue::CpuQueue;
 use crate::fork_servers::{ForkServers, reap};
 use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
+use crate::pacing::{Pace, Pacer};
 use crate::procfs::Orphans;
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
@@ -36,6 +37,13 @@ pub enum JobOutcome {
     DeadlineTooClose,
 }
 
+/// A job, and what it needs before it may wait for CPUs.
+pub(crate) struct PendingJob {
+    pub job: Job,
+    pub lock: Option<Lock>,
+    pub pace: Option<Pace>,
+}
+
 pub struct FinishedJob {
     pub slot: u32,
     pub outcome: JobOutcome,
@@ -53,6 +61,7 @@ struct Shared {
     waker: Arc<OwnedFd>,
     context: SpawnContext,
     orphans: Orphans,
+    pacer: Pacer,
 }
 
 struct Queue {
@@ -69,7 +78,7 @@ struct Queue {
     deadline: Option<u64>,
 }
 
-/// A job for whose lock a thread of its own is waiting.
+/// A job for whose lock or turn a thread of its own is waiting.
 struct LockWaiter {
     /// The thread finds its job by this number. The job's slot would not do, since another job gets
     /// that slot if this one is dequeued.
@@ -125,6 +134,7 @@ impl Spawners {
             epoll,
             waker,
             orphans: Orphans::current(),
+            pacer: Pacer::default(),
         });
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         for number in 0..cpus + EXTRA_SPAWN_THREADS {
@@ -146,10 +156,24 @@ impl Spawners {
         self.update(|queue| queue.cpu_queue.push(job));
     }
 
-    /// Queues a job once it has its lock. It takes no CPU while it waits.
-    pub fn push_when_locked(&self, mut job: Job, wanted: Lock) -> io::Result<()> {
-        if let Some(file) = wanted.try_acquire()? {
+    /// Queues a job once it has its lock, and its turn if its pool has a rate. It takes no CPU while
+    /// it waits.
+    pub fn push_when_locked(
+        &self,
+        mut job: Job,
+        mut wanted: Option<Lock>,
+        mut pace: Option<Pace>,
+    ) -> io::Result<()> {
+        if let Some(slot) = &wanted
+            && let Some(file) = slot.try_acquire()?
+        {
+            // A task in a shared process holds its lock without a spawn, which would check the limit.
+            self.shared.context.file_limit.ensure_capacity(&file);
             job.lock = Some(Arc::new(file));
+            pace = Pace::of_lock(slot);
+            wanted = None;
+        }
+        if wanted.is_none() && pace.is_none() {
             self.push(job);
             return Ok(());
         }
@@ -163,7 +187,7 @@ impl Spawners {
         std::thread::Builder::new()
             .name("lock".to_owned())
             .stack_size(64 << 10)
-            .spawn(move || shared.wait_for_lock(waiter_id, &wanted))?;
+            .spawn(move || shared.wait_for_lock(waiter_id, wanted.as_ref(), pace))?;
         queue.lock_waiters.push(LockWaiter { id: waiter_id, job });
         Ok(())
     }
@@ -193,6 +217,11 @@ impl Spawners {
     /// Releases the CPUs of a task whose exit the event loop handled.
     pub fn release(&self, cpu_millis: u32) {
         self.update(|queue| queue.cpu_queue.release(cpu_millis));
+    }
+
+    /// Gives a running task the CPUs that it had released.
+    pub fn take_back(&self, cpu_millis: u32) {
+        self.update(|queue| queue.cpu_queue.take_back(cpu_millis));
     }
 
     /// Removes a queued job; false if it has started.
@@ -290,11 +319,9 @@ impl Shared {
 
     /// Blocks until the lock is held, and then queues its job. If the job was dequeued meanwhile,
     /// the lock is released at once. An error in locking is reported as a failed spawn.
-    fn wait_for_lock(&self, waiter_id: u64, wanted: &Lock) {
+    fn wait_for_lock(&self, waiter_id: u64, wanted: Option<&Lock>, pace: Option<Pace>) {
         let is_wanted = || lock(&self.queue).lock_waiter_index(waiter_id).is_some();
-        let Some(acquired) = wanted.acquire(is_wanted).transpose() else {
-            return;
-        };
+        let acquired = self.acquire_in_turn(wanted, pace, &is_wanted);
 
         let mut queue = lock(&self.queue);
         let Some(index) = queue.lock_waiter_index(waiter_id) else {
@@ -303,7 +330,8 @@ impl Shared {
         let mut job = queue.lock_waiters.swap_remove(index).job;
         match acquired {
             Ok(file) => {
-                job.lock = Some(Arc::new(file));
+                // A job that only waited for its turn may have had its lock from the start.
+                job.lock = job.lock.take().or(file.map(Arc::new));
                 queue.cpu_queue.push(job);
                 self.wake_thread(&queue);
             }
@@ -319,6 +347,25 @@ impl Shared {
 
         // The loop may sleep without a timeout, since nothing else has woken it.
         self.wake_loop();
+    }
+
+    /// Waits for the lock, and then for the turn. In the opposite order, the jobs that wait for a
+    /// lock could all start at once.
+    fn acquire_in_turn(
+        &self,
+        wanted: Option<&Lock>,
+        mut pace: Option<Pace>,
+        is_wanted: &impl Fn() -> bool,
+    ) -> Result<Option<OwnedFd>, Errno> {
+        let mut file = None;
+        if let Some(slot) = wanted {
+            file = slot.acquire(is_wanted)?;
+            pace = Pace::of_lock(slot);
+        }
+        if let Some(pace) = pace {
+            self.pacer.await_turn(&pace, is_wanted)?;
+        }
+        Ok(file)
     }
 
     fn wake_loop(&self) {

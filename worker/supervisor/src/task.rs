@@ -13,6 +13,9 @@
 //!
 //! The task of a resident process can also end while it is running. The entry then stays, *idle*,
 //! until the next task takes over its process or the process ends.
+//!
+//! A process that runs many tasks at once has an idle entry all its life. Its tasks have entries
+//! without a process; see `shared_processes`.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -23,11 +26,12 @@ use crate::cgroup::Cgroup;
 use crate::clock;
 use crate::fork_servers::Fork;
 use crate::guard::Guard;
+use crate::item::Item;
 use crate::limit_enforcement::Meter;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
-use crate::protocol::{ExitCause, Exited, Limits, ProcessExit, Spawn, Started};
+use crate::protocol::{ExitCause, Exited, Limits, ListedTask, ProcessExit, Spawn, Started, Wait};
 use crate::resident_processes::Resident;
 use crate::spawn::Spawned;
 use crate::time_limit::TimeLimit;
@@ -36,8 +40,12 @@ pub struct Task {
     pub fence: u64,
     output_max: u64,
     pub cpu_millis: u32,
+    /// Set while the task waits for other tasks.
+    pub wait: Option<Wait>,
+    /// The CPUs that it has given up for that time. They are not in `cpu_millis`.
+    pub released_millis: u32,
     pub time_limit_us: Option<u64>,
-    grace_us: u64,
+    pub grace_us: u64,
     pub exclusive: bool,
     pub limits: Limits,
     /// The set of its resident process.
@@ -47,8 +55,10 @@ pub struct Task {
     /// A request that arrived while a spawn thread was starting the task.
     pub stop_request: Option<StopRequest>,
     pub process: Option<Process>,
+    /// Set instead of `process` while the task runs in a shared process.
+    pub item: Option<Box<Item>>,
     /// The secrets in its output, until the process starts.
-    masks: Option<Masks>,
+    pub masks: Option<Masks>,
     /// When the task's timer expires.
     pub timer: Option<u64>,
 }
@@ -101,6 +111,8 @@ impl Task {
             fence: spawn.fence,
             output_max: spawn.output_max,
             cpu_millis: spawn.cpu_millis,
+            wait: None,
+            released_millis: 0,
             time_limit_us: spawn.time_limit_us,
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
@@ -109,6 +121,7 @@ impl Task {
             is_idle: false,
             stop_request: None,
             process: None,
+            item: None,
             masks,
             timer: None,
         }
@@ -142,6 +155,48 @@ impl Task {
             kill_at: None,
             leader_exit: None,
         })
+    }
+
+    /// A second entry for a task that has not started, so that this one can keep its process.
+    pub fn split_off(&mut self) -> Task {
+        Task {
+            is_idle: false,
+            stop_request: self.stop_request.take(),
+            masks: self.masks.clone(),
+            process: None,
+            item: None,
+            timer: None,
+            ..*self
+        }
+    }
+
+    /// Starts the task in a shared process.
+    pub fn start_as_item(
+        &mut self,
+        started: Started,
+        is_loading: bool,
+        lock: Option<Arc<OwnedFd>>,
+    ) {
+        let output = TaskOutput::new(self.fence, self.output_max, self.masks.take());
+        let time_limit = TimeLimit::start(self.time_limit_us, is_loading, started.boot_us);
+        self.item = Some(Box::new(Item::new(started, output, time_limit, lock)));
+    }
+
+    /// How a new daemon learns of the task.
+    pub fn listed(&self) -> ListedTask {
+        let mut listed = ListedTask {
+            fence: self.fence,
+            started: None,
+            cause: ExitCause::Natural,
+        };
+        if let Some(item) = &self.item {
+            listed.started = Some(item.started);
+            listed.cause = item.cause;
+        } else if let Some(process) = &self.process {
+            listed.started = Some(process.started(self.fence));
+            listed.cause = process.cause;
+        }
+        listed
     }
 
     /// Starts the task in the process of an idle one.
@@ -216,6 +271,9 @@ impl Task {
     /// When the timer must expire. None once the main process has ended, since `cleanup` then sets
     /// the timer itself.
     pub fn due(&self) -> Option<u64> {
+        if let Some(item) = &self.item {
+            return item.due();
+        }
         let process = self.process.as_ref()?;
         if process.leader_exit.is_some() {
             None

@@ -43,10 +43,11 @@ impl TaskTable {
     pub fn remove(&mut self, slot: u32) -> Option<Task> {
         self.set_timer(slot, None);
         let task = self.slots.get_mut(slot as usize)?.take()?;
-        self.by_fence.remove(&task.fence);
         self.exclusive.remove(&slot);
         if task.is_idle {
             self.idle.retain(|idle| *idle != slot);
+        } else {
+            self.by_fence.remove(&task.fence);
         }
         self.free_slots.push(slot);
         Some(task)
@@ -95,7 +96,7 @@ impl TaskTable {
         self.idle.iter().copied().filter(is_in_set).collect()
     }
 
-    fn get(&self, slot: u32) -> Option<&Task> {
+    pub fn get(&self, slot: u32) -> Option<&Task> {
         self.slots.get(slot as usize)?.as_ref()
     }
 
@@ -147,6 +148,12 @@ impl TaskTable {
             self.timers.insert((at, slot));
         }
         task.timer = at;
+    }
+
+    /// Sets the timer of a task whose main process has not exited to its next deadline.
+    pub fn update_timer(&mut self, slot: u32) {
+        let due = self.get(slot).and_then(Task::due);
+        self.set_timer(slot, due);
     }
 
     pub fn next_timer(&self) -> Option<u64> {
