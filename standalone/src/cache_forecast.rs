@@ -181,6 +181,8 @@ fn placeholder_start(submission: &Submission, task: &Task) -> StartTrial {
         indices: Arc::default(),
         maps: Arc::default(),
         call_identity: None,
+        is_in_stream: false,
+        unfinished_lists: Vec::new(),
         granted: LogIndex(0),
     };
     StartTrial {

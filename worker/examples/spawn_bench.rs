@@ -271,6 +271,8 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
             indices: [].into(),
             maps: Arc::default(),
             call_identity: None,
+            is_in_stream: false,
+            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: task.clone(),

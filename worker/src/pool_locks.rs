@@ -1,21 +1,67 @@
 //! The pools and mutexes of a directory, which its runs share as files that supervisors lock.
 //!
-//! A mutex is one file. A pool is a directory with its size and one file for each slot that was
-//! ever in use.
+//! A mutex is one file. A pool is a directory with its size, its rate, and one file for each slot
+//! that was ever in use.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy};
+use dagmar_common::ids::RunId;
+use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy, Rate};
 use dagmar_storage::regular_file;
 pub use dagmar_supervisor::locks::size_file;
 use dagmar_supervisor::locks::{pool_size, slot_file};
+pub use dagmar_supervisor::pacing::rate_file;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 /// The longest name of a holder that is read.
 const HOLDER_BYTES_MAX: u64 = 4 << 10;
+/// Starts the name of the file in which a run publishes its [`StalledSlots`].
+const STALLED_PREFIX: &str = "stalled-";
+
+/// A run's notice to other runs that it will not free some slots of a pool before it gets another
+/// one. The notice counts only while its file is locked, so it ends with the process.
+pub struct StalledSlots {
+    pub count: u32,
+    path: PathBuf,
+    _lock: fs::File,
+}
+
+/// The slots of a pool that belong to other runs.
+pub struct UseByOtherRuns {
+    pub pool_size: u32,
+    pub held: u32,
+    /// How many of the held slots are [`StalledSlots`].
+    pub stalled: u32,
+}
+
+impl StalledSlots {
+    pub fn publish(locks: &Path, pool: &str, run: &RunId, count: u32) -> io::Result<Self> {
+        let path = pools_directory(locks)
+            .join(pool)
+            .join(format!("{STALLED_PREFIX}{run}"));
+        // The file is always a new one, so that no link in its place is followed.
+        let _ = fs::remove_file(&path);
+        let flags = regular_file::FLAGS | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let mut file = fs::File::from(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?);
+        write!(file, "{count}")?;
+        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(StalledSlots {
+            count,
+            path,
+            _lock: file,
+        })
+    }
+}
+
+impl Drop for StalledSlots {
+    fn drop(&mut self) {
+        // A file that stays behind is not locked, and so it is ignored.
+        let _ = fs::remove_file(&self.path);
+    }
+}
 
 /// The directory of all pools. No mutex has this name.
 pub fn pools_directory(locks: &Path) -> PathBuf {
@@ -49,14 +95,7 @@ pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
     let (size, mut holders): (_, Vec<String>) = if pool.is_mutex {
         (Some(1), holder(&path).into_iter().collect())
     } else {
-        // Supervisors try the slots in order, so the numbers of the files have no gaps.
-        let slots = (0..)
-            .map(|slot| slot_file(&path, slot))
-            .take_while(|file| file.exists());
-        (
-            pool_size(&path),
-            slots.filter_map(|file| holder(&file)).collect(),
-        )
+        (pool_size(&path), slot_holders(&path))
     };
 
     let used = holders.len() as u32;
@@ -64,9 +103,58 @@ pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
     holders.truncate(HOLDERS_LISTED_MAX);
     PoolOccupancy {
         size,
+        rate: rate(locks, pool),
         used,
         holders,
     }
+}
+
+/// None if the pool is not defined.
+pub fn use_by_other_runs(locks: &Path, pool: &str, own: &RunId) -> Option<UseByOtherRuns> {
+    let directory = pools_directory(locks).join(pool);
+    let pool_size = pool_size(&directory)?;
+    let own_prefix = format!("{own}/");
+    let mut holders = slot_holders(&directory);
+    holders.retain(|holder| !holder.starts_with(&own_prefix));
+
+    let mut stalled: u32 = 0;
+    for entry in fs::read_dir(&directory).ok()?.flatten() {
+        // Of the runs that block each other, only the one with the greatest id learns of all the
+        // others and gives way. The rest can then continue.
+        if let Some(run) = entry
+            .file_name()
+            .to_string_lossy()
+            .strip_prefix(STALLED_PREFIX)
+            && run < own.as_str()
+            && let Some(count) = holder(&entry.path())
+        {
+            stalled = stalled.saturating_add(count.parse().unwrap_or(0));
+        }
+    }
+    Some(UseByOtherRuns {
+        pool_size,
+        held: holders.len() as u32,
+        stalled,
+    })
+}
+
+fn slot_holders(pool: &Path) -> Vec<String> {
+    // Supervisors try the slots in order, so the numbers of the files have no gaps.
+    (0..)
+        .map(|slot| slot_file(pool, slot))
+        .take_while(|file| file.exists())
+        .filter_map(|file| holder(&file))
+        .collect()
+}
+
+/// The content of a [`rate_file`]: a line for supervisors, and one with the rate as users write it.
+pub fn rate_text(rate: Rate) -> String {
+    format!("{}\n{rate}\n", rate.interval().0)
+}
+
+pub fn rate(locks: &Path, pool: &PoolId) -> Option<Rate> {
+    let text = fs::read_to_string(rate_file(&path(locks, pool))).ok()?;
+    Rate::parse(text.lines().nth(1)?)
 }
 
 /// The trial that holds a mutex, as `RUN/STEP`; None if the mutex is free.

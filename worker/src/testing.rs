@@ -31,6 +31,8 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
             indices: [].into(),
             maps: Arc::default(),
             call_identity: None,
+            is_in_stream: false,
+            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {

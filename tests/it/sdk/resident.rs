@@ -58,3 +58,29 @@ fn items_share_a_process_on_a_cluster() {
     let cluster = Cluster::in_project(project());
     check(&|arguments| cluster.dagmar(arguments));
 }
+
+/// `sdk/python/tests/test_concurrency.py` has the details.
+#[test]
+fn concurrent_items_run_in_one_process_at_once() {
+    const MEETING: &str = r"
+import asyncio
+
+calls = []
+
+async def count(x):
+    calls.append(x)
+    while len(calls) < 4:
+        await asyncio.sleep(0.01)
+    print('item', x)
+    return len(calls)
+";
+    let pipeline = PIPELINE
+        .replace("max_parallel: 1", "max_parallel: 4")
+        .replace("reuse: true", "concurrency: 4");
+    let project = TestProject::with(&pipeline);
+    project.write("work.py", MEETING);
+
+    project.dagmar(&["run", "--run-id", "r", "--jobs", "1"]);
+    assert_eq!(project.dagmar(&["logs", "r/check"]).out, "[4, 4, 4, 4]\n");
+    assert_eq!(project.dagmar(&["logs", "r/each[2].count"]).out, "item 3\n");
+}

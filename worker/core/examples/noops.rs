@@ -120,6 +120,8 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         indices: Arc::from([]),
         maps: Arc::default(),
         call_identity: None,
+        is_in_stream: false,
+        unfinished_lists: Vec::new(),
         granted: LogIndex(1),
     };
     StartTrial {

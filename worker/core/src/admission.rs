@@ -9,6 +9,9 @@
 //! Each tenant has its own supervisor, which knows nothing of the others. Two supervisors with a
 //! surplus would each fill all CPUs, so there is a surplus only while one tenant has all the
 //! dispatched trials.
+//!
+//! Trials with `concurrency` share a process, and their leases have no CPUs of their own. The
+//! process is charged from the dispatch of its first trial to the end of its last.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +31,14 @@ pub(crate) struct Admission {
     waiting: BTreeMap<Fence, StartTrial>,
     /// Trials whose older process still runs on this host.
     parked: BTreeMap<Fence, (TrialKey, StartTrial)>,
+    /// By [`StartTrial::process`].
+    shared_processes: BTreeMap<Fence, SharedProcess>,
+}
+
+#[derive(Debug)]
+struct SharedProcess {
+    cpu_millis: u32,
+    dispatched_trials: u32,
 }
 
 impl Admission {
@@ -38,6 +49,7 @@ impl Admission {
             tenant_millis: BTreeMap::new(),
             waiting: BTreeMap::new(),
             parked: BTreeMap::new(),
+            shared_processes: BTreeMap::new(),
         }
     }
 
@@ -67,19 +79,36 @@ impl Admission {
         } else {
             // Only a trial that needs no CPU may overtake, since it cannot delay the first.
             let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
-            eligible
-                .find(|start| start.task.resources.cpu_millis == 0)?
-                .fence
+            eligible.find(|start| self.needed_millis(start) == 0)?.fence
         };
 
         let start = self.waiting.remove(&fence)?;
-        self.charge(start.tenant(), start.task.resources.cpu_millis);
+        let cpu_millis = self.needed_millis(&start);
+        self.charge(start.tenant(), cpu_millis);
+        if let Some(id) = start.process {
+            let new = SharedProcess {
+                cpu_millis,
+                dispatched_trials: 0,
+            };
+            self.shared_processes
+                .entry(id)
+                .or_insert(new)
+                .dispatched_trials += 1;
+        }
         Some(start)
+    }
+
+    /// A trial needs no CPUs if it joins a process that has them already.
+    fn needed_millis(&self, start: &StartTrial) -> u32 {
+        match start.process {
+            Some(id) if self.shared_processes.contains_key(&id) => 0,
+            _ => start.task.resources.cpu_millis,
+        }
     }
 
     /// Whether the supervisor has room for the trial, on its CPUs or in its queue.
     fn fits(&self, start: &StartTrial) -> bool {
-        let request = self.capped_request(start.task.resources.cpu_millis);
+        let request = self.capped_request(self.needed_millis(start));
         let own_millis = self
             .tenant_millis
             .get(&start.tenant())
@@ -110,14 +139,32 @@ impl Admission {
     }
 
     pub fn free_cpus(&mut self, lease: &Lease) {
-        let request = self.capped_request(lease.cpu_millis);
+        self.refund(&lease.tenant, lease.cpu_millis);
+    }
+
+    fn refund(&mut self, tenant: &TenantId, cpu_millis: u32) {
+        let request = self.capped_request(cpu_millis);
         self.dispatched_millis -= request;
-        *self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
+        *self.tenant_millis.entry(tenant.clone()).or_default() -= request;
+    }
+
+    fn leave_shared_process(&mut self, lease: &Lease) {
+        let Some(id) = lease.process else { return };
+        let Some(process) = self.shared_processes.get_mut(&id) else {
+            return;
+        };
+        process.dispatched_trials -= 1;
+        if process.dispatched_trials == 0 {
+            let cpu_millis = process.cpu_millis;
+            self.shared_processes.remove(&id);
+            self.refund(&lease.tenant, cpu_millis);
+        }
     }
 
     /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
     pub fn release(&mut self, lease: &Lease) {
         self.free_cpus(lease);
+        self.leave_shared_process(lease);
         let Some(trial) = &lease.trial else { return };
         // At most one lease of a trial is parked, because a newer one returns those before it.
         let next = self
@@ -153,7 +200,14 @@ impl Admission {
         waiting.sort();
         assert_eq!(waiting, queued, "the queue and the table differ");
 
-        let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
+        let shared = self
+            .shared_processes
+            .values()
+            .map(|process| process.cpu_millis);
+        let used: u64 = dispatched
+            .chain(shared)
+            .map(|millis| self.capped_request(millis))
+            .sum();
         assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
         assert_eq!(
             used,

@@ -39,11 +39,17 @@ pub(super) enum RoomRequest {
 pub(super) struct Room {
     totals: Vec<(String, u64)>,
     /// The dispatched trials that hold resources besides CPUs.
-    leased: HashMap<Fence, Arc<Task>>,
+    leased: HashMap<Fence, LeasedTrial>,
     holdings: BTreeMap<TenantId, Holdings>,
     /// What each tenant was asked to shrink to, since it last reported its holdings.
     asked: BTreeMap<TenantId, BTreeMap<String, u64>>,
     waiting: BTreeMap<Fence, Waiter>,
+}
+
+struct LeasedTrial {
+    task: Arc<Task>,
+    /// Trials with `concurrency` share a process, which holds their resources once.
+    process: Fence,
 }
 
 /// A trial waits in two phases: until the tenants have released enough idle processes, and then
@@ -63,10 +69,14 @@ impl Room {
     }
 
     /// Counts the resources of a dispatched trial as used. Returns whether it has any besides CPUs.
-    pub fn lease(&mut self, fence: Fence, task: &Arc<Task>) -> bool {
+    pub fn lease(&mut self, fence: Fence, task: &Arc<Task>, process: Option<Fence>) -> bool {
         let holds_resources = !task.placement.amounts.is_empty();
         if holds_resources {
-            self.leased.insert(fence, task.clone());
+            let trial = LeasedTrial {
+                task: task.clone(),
+                process: process.unwrap_or(fence),
+            };
+            self.leased.insert(fence, trial);
         }
         holds_resources
     }
@@ -133,7 +143,7 @@ impl Room {
     /// Returns whether there is enough of each resource of this trial for all dispatched trials and
     /// idle processes together. For resources that are short, it adds to `requests`.
     fn make_room(&mut self, fence: Fence, requests: &mut Vec<RoomRequest>) -> bool {
-        let Some(task) = self.leased.get(&fence).cloned() else {
+        let Some(task) = self.leased.get(&fence).map(|trial| trial.task.clone()) else {
             return true;
         };
         let mut has_room = true;
@@ -149,10 +159,11 @@ impl Room {
     /// Returns whether the idle processes leave enough of a resource. If not, asks the tenant whose
     /// idle processes hold the most to release the excess.
     fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<RoomRequest>) -> bool {
-        let leased = self
-            .leased
-            .values()
-            .map(|task| amount_of(&task.placement.amounts, resource));
+        let mut by_process = HashMap::new();
+        for LeasedTrial { task, process } in self.leased.values() {
+            by_process.insert(*process, amount_of(&task.placement.amounts, resource));
+        }
+        let leased = by_process.into_values();
         let spare = leased.fold(amount_of(&self.totals, resource), u64::saturating_sub);
         let holders = self.holdings.iter().filter_map(|(tenant, holdings)| {
             holdings.idle.get(resource).map(|amount| (tenant, *amount))
@@ -215,7 +226,7 @@ mod tests {
     fn wait_for_gpus(room: &mut Room, fence: Fence, count: u64) {
         let mut task = Task::default();
         task.placement.amounts = vec![(GPUS.to_owned(), count)];
-        room.lease(fence, &Arc::new(task));
+        room.lease(fence, &Arc::new(task), None);
         room.wait(tenant("ml"), fence);
     }
 

@@ -154,6 +154,7 @@ impl Listener {
                     .logs
                     .append_at(Fence(header.fence), header.position, text);
             }
+            Event::AwaitsTurn { fence } => self.reports.push(TrialReport::AwaitsTurn(Fence(fence))),
             Event::Started(started) => self.on_started(&started),
             Event::Exited(exited) => self.on_exited(&exited),
             Event::SpawnFailed {

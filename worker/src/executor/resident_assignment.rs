@@ -5,6 +5,9 @@
 //! a process that holds resources or has a directory is a set of its own, and takes one trial at a
 //! time. The other trials wait here for whichever is free first, so that none is stuck behind a
 //! slow one.
+//!
+//! With `concurrency`, each process is a set of its own too, but takes many trials at once. The
+//! coordinator says which ones, because it has charged their resources together (decision 0163).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
@@ -61,6 +64,7 @@ struct Group {
     /// What each process holds.
     amounts: Vec<(String, u64)>,
     has_directories: bool,
+    is_concurrent: bool,
     /// The number of trials that can run at once.
     sets_max: usize,
     sets: Vec<ProcessSet>,
@@ -72,13 +76,28 @@ struct Group {
 struct ProcessSet {
     files: Arc<ResidentFiles>,
     trials: usize,
+    /// The [`StartTrial::process`] of its latest trial.
+    process: Option<Fence>,
     /// The value of `Residents::clock` when the set last got a trial. No two sets have the same.
     last_used: u64,
 }
 
 impl Group {
     fn shares_one_set(&self) -> bool {
-        self.amounts.is_empty() && !self.has_directories
+        self.amounts.is_empty() && !self.has_directories && !self.is_concurrent
+    }
+
+    /// The index of the set that can take a trial with this [`StartTrial::process`].
+    fn free_set(&self, process: Option<Fence>) -> Option<usize> {
+        if process.is_some()
+            && let Some(index) = self.sets.iter().position(|set| set.process == process)
+        {
+            return Some(index);
+        }
+        let sets = self.sets.iter().enumerate();
+        let free = sets.filter(|(_, set)| self.shares_one_set() || set.trials == 0);
+        let (index, _) = free.max_by_key(|(_, set)| set.last_used)?;
+        Some(index)
     }
 
     fn is_idle(&self) -> bool {
@@ -110,12 +129,17 @@ impl Residents {
             function: function.path.clone(),
             amounts: task.placement.amounts.clone(),
             has_directories,
+            is_concurrent: task.concurrency().is_some(),
             sets_max: sets_max.map_or(usize::MAX, |count| count.max(1) as usize),
             sets: Vec::new(),
             waiting: VecDeque::new(),
             is_released: false,
         });
         group.is_released = false;
+        // Such a trial keeps its process while it waits without CPUs, perhaps for a recursive call.
+        if start.added_work.is_some() {
+            group.sets_max = usize::MAX;
+        }
         group.waiting.push_back(start);
         self.assign_next(key, stages)
     }
@@ -126,7 +150,7 @@ impl Residents {
         let sets = &mut self.groups.get_mut(&key)?.sets;
         let index = sets.iter().position(|set| set.files.process_set == id)?;
         sets[index].trials -= 1;
-        if sets[index].files.is_abandoned() {
+        if sets[index].trials == 0 && sets[index].files.is_abandoned() {
             self.released.push(sets.remove(index).files);
         }
         let next = self.assign_next(key, stages);
@@ -254,27 +278,21 @@ impl Residents {
 
     /// Gives the first waiting trial of a group a set, if one is free or can be added.
     fn assign_next(&mut self, key: GroupKey, stages: &Stages) -> Option<Assignment> {
-        let group = self
-            .groups
-            .get_mut(&key)
-            .filter(|group| !group.waiting.is_empty())?;
-        let is_shared = group.shares_one_set();
-        let free = group
-            .sets
-            .iter()
-            .enumerate()
-            .filter(|(_, set)| is_shared || set.trials == 0);
-        let latest = free.max_by_key(|(_, set)| set.last_used);
-        let is_new = latest.is_none();
-        let index = match latest {
-            Some((index, _)) => index,
-            None if group.sets.len() < group.sets_max => {
+        let group = self.groups.get_mut(&key)?;
+        let process = group.waiting.front()?.process;
+        let free = group.free_set(process);
+        let is_new = free.is_none();
+        let index = match free {
+            Some(index) => index,
+            // The coordinator grants no trial with `concurrency` ahead of time, so none has to wait.
+            None if group.is_concurrent || group.sets.len() < group.sets_max => {
                 // Random, because the supervisor may still have sets of an earlier daemon.
                 let id = RandomState::new().hash_one(self.clock);
                 let files = stages.resident_files(id, group.has_directories);
                 group.sets.push(ProcessSet {
                     files,
                     trials: 0,
+                    process: None,
                     last_used: 0,
                 });
                 group.sets.len() - 1
@@ -286,6 +304,7 @@ impl Residents {
         let set = &mut group.sets[index];
         self.clock += 1;
         set.trials += 1;
+        set.process = process;
         set.last_used = self.clock;
         self.assigned.insert(
             start.fence,

@@ -41,6 +41,8 @@ const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A report of the executor on one of its trials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrialReport {
+    /// The trial is prepared, and starts when the leader says that the rate of its pool allows it.
+    AwaitsTurn(Fence),
     Started(StartedTrial),
     Finished(Outcome),
     /// The process ended, and its files are still to be stored: see `TrialRunner::take_ended`.

@@ -3,7 +3,7 @@
 //! Where each trial has a copy of the project, the process has one *directory* for all of its
 //! trials, which take turns in it. A trial that needs preparation gets a workspace as usual. The
 //! first such workspace becomes the directory. From later ones, only the files of `catalog` are
-//! moved there.
+//! moved there. Trials with `concurrency` have no such files, and use the directory together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -38,6 +38,8 @@ pub struct ResidentFiles {
     pub(super) directory: Option<PathBuf>,
     /// None until the directory exists.
     contents: Mutex<Option<Contents>>,
+    /// Held while a trial moves in. Trials with `concurrency` are prepared by several threads at once.
+    moving: Mutex<()>,
     /// The files and directories that a constructor was given.
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     is_abandoned: AtomicBool,
@@ -125,6 +127,7 @@ impl Stages {
             process_set,
             directory,
             contents: Mutex::default(),
+            moving: Mutex::default(),
             inputs: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
             jobs: self.jobs.clone(),
@@ -162,7 +165,9 @@ impl Stages {
     /// The workspace of a trial that an earlier daemon started in the directory of a process set.
     pub fn adopt_resident(&self, start: &StartTrial, process_set: u64) -> Workspace {
         let has_directory = true;
-        let files = self.resident_files(process_set, has_directory);
+        // With `concurrency`, the directory must stay until the last adopted trial has ended.
+        let adopted = self.workspaces.attempts.resident_files(process_set);
+        let files = adopted.unwrap_or_else(|| self.resident_files(process_set, has_directory));
         self.assign_resident(start, &files);
         let path = self.workspaces.workspace_of(start.fence);
         let python = Box::new(Ok(None));
@@ -191,6 +196,17 @@ impl Workspaces {
             .filter(|files| files.has_directory())
     }
 
+    /// The directory in which a trial with `concurrency` will run, if an earlier one has created it.
+    pub(super) fn shared_directory(&self, start: &StartTrial) -> Option<PathBuf> {
+        // A replay compares the recorded files with those of a fresh workspace.
+        if start.task.concurrency().is_none() || start.task.replay.is_some() {
+            return None;
+        }
+        let files = self.resident_with_directory(start.fence)?;
+        lock(&files.contents).as_ref()?;
+        files.directory.clone()
+    }
+
     /// Moves a prepared trial to the directory of its resident process, if it has one.
     pub(super) fn move_to_resident(
         &self,
@@ -205,6 +221,13 @@ impl Workspaces {
         };
 
         let task = &*start.task;
+        let _moving = lock(&files.moving);
+        // Other trials may be running there, and this one has nothing to add.
+        if task.concurrency().is_some() && lock(&files.contents).is_some() {
+            *workspace.python = self.virtual_environment(task, directory);
+            return Ok(());
+        }
+
         let previous = lock(&files.contents).take();
         let patterns = catalog_patterns(task);
         let snapshot = match previous {

@@ -40,7 +40,9 @@ use super::pass_env::PassEnvRules;
 use super::python::{STARTUP_DIR, TRACKING_DIR};
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
-use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
+use super::variables::{
+    ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, UNFINISHED_LISTS, is_reserved,
+};
 use super::{exported_variables, outputs, parameters};
 use crate::error_text::error_text;
 use crate::remove_dir::remove_all;
@@ -1102,7 +1104,13 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
         };
         entries.set(tracker_variables::ATTEMPT, attempt.to_string().as_bytes());
     }
-    if !name.indices.is_empty() {
+    if !name.unfinished_lists.is_empty() {
+        let lists = name.unfinished_lists.join("\n");
+        entries.set(UNFINISHED_LISTS, lists.as_bytes());
+    }
+    // Streamed items and awaited calls are numbered as they arrive, and not by a place in a list.
+    let are_positions = !name.is_in_stream && name.call_identity.is_none();
+    if are_positions && !name.indices.is_empty() {
         let indices: Vec<String> = name.indices.iter().map(u32::to_string).collect();
         entries.set("DAGMAR_ITEM", indices.join(".").as_bytes());
     }
@@ -1113,6 +1121,11 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
 /// can hold another item.
 fn idempotency_key(start: &StartTrial, step: &str) -> String {
     let name = &start.name;
+    // The number of a call is only its place in the order of the calls, so its key stands for it.
+    if let Some(identity) = name.call_identity {
+        let own_name = name.path.rsplit('.').next().unwrap_or_default();
+        return format!("{}/{own_name}:{identity:.32}", name.run_id);
+    }
     let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
         // A step with `with` sees only its arguments, so they stand in for the item.
         Some(parameters::file_text(&start.scope.flatten()))

@@ -24,6 +24,11 @@ pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
     (function.is_resident && is_possible).then_some(function)
 }
 
+/// The thousandths of a CPU that fall to one trial, if its process runs as many as it can.
+pub fn cpu_share(task: &Task) -> u32 {
+    task.resources.cpu_millis / task.concurrency().unwrap_or(1).max(1)
+}
+
 /// The arguments that a resident process loads once: those of the constructor, a function that is
 /// passed by value, and the values from which these are computed.
 pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {

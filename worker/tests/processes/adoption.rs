@@ -162,7 +162,10 @@ fn describe(message: SupervisorMessage<'_>) -> Option<String> {
             format!("{fence} not started")
         }
         SupervisorMessage::Event(
-            Event::Welcome { .. } | Event::TaskList(_) | Event::ProcessSetReleased { .. },
+            Event::Welcome { .. }
+            | Event::TaskList(_)
+            | Event::ProcessSetReleased { .. }
+            | Event::AwaitsTurn { .. },
         )
         | SupervisorMessage::EndOfBatch => return None,
         SupervisorMessage::Closed { .. } => "closed".into(),

@@ -266,6 +266,8 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
             indices: [2].into(),
             maps: Arc::default(),
             call_identity: None,
+            is_in_stream: false,
+            unfinished_lists: Vec::new(),
             granted: LogIndex(1),
         },
         task: Arc::new(Task {

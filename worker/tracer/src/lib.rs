@@ -20,6 +20,7 @@
 //! | `called/NAME` | the step has called the task or pipeline that was defined with this name |
 //! | `artifacts/PATTERN` | the step has asked its worker for these artifacts |
 //! | `begin/PATH` | an item begins, whose report goes to the absolute `PATH` instead of `REPORT` |
+//! | `join/PATH` | an item starts beside others; it announces `begin/PATH` only just before its `end` |
 //! | `loaded` | a resident process has imported and constructed its function |
 //! | `own/PATH` | nothing at or below the absolute `PATH` is an input of later items |
 //! | `end` | the item has ended; its report is written before the lookup returns |
@@ -35,6 +36,7 @@
 pub mod attached;
 mod bytecode;
 mod calls;
+mod concurrent_items;
 mod hard_links;
 mod network;
 mod observe;

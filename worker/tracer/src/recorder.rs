@@ -17,6 +17,7 @@ use dagmar_storage::trace::{ListingFilter, TracedPath};
 use libc::c_int;
 
 use crate::calls::{self, Call, Follow, OpenFlags, PathArgument};
+use crate::concurrent_items::ConcurrentItems;
 use crate::network::{Address, Network, is_system_socket};
 use crate::paths::{LastLink, Paths, real_target};
 use crate::report::{Found, Report, Seen};
@@ -32,6 +33,7 @@ pub struct Recorder<'a> {
     report_path: Option<PathBuf>,
     /// The files and directories that belong to the current item alone.
     item_paths: Vec<PathBuf>,
+    concurrent_items: ConcurrentItems,
     paths: Paths,
     network: Network,
     hints: HashMap<Tracee, Hint>,
@@ -67,6 +69,7 @@ impl<'a> Recorder<'a> {
         Recorder {
             report_path: Some(report_path),
             item_paths: Vec::new(),
+            concurrent_items: ConcurrentItems::default(),
             paths: Paths::default(),
             network: Network::default(),
             hints: HashMap::new(),
@@ -149,6 +152,7 @@ impl<'a> Recorder<'a> {
             connections: self.network.connections(),
             ..self.report.clone()
         };
+        self.concurrent_items.leave(&path, &mut report.accesses);
         (self.translate)(&mut report);
         // The step's result is still valid. Without a report it is only not cached.
         if let Err(error) = report.write(&path) {
@@ -308,11 +312,17 @@ impl<'a> Recorder<'a> {
             b"search" => self.search(thread, argument),
             b"module" => self.import(thread, argument),
             b"begin" => self.report_path = Some(absolute_path()),
+            b"join" => {
+                // The process may outlive its first item, whose report must not be written at exit.
+                self.report_path = None;
+                self.concurrent_items.join(absolute_path());
+            }
             b"loaded" => self.paths.end_startup(),
             b"own" => self.item_paths.push(absolute_path()),
             b"end" => {
                 self.paths.note_unfinished_files(thread);
                 self.write_report();
+                self.concurrent_items.forget_trees(&self.item_paths);
                 self.paths
                     .end_item(thread, &std::mem::take(&mut self.item_paths));
             }

@@ -1334,6 +1334,7 @@ fn summary(observed: &Observed) -> String {
     let doubts = observed.doubts.iter().map(|doubt| match doubt {
         Doubt::ModifiedInput(path) => format!("modified {path}"),
         Doubt::ReadSpecialFile(path) => format!("special {path}"),
+        Doubt::ConcurrentWrite(path) => format!("concurrent {path}"),
         Doubt::UnrestorableWrite(path) => format!("unrestorable {path}"),
         Doubt::NotTraced(_) => "not traced".to_owned(),
         other => other.to_string(),

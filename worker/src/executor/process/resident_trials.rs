@@ -187,6 +187,9 @@ pub(super) fn push_requests(
     let fence = start.fence.0;
     if let Some(process_set) = process_set {
         spawns.push(&Request::Resident { fence, process_set });
+        if start.task.concurrency().is_some() {
+            spawns.push(&Request::Concurrent { fence });
+        }
     }
     if !start.task.placement.amounts.is_empty() {
         spawns.push(&Request::AwaitReleased { fence });
