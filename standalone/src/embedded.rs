@@ -141,7 +141,7 @@ pub struct EmbeddedCluster {
     coordinator: Coordinator,
     segments: Arc<LogStore>,
     /// The directory of the mutexes that this run shares with others.
-    mutexes: PathBuf,
+    pub(crate) mutexes: PathBuf,
     blockers: Blockers,
     gpus: Arc<GpuRegistry>,
     fault: HostFault,
@@ -244,6 +244,10 @@ impl EmbeddedCluster {
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport)
             .map_err(|error| cannot_start("start a thread", &error))?;
+        if mode != OpenMode::Amend {
+            crate::pool_observer::start(coordinator.handle().clone(), mutexes.clone())
+                .map_err(|error| cannot_start("start a thread", &error))?;
+        }
         Ok(EmbeddedCluster {
             coordinator,
             segments,
@@ -611,7 +615,7 @@ impl WorkerTransport for InProcessWorker {
 /// What only the worker in this process knows: the output of attempts, and why steps are waiting.
 struct WorkerLogs {
     segments: Arc<LogStore>,
-    mutexes: PathBuf,
+    pub(crate) mutexes: PathBuf,
     blockers: Blockers,
     gpus: Arc<GpuRegistry>,
     fault: HostFault,

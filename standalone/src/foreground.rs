@@ -246,6 +246,16 @@ impl OpenRun {
         power_loss::note_boot(live.dir())?;
         let sync = BackgroundSync::start(live, &engine, is_in_place)?;
 
+        if let FirstCommand::Launch(launch) = &command {
+            let graph = &launch.submission.graph;
+            crate::pool_observer::report_before_launch(
+                engine.handle(),
+                &engine.mutexes,
+                live.run(),
+                graph,
+            );
+        }
+
         // Subscribe first, so that no change is missed.
         let changes = runs.follow(detail)?;
         if !command.apply(&runs, live.run())? {
