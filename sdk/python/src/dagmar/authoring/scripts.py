@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dagmar.authoring import hints
-from dagmar.authoring.context import required_builder
-from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, has_references
+from dagmar.authoring.context import one_call, required_builder
+from dagmar.authoring.graph import Builder, Step, check_positions, has_references
 from dagmar.authoring.options import CallOptions, check_task_options, merge
 from dagmar.authoring.parameters import KINDS, unparsed
 from dagmar.authoring.references import Completion, Reference, Variable, node_of
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 #: Options that only the steps of functions have.
-_FUNCTION_OPTIONS = ("reuse", "warm")
+_FUNCTION_OPTIONS = ("reuse", "warm", "concurrency")
 
 
 class _Script:
@@ -34,6 +34,7 @@ class _Script:
         check_task_options(f"`{self._form}.options`", options, CallOptions)
         return type(self)(merge(self._options, options))
 
+    @one_call
     def _add(
         self,
         name: str,
@@ -53,7 +54,7 @@ class _Script:
         options = builder.task_keys(options)
         keys.update({key: options[key] for key in options if key not in _FUNCTION_OPTIONS})
         step = builder.add_step(name, keys, after)
-        step.keys["with"] = Inputs(builder, step).arguments(arguments)
+        step.keys["with"] = builder.inputs(step).arguments(arguments)
         if not isinstance(returns, Mapping):
             returns = dict.fromkeys([returns] if isinstance(returns, str) else returns, Any)
         results, renamed = [], {}

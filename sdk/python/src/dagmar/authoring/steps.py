@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dagmar.authoring import by_value, hints, locations, settings
-from dagmar.authoring.graph import Builder, Inputs, Step, check_positions, python_keys
+from dagmar.authoring.graph import Builder, Step, check_positions, python_keys
 from dagmar.authoring.options import summary
 from dagmar.authoring.pipelines import NOT_A_VALUE, PipelineFunction
 from dagmar.authoring.references import Completion, Reference
@@ -146,7 +146,12 @@ def add_task_step(
     after = options.pop("after", None)
     options.pop("name", None)
     keys = {**python_keys(callee.command or _BY_VALUE), **builder.task_keys(options)}
-    if isinstance(task.function, type) and keys.setdefault("reuse", True):
+    if keys.get("concurrency") is not None:
+        called = task.function.__call__ if isinstance(task.function, type) else task.function
+        # Other callables may return a coroutine without showing it, so the step checks those.
+        if inspect.isfunction(called) and not calls.is_asynchronous(called):
+            raise PipelineError(calls.not_asynchronous(task.name))
+    elif isinstance(task.function, type) and keys.setdefault("reuse", True):
         for option in filter(keys.get, ("exclusive", "mutex")):
             raise PipelineError(
                 f"`{option}` needs a new process for each call, so the class `{task.name}` would be"
@@ -154,7 +159,7 @@ def add_task_step(
                 f" `{option}` and limit concurrency with `resources` or `max_parallel`"
             )
     step = builder.add_step(task.name, keys, after)
-    step.keys["with"] = Inputs(builder, step).arguments(inputs)
+    step.keys["with"] = builder.inputs(step).arguments(inputs)
     return step
 
 

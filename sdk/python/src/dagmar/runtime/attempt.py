@@ -6,6 +6,8 @@ import os
 import time
 from typing import Final
 
+from dagmar.runtime.item_local import ItemLocal
+
 #: The policies for converting values (`ValueConversion` in `common/src/graph/task.rs`).
 ALL: Final = "all"
 TEXT: Final = "text"
@@ -13,23 +15,35 @@ NONE: Final = "none"
 
 #: Outside of a function or notebook, such as in the script of a shell step, values are JSON.
 conversion: str = ALL
-#: Under `TEXT`: the parameters whose values Python code has returned.
-python_values: list[str] = []
 #: The worker gives all steps but functions the views of objects as parameters.
 is_function = False
-began_ns = 0
-#: The files and directories that the worker has provided.
-inputs: set[str] = set()
+
+
+class Attempt:
+    """What differs between the attempts that one process runs at the same time."""
+
+    def __init__(self) -> None:
+        #: Under `TEXT`: the parameters whose values Python code has returned.
+        self.python_values: list[str] = []
+        self.began_ns = 0
+        #: The files and directories that the worker has provided.
+        self.inputs: set[str] = set()
+
+
+current = ItemLocal(Attempt).get
 
 
 def begin(words: list[str], *, function: bool) -> list[tuple[str, str]]:
     """Reads `CONVERSION [NAME ...] [NAME=KIND ...]`, and returns the names with their kinds."""
-    global conversion, python_values, is_function, began_ns
+    global conversion, is_function
     conversion, *names = words
-    python_values = [name for name in names if "=" not in name]
-    is_function, began_ns = function, time.time_ns()
-    inputs.clear()
-    return [name.rpartition("=")[::2] for name in names[len(python_values) :]]
+    is_function = function
+
+    attempt = current()
+    attempt.python_values = [name for name in names if "=" not in name]
+    attempt.began_ns = time.time_ns()
+    attempt.inputs = set()
+    return [name.rpartition("=")[::2] for name in names[len(attempt.python_values) :]]
 
 
 def end() -> None:
@@ -37,13 +51,14 @@ def end() -> None:
     conversion, is_function = ALL, False
 
 
-def save() -> tuple[str, list[str], bool, int, set[str]]:
-    return conversion, python_values, is_function, began_ns, set(inputs)
+def save() -> tuple[str, bool, dict[str, object]]:
+    return conversion, is_function, dict(vars(current()))
 
 
-def restore(saved: tuple[str, list[str], bool, int, set[str]]) -> None:
-    global conversion, python_values, is_function, began_ns, inputs
-    conversion, python_values, is_function, began_ns, inputs = saved
+def restore(saved: tuple[str, bool, dict[str, object]]) -> None:
+    global conversion, is_function
+    conversion, is_function, fields = saved
+    vars(current()).update(fields)
 
 
 def scratch_directory() -> str:
@@ -54,6 +69,11 @@ def scratch_directory() -> str:
 def checkpoint_directory() -> str:
     """Empty outside of a step."""
     return os.environ.get("DAGMAR_CHECKPOINT", "")
+
+
+def added_work() -> str:
+    """What the step may add to its run; see `worker/src/stages/step_channel.rs`. Usually empty."""
+    return os.environ.get("DAGMAR_ADDED_WORK", "")
 
 
 def private_directory(name: str) -> str:

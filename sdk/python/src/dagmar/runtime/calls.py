@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from dagmar.authoring import locations
 from dagmar.errors import StepError
 from dagmar.runtime import attempt, cancellation, coercion, data, event_loop, outputs, results
-from dagmar.runtime.parameters import INPUTS
+from dagmar.runtime.parameters import INPUTS, refuse_unfinished_list
 from dagmar.runtime.values import EXPRESSION_KEY
 
 if TYPE_CHECKING:
@@ -197,6 +197,7 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
     for name, is_positional, default in declared[min(len(args), positions) :]:
         hint = hints.get(name, Any)
         parameter = _constructor_parameter(function, name, default) if prefix else name
+        refuse_unfinished_list(parameter)
         if hint is namespace:
             kwargs[name] = namespace()
             remainder = vars(kwargs[name])

@@ -25,9 +25,11 @@ class _Owner:
 _OWNERS = [_Owner(is_shared=False)]
 
 
-def begin_sharing() -> None:
+def begin_sharing(loop: AbstractEventLoop | None = None) -> None:
     """Makes all steps use one loop, until `end_sharing`."""
-    _OWNERS.append(_Owner(is_shared=True))
+    owner = _Owner(is_shared=True)
+    owner.loop = loop
+    _OWNERS.append(owner)
 
 
 def end_sharing() -> None:

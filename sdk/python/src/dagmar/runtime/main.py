@@ -11,6 +11,8 @@ if __name__ == "__main__":
 
     if os.environ.get("_DAGMAR_INLINE"):
         from dagmar.runtime.proxy import main
+    elif "DAGMAR_CONCURRENCY" in os.environ and "DAGMAR_RESIDENT" in os.environ:
+        from dagmar.runtime.concurrency.process import main
     elif "DAGMAR_RESIDENT" in os.environ:
         from dagmar.runtime.resident import main
     else:

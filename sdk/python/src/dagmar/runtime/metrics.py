@@ -16,8 +16,8 @@ from operator import index
 from time import time_ns
 from typing import Any, SupportsIndex
 
-from dagmar.runtime import outputs, parameters
-from dagmar.runtime.parameters import ENVIRONMENT
+from dagmar.runtime import item_local, outputs, parameters
+from dagmar.runtime.parameters import environment
 
 _FILE_VARIABLE = b"DAGMAR_METRICS"
 
@@ -54,7 +54,9 @@ def log(
     The values of one name form a series. `step` is their position in it, such as the epoch. Outside
     of a step, this does nothing.
     """
-    if _FILE_VARIABLE not in ENVIRONMENT:
+    if _FILE_VARIABLE not in environment():
+        if item_local.is_outside_item():
+            _warn_once(item_local.OUTSIDE_ITEM_ADVICE)
         return
     if values is not None:
         if not hasattr(values, "items"):
@@ -70,7 +72,7 @@ def log(
 
 def track(step: int | str | None, values: dict[str, Any]) -> None:
     """Records metrics as Magnus and runnable do, with names in lower case."""
-    if _FILE_VARIABLE in ENVIRONMENT:
+    if _FILE_VARIABLE in environment():
         lowered = {name.lower(): value for name, value in values.items()}
         _append("track", None if step is None else int(step), lowered)
 
@@ -91,7 +93,7 @@ def track_environment() -> None:
 def flush() -> None:
     """Ends the metrics of a step. Call it while the step's environment is still in place."""
     global _file, _has_warned
-    if _FILE_VARIABLE in ENVIRONMENT:
+    if _FILE_VARIABLE in environment():
         track_environment()
     _file, _has_warned = None, False
 
@@ -125,8 +127,8 @@ def _append(kind: str, step: int | None, values: Mapping[Any, Any]) -> None:
 
 
 def _write(data: bytes) -> None:
-    global _file, _has_warned
-    file, path = _file, ENVIRONMENT.get(_FILE_VARIABLE)
+    global _file
+    file, path = _file, environment().get(_FILE_VARIABLE)
     if not path:
         return
     try:
@@ -136,6 +138,11 @@ def _write(data: bytes) -> None:
             data = data[os.write(file.fd, data) :]
     except OSError as error:
         # A full disk must not end a training run that could still succeed.
-        if not _has_warned:
-            _has_warned = True
-            print(f"dagmar: cannot record metrics: {error}", file=sys.stderr)
+        _warn_once(str(error))
+
+
+def _warn_once(reason: str) -> None:
+    global _has_warned
+    if not _has_warned:
+        _has_warned = True
+        print(f"dagmar: cannot record metrics: {reason}", file=sys.stderr)

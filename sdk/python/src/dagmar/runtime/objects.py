@@ -32,14 +32,22 @@ _MAPPED_BYTES_MIN = 1 << 20
 _CURRENT = _local()
 
 
-def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) -> list[Any]:
+def write(
+    name: str,
+    value: object,
+    file: BinaryIO,
+    *,
+    is_stable: bool = False,
+    replace: Callable[[Any], Any] | None = None,
+) -> list[Any]:
     """Writes an object to an empty file, and returns the links that were left out of it.
 
     `name` identifies the object in the error message. `is_stable` makes sets give the same bytes
-    in every process, which takes longer.
+    in every process, which takes longer. `replace` returns what to write in place of a part of the
+    object, or None to write the part itself.
     """
     try:
-        return _write_with(Pickler, value, file, is_stable)
+        return _write_with(_replacing(Pickler, replace), value, file, is_stable)
     except OSError:
         raise
     except Exception as error:
@@ -52,7 +60,7 @@ def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) 
         file.seek(0)
         file.truncate()
         try:
-            return _write_with(pickler, value, file, is_stable)
+            return _write_with(_replacing(pickler, replace), value, file, is_stable)
         except OSError:
             raise
         except Exception as error:
@@ -67,6 +75,12 @@ def write(name: str, value: object, file: BinaryIO, *, is_stable: bool = False) 
     raise ValueError(
         f"`{name}` of type {type(value).__name__} cannot be pickled: {failure}{advice}"
     )
+
+
+def _replacing(pickler: Any, replace: Callable[[Any], Any] | None) -> Any:
+    if replace is None:
+        return pickler
+    return type(pickler.__name__, (pickler,), {"persistent_id": lambda _, part: replace(part)})
 
 
 def _can_pickle(pickler: Any, value: object) -> bool:

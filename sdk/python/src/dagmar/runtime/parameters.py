@@ -10,7 +10,9 @@ from io import FileIO
 from os import putenv
 from typing import Any, NoReturn
 
+from dagmar.errors import StepError
 from dagmar.runtime import tracing
+from dagmar.runtime.item_local import ItemLocal, current_item
 from dagmar.runtime.tracing import IS_TRACED
 
 #: In increasing order of precedence. With the first two, new names are converted to lower case.
@@ -24,12 +26,34 @@ FS_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 ENVIRONMENT: dict[bytes, bytes] = getattr(os.environb, "_data", os.environb)  # type: ignore[arg-type]
 
 
-class Inputs:
-    """The parameters that a step received, read lazily from the files that the worker wrote."""
+def environment() -> dict[bytes, bytes]:
+    """The variables of the current attempt. With `concurrency`, each has its own."""
+    item = current_item()
+    return ENVIRONMENT if item is None else item.variables
+
+
+class _State:
+    """What an attempt has read and assigned."""
 
     def __init__(self) -> None:
-        self._texts: dict[str, str] = {}
-        self._parsed: dict[tuple[str, bool], dict[str, Any]] = {}
+        #: The files of parameters, by the variables that name them.
+        self.texts: dict[str, str] = {}
+        self.parsed: dict[tuple[str, bool], dict[str, Any]] = {}
+        #: The parameter variables that user code did not set directly.
+        self.baseline = {
+            name: value
+            for name, value in environment().items()
+            if name.startswith(_ENCODED_PREFIXES)
+        }
+        #: The values passed to `assign`.
+        self.assigned: dict[str, Any] = {}
+
+
+_state = ItemLocal(_State).get
+
+
+class Inputs:
+    """The parameters that a step received, read lazily from the files that the worker wrote."""
 
     def all(self) -> dict[str, Any]:
         """All values by name, including the lists that enclosing maps iterate over."""
@@ -56,16 +80,21 @@ class Inputs:
 
     def mentions(self, name: str, text: str) -> bool:
         """False if the value cannot contain `text`. This is much faster than a search in it."""
-        return self.has(name) and text in self._texts[self._source(name)]
+        return self.has(name) and text in _state().texts[self._source(name)]
+
+    def may_refer_to_data(self) -> bool:
+        """False if no parameter needs a download, not counting the lists of enclosing maps."""
+        self._read("DAGMAR_PARAMETERS")
+        return '"dagmar_data"' in _state().texts["DAGMAR_PARAMETERS"]
 
     def provide(self, text: str) -> None:
         """Takes all parameters from this JSON text instead of their files."""
-        self._texts.update(DAGMAR_PARAMETERS=text, DAGMAR_LISTS="{}")
-        self._parsed["DAGMAR_LISTS", False] = {}
+        _state().texts.update(DAGMAR_PARAMETERS=text, DAGMAR_LISTS="{}")
+        _state().parsed["DAGMAR_LISTS", False] = {}
 
     def clear(self) -> None:
-        self._texts.clear()
-        self._parsed.clear()
+        _state().texts.clear()
+        _state().parsed.clear()
 
     def _source(self, name: str) -> str:
         if IS_TRACED:
@@ -74,32 +103,40 @@ class Inputs:
         return "DAGMAR_PARAMETERS" if name in self._read("DAGMAR_PARAMETERS") else "DAGMAR_LISTS"
 
     def _read(self, variable: str, numbers_as_text: bool = False) -> dict[str, Any]:
+        state = _state()
         key = (variable, numbers_as_text)
-        if key not in self._parsed:
-            if variable not in self._texts:
+        if key not in state.parsed:
+            if variable not in state.texts:
                 text = "{}"
                 if path := os.environ.get(variable):
                     if IS_TRACED:
                         tracing.ignore_next_call()
                     with FileIO(path) as file:
                         text = file.read().decode()
-                self._texts[variable] = text
+                state.texts[variable] = text
             number = str if numbers_as_text else None
-            self._parsed[key] = json.loads(
-                self._texts[variable], parse_float=number, parse_int=number
+            state.parsed[key] = json.loads(
+                state.texts[variable], parse_float=number, parse_int=number
             )
-        return self._parsed[key]
+        return state.parsed[key]
 
 
 INPUTS = Inputs()
 
-#: The parameter variables that user code did not set directly.
-_BASELINE = {
-    name: value for name, value in ENVIRONMENT.items() if name.startswith(_ENCODED_PREFIXES)
-}
 
-#: The values passed to `assign`.
-_ASSIGNED: dict[str, Any] = {}
+def is_unfinished_list(name: str) -> bool:
+    """Whether the step is in a map with `stream`, and would receive this list without that."""
+    names = environment().get(b"DAGMAR_UNFINISHED_LISTS")
+    return names is not None and name in names.decode().split("\n")
+
+
+def refuse_unfinished_list(name: str) -> None:
+    """A default, or an older value of this name, must not take the place of such a list."""
+    if is_unfinished_list(name):
+        raise StepError(
+            f"this step uses `{name}`, which exists only after the step that feeds its stream has"
+            " ended; make what it needs a part of each item, or remove `stream`"
+        )
 
 
 def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict[str, str]:
@@ -108,33 +145,34 @@ def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict
     The arguments are bytes so that the other variables need not be decoded.
     """
     found: dict[str, str] = {}
+    current = environment()
     # Most steps have none, and this is ten times as fast as the loop.
-    if not any(map(b"".join(ENVIRONMENT).__contains__, prefixes)):
+    if not any(map(b"".join(current).__contains__, prefixes)):
         return found
-    for name in ENVIRONMENT:
-        if name.startswith(prefixes) and baseline.get(name) != ENVIRONMENT[name]:
-            found[os.fsdecode(name)] = os.fsdecode(ENVIRONMENT[name])
+    for name in current:
+        if name.startswith(prefixes) and baseline.get(name) != current[name]:
+            found[os.fsdecode(name)] = os.fsdecode(current[name])
     return found
 
 
 def set_variable(name: bytes, value: bytes) -> None:
     """Sets a variable as if the process had started with it. Cheaper than `os.environb`."""
     putenv(name, value)
-    ENVIRONMENT[name] = value
+    environment()[name] = value
     if name.startswith(_ENCODED_PREFIXES):
-        _BASELINE[name] = value
+        _state().baseline[name] = value
 
 
 def unset_variable(name: bytes) -> None:
     """Removes a variable as if the process had started without it."""
     os.unsetenv(name)
-    ENVIRONMENT.pop(name, None)
-    _BASELINE.pop(name, None)
+    environment().pop(name, None)
+    _state().baseline.pop(name, None)
 
 
 def assign(values: dict[str, Any]) -> None:
     """Makes new parameter values visible to this process and its children."""
-    _ASSIGNED.update(values)
+    _state().assigned.update(values)
     for name, value in values.items():
         text = json.dumps(value, ensure_ascii=False)
         if name in os.environ and INPUTS.has(name):
@@ -146,16 +184,16 @@ def assign(values: dict[str, Any]) -> None:
 def reset() -> None:
     """Discards everything that this process has read or assigned."""
     INPUTS.clear()
-    for variable in [prefix + name for name in _ASSIGNED for prefix in _PREFIXES]:
+    for variable in [prefix + name for name in _state().assigned for prefix in _PREFIXES]:
         os.environ.pop(variable, None)
-        _BASELINE.pop(os.fsencode(variable), None)
-    _ASSIGNED.clear()
+        _state().baseline.pop(os.fsencode(variable), None)
+    _state().assigned.clear()
 
 
 def set_in_environment() -> dict[str, str]:
     """The unparsed parameters that user code has set through environment variables."""
     found = {}
-    changed = variables(_ENCODED_PREFIXES, _BASELINE)
+    changed = variables(_ENCODED_PREFIXES, _state().baseline)
     for prefix in _PREFIXES:
         for variable, text in changed.items():
             if variable.startswith(prefix):
@@ -168,7 +206,10 @@ def set_in_environment() -> dict[str, str]:
 
 def assigned() -> dict[str, Any]:
     """The parameters that this process has set so far."""
-    return {**_ASSIGNED, **{name: parse(text) for name, text in set_in_environment().items()}}
+    return {
+        **_state().assigned,
+        **{name: parse(text) for name, text in set_in_environment().items()},
+    }
 
 
 def parse(text: str) -> Any:

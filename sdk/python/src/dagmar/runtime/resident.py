@@ -21,8 +21,8 @@ _LENGTH_BYTES = 4
 _FIRST_READ_BYTES = 4 << 10
 
 #: The parameters as JSON, instead of their file. Other programs do not inherit this variable.
-_ARGUMENTS = b"DAGMAR_ARGUMENTS"
-_TRACE_REPORT = b"DAGMAR_TRACE_REPORT"
+ARGUMENTS = b"DAGMAR_ARGUMENTS"
+TRACE_REPORT = b"DAGMAR_TRACE_REPORT"
 
 #: `PYTHONUNBUFFERED`, which steps have by default, also turns off the buffers of the C library.
 _IS_UNBUFFERED = getattr(sys.stdout, "write_through", False)
@@ -30,10 +30,9 @@ _IS_UNBUFFERED = getattr(sys.stdout, "write_through", False)
 
 def main() -> None:
     program, mode, target, aliases, *returns = sys.argv
-    socket = os.dup(_SOCKET)
-    os.close(_SOCKET)
-    arguments = ENVIRONMENT.get(_ARGUMENTS)
-    parameters.unset_variable(_ARGUMENTS)
+    socket = take_socket()
+    arguments = ENVIRONMENT.get(ARGUMENTS)
+    parameters.unset_variable(ARGUMENTS)
     # The project may have a module of this name. A fork server has unlisted it already.
     sys.modules.pop("resource", None)
     runner.set_up_process(target, aliases)
@@ -47,17 +46,30 @@ def main() -> None:
             break
         count = int(strings[0])
         if count:
-            argv = [word.decode(*FS_CODEC) for word in strings[1 : count + 1]]
-            # A launcher, such as the tracer, may come first.
-            _, _, _, _, *returns = argv[argv.index(program) :]
+            returns = returns_in(strings[1 : count + 1], program)
         for change in strings[count + 1 :]:
             name, is_set, value = change.partition(b"=")
-            if name == _ARGUMENTS:
+            if name == ARGUMENTS:
                 arguments = value if is_set else None
             else:
                 process.change_variable(name, value if is_set else None)
     calls.unload()
     event_loop.end_sharing()
+
+
+def take_socket() -> int:
+    """Moves the socket to a descriptor that child processes do not inherit."""
+    socket = os.dup(_SOCKET)
+    os.close(_SOCKET)
+    return socket
+
+
+def returns_in(command_line: list[bytes], program: str) -> list[str]:
+    """The words of a step's command line that `attempt.begin` reads."""
+    argv = [word.decode(*FS_CODEC) for word in command_line]
+    # A launcher, such as the tracer, may come first.
+    _, _, _, _, *returns = argv[argv.index(program) :]
+    return returns
 
 
 def _receive(socket: int) -> list[bytes]:
@@ -83,7 +95,7 @@ class _Process:
     def run_step(self, arguments: bytes | None, returns: list[str]) -> int:
         """Runs a step, and returns the code with which a fresh process would exit."""
         if tracing.IS_TRACED:
-            tracing.begin_item(os.fsdecode(ENVIRONMENT[_TRACE_REPORT]))
+            tracing.begin_item(os.fsdecode(ENVIRONMENT[TRACE_REPORT]))
         if arguments is not None:
             INPUTS.provide(arguments.decode())
         try:
@@ -91,7 +103,7 @@ class _Process:
             runner.run_step(self._mode, self._target, returns, load)
             exit_code = 0
         except SystemExit as exit_:
-            exit_code = _exit_code(exit_.code)
+            exit_code = exit_code_of(exit_.code)
         if os.getpid() != self._pid:
             # The step has forked, and this is its child.
             sys.exit(exit_code)
@@ -145,7 +157,7 @@ def _change_variable(name: bytes, value: bytes | None) -> None:
         time.tzset()
 
 
-def _exit_code(code: object) -> int:
+def exit_code_of(code: object) -> int:
     if code is None or isinstance(code, int):
         return (code or 0) & 0xFF
     print(code, file=sys.stderr)

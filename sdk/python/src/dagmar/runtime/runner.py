@@ -38,6 +38,7 @@ _CALLERS = (
     calls.__file__,
     cancellation.__file__,
     command_line.__file__,
+    os.path.join(PACKAGE_DIR, "runtime", "streaming.py"),
 )
 
 #: The stack of user modules that are being imported.
@@ -107,25 +108,37 @@ def run_step(
             if timer:
                 timer.report()
             # This must also run after `sys.exit(0)`. The worker ignores outputs of failed steps.
-            metrics.flush()
-            if texts := parameters.set_in_environment():
-                outputs.append([outputs.record("variable", *item) for item in texts.items()])
-    except (StepError, data.FetchError) as error:
-        sys.stdout.flush()
-        print(f"dagmar: {error}", file=sys.stderr)
-        sys.exit(1)
+            record_variables()
     except (SystemExit, KeyboardInterrupt):
         raise
     except BaseException as error:
-        sys.stdout.flush()
-        # The default hook prints the exception's own traceback, not its third argument.
-        error.__traceback__ = _user_frames(error.__traceback__)
-        print_error = sys.excepthook
-        if print_error is sys.__excepthook__ and "dagmar.runtime.by_value" in sys.modules:
-            # The default hook takes source lines from files, which code from a cell does not have.
-            from traceback import print_exception as print_error
-        print_error(type(error), error, error.__traceback__)
+        print_failure(error)
         sys.exit(1)
+
+
+def record_variables() -> None:
+    """Records the metrics and parameters that a step has set as environment variables."""
+    metrics.flush()
+    if texts := parameters.set_in_environment():
+        outputs.append([outputs.record("variable", *item) for item in texts.items()])
+
+
+def print_failure(error: BaseException) -> None:
+    sys.stdout.flush()
+    if isinstance(error, (StepError, data.FetchError)):
+        print(f"dagmar: {error}", file=sys.stderr)
+        return
+
+    # The default hook prints the exception's own traceback, not its third argument.
+    error.__traceback__ = _user_frames(error.__traceback__)
+    print_error = sys.excepthook
+    if print_error is sys.__excepthook__ and "dagmar.runtime.by_value" in sys.modules:
+        # The default hook takes source lines from files, which code from a cell does not have.
+        from traceback import print_exception as print_error
+    print_error(type(error), error, error.__traceback__)
+    from dagmar.runtime import exceptions
+
+    exceptions.report(error)
 
 
 def run_mode(
@@ -137,14 +150,14 @@ def run_mode(
     returns = attempt.begin(arguments[start:], function=mode != "notebook")
     try:
         if load and mode == "function":
-            load(_resolve(target))
+            load(resolve(target))
         outputs.append(_MODES[mode](target, returns, *arguments[:start]))
     finally:
         attempt.end()
 
 
 def _run_function(target: str, returns: results.Returns) -> list[str]:
-    return calls.run(_resolve(target), target, returns)
+    return calls.run(resolve(target), target, returns)
 
 
 def _run_reducer(target: str, returns: results.Returns) -> list[str]:
@@ -244,7 +257,7 @@ def _user_frames(trace: TracebackType | None) -> TracebackType | None:
 # Finding the function
 
 
-def _resolve(target: str) -> Any:
+def resolve(target: str) -> Any:
     """The function that `module.function`, `module:Class.method` or `lambda x: ...` denotes."""
     if (provided := _PROVIDED.get(target)) is not None:
         return provided
@@ -327,7 +340,7 @@ def _resolve_reducer(target: str) -> tuple[Any, bool]:
 
     if hasattr(builtins, target):
         return getattr(builtins, target), True
-    function = _resolve(target)
+    function = resolve(target)
     if not _is_lambda(target) and _is_stdlib(function):
         return function, True
     try:

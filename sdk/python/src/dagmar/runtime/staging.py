@@ -26,7 +26,7 @@ def stage(path: str, kind: str) -> dict[str, Any]:
         path.encode()
     except UnicodeEncodeError:
         raise ValueError(f"the path {path!r} is not valid UTF-8; rename it") from None
-    if _is_input(path) or is_in_scratch(path):
+    if is_input(path) or is_in_scratch(path):
         return {PATH_KEY: path, "kind": kind}
 
     # A hard link would not do: it changes when the file is written again.
@@ -46,7 +46,7 @@ def stage(path: str, kind: str) -> dict[str, Any]:
             copy_file(path, copy)
     except OSError as error:
         raise ValueError(f"cannot copy {path}: {error}") from None
-    times = {"began": attempt.began_ns, "changed": max(changes), "copied": time.time_ns()}
+    times = {"began": attempt.current().began_ns, "changed": max(changes), "copied": time.time_ns()}
     return {PATH_KEY: copy, "kind": kind, "origin": {"path": path, **times}}
 
 
@@ -59,7 +59,7 @@ def is_inside(path: str, directory: str) -> bool:
     return f"{path}/".startswith(f"{directory}/")
 
 
-def _is_input(path: str) -> bool:
-    while path not in attempt.inputs and path != os.path.dirname(path):
+def is_input(path: str) -> bool:
+    while path not in attempt.current().inputs and path != os.path.dirname(path):
         path = os.path.dirname(path)
-    return path in attempt.inputs
+    return path in attempt.current().inputs

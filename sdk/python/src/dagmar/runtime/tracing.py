@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 from dagmar.runtime.startup import _dagmar_imports
@@ -106,6 +107,19 @@ def end_item() -> None:
         announce(b"end")
 
 
+def begin_concurrent_item(report_path: str) -> None:
+    """Starts an attempt beside others. Its report will have all that they write meanwhile."""
+    announce(b"join" + os.fsencode(os.path.abspath(report_path)))
+
+
+def end_concurrent_item(report_path: str, own_paths: Iterable[str]) -> None:
+    """Returns when the report is written. No other running attempt may be using `own_paths`."""
+    announce(b"begin" + os.fsencode(os.path.abspath(report_path)))
+    for path in own_paths:
+        announce(b"own" + os.fsencode(os.path.abspath(path)))
+    announce(b"end")
+
+
 def own(path: str) -> None:
     """This file or directory belongs to the current attempt, and is no input of later ones."""
     if _is_resident:
@@ -114,7 +128,7 @@ def own(path: str) -> None:
 
 def artifacts(pattern: str) -> None:
     """Later attempts in this process also depend on these artifacts."""
-    if _is_resident:
+    if _is_resident or (IS_TRACED and "DAGMAR_CONCURRENCY" in os.environ):
         announce(b"artifacts/" + os.fsencode(pattern))
 
 

@@ -123,6 +123,7 @@ PARSERS: dict[str, Callable[..., Any]] = {
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "getattr": getattr,
     "tuple": lambda *items: items,
+    "pipeline_result": lambda result, _completion: result,
     "format": lambda template, names, *items: template.format(
         *items[len(names) :], **dict(zip(names, items))
     ),

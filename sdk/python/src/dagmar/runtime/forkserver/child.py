@@ -181,7 +181,12 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         if b"DAGMAR_RESIDENT" in parameters.ENVIRONMENT:
             # It moves its socket to another descriptor, so that 3 can become a file of the step.
             _INHERITED_FDS.remove(3)
-            resident.main()
+            if b"DAGMAR_CONCURRENCY" in parameters.ENVIRONMENT:
+                from dagmar.runtime.concurrency import process
+
+                process.main()
+            else:
+                resident.main()
         else:
             runner.main()
     except SystemExit as exit_:
