@@ -38,7 +38,7 @@ fn common_terms_lead_to_their_guide() {
         ("retention", "operations/retention.md"),
         ("trigger", "guides/triggers.md"),
         ("backfill", "guides/backfills.md"),
-        ("concurrency", "guides/resources.md"),
+        ("concurrency", "guides/concurrency.md"),
         ("alert", "guides/alerts.md"),
         ("high availability", "operations/high-availability.md"),
         ("RBAC", "operations/security.md"),
