@@ -6,12 +6,13 @@ use std::sync::Arc;
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{
-    ExitReason, Outcome, OutputSource, OutputValue, StartTrial, TrialStatus,
+    ExitReason, Outcome, OutputSource, OutputValue, StartTrial, StepProgress, TrialStatus,
 };
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, StopCause};
 
+use crate::added_work::programs::{Program, ProgramStep};
 use crate::random::Random;
 
 /// A process, from its request until the daemon has learned of its exit.
@@ -26,6 +27,8 @@ struct Process {
     stopped: Option<StopCause>,
     /// True if it was stopped at its deadline, without a request of the daemon.
     is_overdue: bool,
+    /// A process without one ends at random.
+    program: Option<Program>,
 }
 
 /// The record of one fence on the host's disk.
@@ -110,6 +113,7 @@ impl Executor {
             ends_at,
             stopped: None,
             is_overdue: false,
+            program: Program::of(&start, random),
         };
         let duplicate = self
             .processes
@@ -258,7 +262,50 @@ impl Executor {
             let Some(process) = self.processes.remove(&fence) else {
                 continue;
             };
-            self.on_exit(fence, process, now, random);
+            if process.program.is_some() && process.stopped.is_none() {
+                self.step_program(fence, process, now, random);
+            } else {
+                self.on_exit(fence, process, now, random);
+            }
+        }
+    }
+
+    fn step_program(
+        &mut self,
+        fence: Fence,
+        mut process: Process,
+        now: BootTime,
+        random: &mut Random,
+    ) {
+        let step = match &mut process.program {
+            Some(program) if process.started_at.is_some() => program.step(&mut self.events, random),
+            _ => ProgramStep::Continue,
+        };
+        let mut outcome = outcome(
+            fence,
+            TrialStatus::Succeeded,
+            process.started_at.unwrap_or(now),
+        );
+        match step {
+            ProgramStep::Continue => {
+                process.ends_at = now + Span::from_millis(random.pick(&[5, 100, 2_000]));
+                self.processes.insert(fence, process);
+                return;
+            }
+            ProgramStep::Succeed(outputs) => outcome.outputs = outputs,
+            ProgramStep::Fail => outcome.status = TrialStatus::Failed(ExitReason::Code(1)),
+        }
+        if let Some(record) = self.records.get_mut(&fence) {
+            record.exit = Some(outcome.clone());
+        }
+        self.events.push(AgentInput::ProcessEnded(outcome));
+    }
+
+    pub fn on_progress(&mut self, progress: StepProgress) {
+        if let Some(process) = self.processes.get_mut(&progress.fence)
+            && let Some(program) = &mut process.program
+        {
+            program.on_progress(progress);
         }
     }
 
@@ -281,6 +328,7 @@ impl Executor {
         let ending = match process.stopped {
             None if random.chance(1, 8) => TrialStatus::Failed(ExitReason::Code(1)),
             None => TrialStatus::Succeeded,
+            Some(_) if process.program.is_some() => TrialStatus::Failed(ExitReason::Signal(15)),
             Some(_) => random.pick(&[
                 TrialStatus::Failed(ExitReason::Signal(15)),
                 TrialStatus::Failed(ExitReason::Signal(9)),
@@ -336,6 +384,11 @@ impl Executor {
         self.is_daemon_down = true;
         self.processes
             .retain(|_, process| process.started_at.is_some());
+        for process in self.processes.values_mut() {
+            if let Some(program) = &mut process.program {
+                program.reconnect();
+            }
+        }
     }
 
     /// Ends the supervisor. Guards kill exclusive processes, and the others live on. The host's

@@ -152,6 +152,9 @@ impl LeaderChecker {
             ToWorker::Stale => {
                 self.stale.insert(stream);
             }
+            ToWorker::Progress(_) => {
+                assert!(self.is_up, "progress is sent by a leader that is not up");
+            }
             ToWorker::Release(_) => {
                 assert!(
                     self.is_up,

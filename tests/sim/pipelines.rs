@@ -27,6 +27,12 @@ pub struct GraphPool {
 }
 
 impl GraphPool {
+    /// A pool that is full, so that no random graph is added.
+    pub fn of(graphs: Vec<Vec<u8>>) -> Self {
+        assert_eq!(graphs.len(), POOL_SIZE);
+        GraphPool { graphs }
+    }
+
     pub fn pick(&mut self, random: &mut Random) -> Vec<u8> {
         let index = random.below(POOL_SIZE);
         if index >= self.graphs.len() {

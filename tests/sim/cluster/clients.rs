@@ -152,6 +152,8 @@ impl Client {
                 Some((_, request)) => (Operation::Request(request), None),
                 None => return,
             },
+            // Only a run that lasts for a while loses the worker of its function or producer.
+            3 if env.added_work_judge.is_some() && env.random.chance(49, 50) => return,
             3 => {
                 let nth = env.random.below(live_runs);
                 let Some(run) = env.replication_checker.state.runs().nth(nth) else {

@@ -178,6 +178,7 @@ impl DeployedWorkload {
             namespace: Namespace::DEFAULT,
             name: POOL.into(),
             size: Some(size),
+            rate: None,
         }));
         if !faults_stopped && self.random.chance(1, 6) {
             commands.push(self.draw_team_command(state));

@@ -11,6 +11,7 @@ use super::guarantee_checker::GuaranteeChecker;
 use super::intrusion_checker::IntrusionChecker;
 use super::network::{Endpoint, Network, NetworkMessage};
 use super::replication_checker::ReplicationChecker;
+use crate::added_work::judge::AddedWorkJudge;
 use crate::lease_checker::LeaseChecker;
 use crate::linearizability;
 use crate::partitions::judge::Judge;
@@ -64,6 +65,8 @@ pub struct SimEnvironment {
     pub event_checker: EventChecker,
     /// Takes the place of the event checker in a simulation with partitions.
     pub partition_judge: Option<Judge>,
+    /// Only in simulations of calls and streams.
+    pub added_work_judge: Option<AddedWorkJudge>,
     /// Only in simulations with an intruder.
     pub intrusion_checker: Option<IntrusionChecker>,
     pub history: linearizability::History,
@@ -86,6 +89,7 @@ impl SimEnvironment {
             lease_checker: LeaseChecker::default(),
             event_checker: EventChecker::default(),
             partition_judge: None,
+            added_work_judge: None,
             intrusion_checker: None,
             history: linearizability::History::default(),
             counters: SimCounters::default(),
@@ -218,14 +222,22 @@ impl SimEnvironment {
         let Some(number) = state.worker_no(worker) else {
             return;
         };
+        let is_newest = state
+            .worker(number)
+            .is_some_and(|view| view.incarnation == incarnation);
+        // A worker that was replaced or removed gets no answers, which such a step needs to finish.
+        let adds_work = self
+            .added_work_judge
+            .as_ref()
+            .is_some_and(|judge| judge.adds_work(fence));
+        if adds_work && !is_newest {
+            return;
+        }
         assert!(
             !state.can_reacquire(number, fence) || self.lease_checker.is_killed(fence),
             "fence {fence} waits and is stopped: {reason:?}"
         );
 
-        let is_newest = state
-            .worker(number)
-            .is_some_and(|view| view.incarnation == incarnation);
         let lease = state
             .lease(fence)
             .filter(|lease| lease.worker == number && is_newest);

@@ -2,6 +2,7 @@
 //!
 //! `DAGMAR_SEEDS=2000 .ci/extended simulation` runs more seeds.
 
+mod added_work;
 mod checker_tests;
 mod clients;
 mod clock;

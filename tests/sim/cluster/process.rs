@@ -559,6 +559,9 @@ impl ReplicaProcess {
                 });
             }
 
+            if let Some(judge) = &mut env.added_work_judge {
+                judge.on_applied(&batch, effects, self.member.state());
+            }
             match &mut env.partition_judge {
                 Some(judge) => judge.on_applied(&batch, replies, &env.replication_checker.state),
                 None => env.event_checker.on_applied(&batch, replies, effects),

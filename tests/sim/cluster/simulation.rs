@@ -5,6 +5,7 @@ use dagmar_common::limits::LEADER_SILENCE_TIMEOUT;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_member::StreamEvent;
 
+use super::added_work::propose_forgeries;
 use super::clients::{Client, ResponseCounters};
 use super::deployments::DeployedWorkload;
 use super::environment::SimEnvironment;
@@ -43,7 +44,7 @@ pub struct Simulation {
     intruder: Option<Intruder>,
     pub clients: Vec<Client>,
     pub response_counters: ResponseCounters,
-    graphs: GraphPool,
+    pub graphs: GraphPool,
     pub operator: Operator,
     /// Only some simulations have deployed pipelines.
     pub deployed: Option<DeployedWorkload>,
@@ -298,6 +299,7 @@ impl Simulation {
             .iter()
             .flat_map(|machine| machine.worker.executor.exclusive_trials());
         self.env.lease_checker.check_exclusive(exclusive_processes);
+        propose_forgeries(&mut self.nodes, &mut self.env);
         self.operator.step(&mut self.nodes, &mut self.env);
         if let Some(partitioned) = &mut self.partitioned {
             partitioned.step(&mut self.nodes, &mut self.env, self.faults_stopped);
