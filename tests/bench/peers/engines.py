@@ -31,6 +31,7 @@ COMMON_CASES = cases("hello", "fan", "chain", "model", "frame", "files", "files-
 DAGMAR_CASES = [
     *COMMON_CASES,
     *cases("edit", "fan/fresh", "chain/fresh"),
+    *cases("awaits", "stream", "slow-calls", "long-stream"),
 ]
 
 ENGINES = {
@@ -61,6 +62,7 @@ ENGINES = {
             Case("edit"),
             Case("runs", reduced_size=25),
             Case("runs/served", reduced_size=2),
+            Case("awaits"),
         ],
         start_server=servers.prefect,
         env={
@@ -120,6 +122,7 @@ ENGINES = {
             Case("chain", reduced_size=100),
             Case("runs", reduced_size=100),
             Case("runs/local", reduced_size=100),
+            Case("awaits", reduced_size=100),
         ],
         start_server=servers.temporal,
     ),
@@ -127,7 +130,7 @@ ENGINES = {
         title="Ray",
         program="ray",
         pip_packages=["ray==2.61.0"],
-        cases=COMMON_CASES,
+        cases=[*COMMON_CASES, *cases("awaits", "stream")],
         env={
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Binds to loopback.
             "RAY_USAGE_STATS_ENABLED": "0",
@@ -143,6 +146,6 @@ ENGINES = {
     "floor": Engine(
         title="No engine",
         program="floor",
-        cases=[*COMMON_CASES, *cases("fan/fork", "files/cp", "files-many/cp")],
+        cases=[*COMMON_CASES, *cases("fan/fork", "files/cp", "files-many/cp", "slow-calls")],
     ),
 }

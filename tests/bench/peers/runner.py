@@ -149,7 +149,7 @@ class Runner:
         command = ["python", "main.py", case.name, str(row.size)]
 
         start = self.now()
-        events = self.execute(command, project)
+        events = self.execute(command, project, self.settings.timeout_s * workload.timeout_factor)
         ready, done = events["ready"], events["done"]
         expected = workload.expected_result(row.size) + phase.constant - ORIGINAL_CONSTANT
         if done.value != expected:
@@ -165,12 +165,12 @@ class Runner:
             metrics=metrics,
         )
 
-    def execute(self, command: list[str], project: Path) -> dict[str, Event]:
+    def execute(self, command: list[str], project: Path, timeout_s: float) -> dict[str, Event]:
         """Runs a program until it reports its result, and returns its last event of each kind."""
         events: dict[str, Event] = {}
         lines: list[bytes] = []
         partial_line = b""
-        deadline = time.monotonic() + self.settings.timeout_s
+        deadline = time.monotonic() + timeout_s
         program = subprocess.Popen(
             command,
             cwd=project,
@@ -209,7 +209,7 @@ class Runner:
         if "done" in events:
             return events
         if timed_out:
-            raise TimeoutError(f"no result after {self.settings.timeout_s:g} s")
+            raise TimeoutError(f"no result after {timeout_s:g} s")
         output = b"\n".join(lines[-20:]).decode(errors="replace")
         raise CaseError(f"the program exited without a result:\n{output}")
 

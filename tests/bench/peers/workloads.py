@@ -14,6 +14,8 @@ class Workload:
     expected_result: Callable[[int], int]
     # The time includes the startup of the program and the engine.
     cold: bool = False
+    # Multiplies the time limit of a measurement.
+    timeout_factor: int = 1
 
 
 def sum_below(n: int) -> int:
@@ -31,6 +33,10 @@ WORKLOADS = {
     "files-map": Workload(400, sum_below),
     "edit": Workload(50, lambda n: n + ORIGINAL_CONSTANT, cold=True),
     "runs": Workload(200, lambda n: 2 * sum_below(n + 1)),
+    "awaits": Workload(200, lambda n: n),
+    "stream": Workload(1000, lambda n: sum_below(n) + 3 * n),
+    "slow-calls": Workload(2000, lambda n: sum_below(n + 1)),
+    "long-stream": Workload(100_000, lambda n: sum_below(n + 1), timeout_factor=10),
 }
 
 

@@ -59,6 +59,53 @@ def edit_result(stamps, constant):
     return len(stamps) + constant, {"ran": sum(stamp > _started_at for stamp in stamps)}
 
 
+def stream_result(items):
+    first = min(items, key=lambda item: item["done_at"])
+    first_ms = 1000 * (first["done_at"] - first["yielded_at"])
+    return sum(item["x"] for item in items), {"first_ms": round(first_ms)}
+
+
+def slow_calls_result(calls):
+    peaks_kb = {}
+    for _, pid, peak_kb in calls:
+        peaks_kb[pid] = max(peak_kb, peaks_kb.get(pid, 0))
+    return sum(y for y, _, _ in calls), {"steps_mb": sum(peaks_kb.values()) // 1000}
+
+
+def measure_memory(function):
+    """Calls `function`, and reports the peak memory of the engine's largest process."""
+    import resource
+    from concurrent.futures import ThreadPoolExecutor, wait
+
+    peak_kb = 0
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(function)
+        while not result.done():
+            wait([result], timeout=0.5)
+            peak_kb = max(peak_kb, *_peaks_below_runner_kb())
+    # A local engine may have reached its peak just before it exited.
+    peak_kb = max(peak_kb, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
+    return result.result(), {"largest_process_mb": peak_kb // 1000}
+
+
+def _peaks_below_runner_kb():
+    """The peak memory of each descendant of the runner, which also adopts the servers."""
+    children = {}
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        try:
+            with open(f"/proc/{pid}/status") as file:
+                status = dict(line.split(":", 1) for line in file)
+        except OSError:
+            continue  # The process has exited.
+        children.setdefault(int(status["PPid"]), []).append(status)
+
+    parents = [os.getppid()]
+    while parents:
+        for status in children.get(parents.pop(), []):
+            parents.append(int(status["Pid"]))
+            yield int(status.get("VmHWM", "0 kB").split()[0])
+
+
 def measure_runs(run, n):
     """Calls `run` n times in sequence for latency, then n times concurrently for throughput."""
     from concurrent.futures import ThreadPoolExecutor

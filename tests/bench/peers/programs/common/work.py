@@ -8,6 +8,8 @@ import zlib
 
 FLOATS_PER_MB = 125_000
 FILE_BYTES = 10_000
+SLOW_CALL_S = 2
+CALLS_IN_FLIGHT = 200
 
 
 def add(x):
@@ -16,6 +18,28 @@ def add(x):
 
 def total(ys):
     return sum(ys)
+
+
+def numbers(n):
+    yield from range(n)
+
+
+def timed_numbers(n):
+    for x in range(n):
+        yield {"x": x, "yielded_at": time.monotonic()}
+
+
+def add_timed(item):
+    return {**item, "x": item["x"] + 1, "done_at": time.monotonic()}
+
+
+async def add_slowly(x):
+    """Stands for a request to a server. Also returns the process, and its peak memory in kB."""
+    import asyncio
+    import resource
+
+    await asyncio.sleep(SLOW_CALL_S)
+    return [x + 1, os.getpid(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss]
 
 
 def burn(seconds):

@@ -20,6 +20,18 @@ sum_array = dg.task(work.sum_array)
 write_files = dg.task(work.write_files)
 read_files = dg.task(work.read_files)
 stamp = dg.task(work.stamp, cache=True)
+numbers = dg.task(work.numbers)
+timed_numbers = dg.task(work.timed_numbers)
+add_timed = dg.task(work.add_timed, reuse=True)
+add_slowly = dg.task(work.add_slowly, concurrency=work.CALLS_IN_FLIGHT)
+
+
+@dg.dynamic
+async def count_to(n):
+    x = 0
+    while x < n:
+        x = await add(x)
+    return x
 
 
 @dg.task
@@ -115,6 +127,30 @@ def files_map(n):
 @case("edit")
 def edit(n):
     return harness.edit_result(*run(lambda: last(repeat(stamp, n - 1, []))))
+
+
+@case("awaits")
+def awaits(n):
+    return run(lambda: count_to(n))
+
+
+@case("stream")
+def stream(n):
+    def stage(items):
+        return add_timed.map(items, stream=True)
+
+    return harness.stream_result(run(lambda: repeat(stage, 3, timed_numbers(n))))
+
+
+@case("slow-calls")
+def slow_calls(n):
+    calls = run(lambda: add_slowly.map(range(n), max_parallel=work.CALLS_IN_FLIGHT))
+    return harness.slow_calls_result(calls)
+
+
+@case("long-stream")
+def long_stream(n):
+    return harness.measure_memory(lambda: run(lambda: total(add.map(numbers(n), stream=True))))
 
 
 @case("runs")

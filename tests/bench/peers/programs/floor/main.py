@@ -64,6 +64,23 @@ def files_map(n):
     return sum(pool.map(work.read_file, pool.apply(work.write_files, [n]), chunksize=1))
 
 
+@case("slow-calls")
+def slow_calls(n):
+    """Bare asyncio, in this process."""
+    import asyncio
+
+    slots = asyncio.Semaphore(work.CALLS_IN_FLIGHT)
+
+    async def call(x):
+        async with slots:
+            return await work.add_slowly(x)
+
+    async def call_all():
+        return await asyncio.gather(*map(call, range(n)))
+
+    return harness.slow_calls_result(asyncio.run(call_all()))
+
+
 if __name__ == "__main__":
     with multiprocessing.get_context("fork").Pool(2) as pool:
         harness.main()

@@ -29,7 +29,7 @@ def two_thread_flow(function):
     return flow(function, task_runner=ThreadPoolTaskRunner(max_workers=2))
 
 
-@case("hello", "chain")
+@case("hello", "chain", "awaits")
 @flow
 def chain(n):
     x = 0

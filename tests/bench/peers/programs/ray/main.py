@@ -12,6 +12,8 @@ sum_array = ray.remote(work.sum_array)
 write_files = ray.remote(work.write_files)
 read_file = ray.remote(work.read_file)
 read_files = ray.remote(work.read_files)
+timed_numbers = ray.remote(work.timed_numbers)
+add_timed = ray.remote(work.add_timed)
 
 
 @case("hello", "chain")
@@ -47,6 +49,21 @@ def files(n):
 @case("files-map")
 def files_map(n):
     return sum(ray.get([read_file.remote(x) for x in ray.get(write_files.remote(n))]))
+
+
+@case("awaits")
+def awaits(n):
+    x = 0
+    while x < n:
+        x = ray.get(add.remote(x))
+    return x
+
+
+@case("stream")
+def stream(n):
+    stage = add_timed.remote
+    results = [stage(stage(stage(item))) for item in timed_numbers.remote(n)]
+    return harness.stream_result(ray.get(results))
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ def run(definition, *args):
     return block_on(execution)
 
 
-@case("hello", "chain")
+@case("hello", "chain", "awaits")
 def chain(n):
     return run(Chain, 0, n)
 
