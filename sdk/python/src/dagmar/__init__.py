@@ -74,7 +74,7 @@ if TYPE_CHECKING:
         metric,
         pickled,
     )
-    from dagmar.errors import Cancelled, Error, PipelineError
+    from dagmar.errors import CallFailed, Cancelled, Error, PipelineError
     from dagmar.files import Dir, File, checkpoint_dir, scratch
 
 #: Lazily imported names, by module.
@@ -97,7 +97,7 @@ _LAZY_EXPORTS = {
     "authoring.scripts": ["notebook", "shell"],
     "authoring.waits": ["run_pipeline", "wait"],
     "files": ["Dir", "File", "checkpoint_dir", "scratch"],
-    "errors": ["Cancelled", "Error", "PipelineError"],
+    "errors": ["CallFailed", "Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
     "client.deployments": [
@@ -143,6 +143,7 @@ __all__ = [
     "AsyncPipeline",
     "AsyncPythonTask",
     "Backfill",
+    "CallFailed",
     "Cancelled",
     "Catalog",
     "Conditional",

@@ -35,6 +35,20 @@ class PipelineError(Error, ValueError, TypeError):
     __module__ = "dagmar"
 
 
+class CallFailed(Error):
+    """A call that a dynamic function has waited for has failed.
+
+    If its task raised an exception, this is also an instance of that exception's class. `step` is
+    the path of the failed step. `is_unknown` is true if a step with `idempotent=False` was lost,
+    and may have had its effect.
+    """
+
+    __module__ = "dagmar"
+
+    step = ""
+    is_unknown = False
+
+
 class Cancelled(BaseException):
     """Raised in a step that is being stopped: by a cancel, a timeout or the end of its worker.
 

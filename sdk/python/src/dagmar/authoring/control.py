@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from dagmar.authoring import hints
-from dagmar.authoring.context import BUILDER, required_builder
+from dagmar.authoring.context import BUILDER, one_call, required_builder
 from dagmar.authoring.graph import Builder, Scope, Step, constant_options
 from dagmar.authoring.options import merge
 from dagmar.authoring.references import (
@@ -59,6 +59,7 @@ def cond(condition: object, then: Callable[[], T]) -> T | None: ...
 def cond(condition: object, then: T, otherwise: Callable[[], T] | T) -> T: ...
 
 
+@one_call
 def cond(condition: object, then: Any, otherwise: Any = None) -> Any:
     """The result of `then` if the condition is true, and else that of `otherwise`.
 
@@ -75,6 +76,7 @@ def cond(condition: object, then: Any, otherwise: Any = None) -> Any:
     return result(step)
 
 
+@one_call
 def catch(attempt: Callable[[], T], fallback: Callable[[], T] | T | None = None) -> T:
     """The result of `attempt`, or that of `fallback` if one of its steps fails.
 
@@ -97,10 +99,12 @@ def catch(attempt: Callable[[], T], fallback: Callable[[], T] | T | None = None)
     states = [f'steps["{step.name}"].state == "succeeded"' for step in (first, handler)]
     join.conditions.append(" || ".join(states))
     join.is_skippable = first.is_skippable
+    join.guards.append(first)
     first.is_covered = handler.is_covered = True
     return cast("T", result(join))
 
 
+@one_call
 def loop(
     body: Callable[[T], T],
     state: T,
@@ -168,6 +172,7 @@ def _finalizer(name: str, condition: str) -> Iterator[None]:
     step.keys.update(_group(scope))
 
 
+@one_call
 def approval(
     message: str = "",
     *,
@@ -220,6 +225,7 @@ def _shown(builder: Builder, name: str, value: object) -> tuple[str, Variable | 
     return "${{{}}}" if hints.class_of(hint_of(value)) is str else "{}", variable
 
 
+@one_call
 def format(template: str, /, *args: object, **kwargs: object) -> str:
     """Like `str.format`, for values that may be references: `dg.format("{:.2f}", score)`."""
     if BUILDER.get() is None:

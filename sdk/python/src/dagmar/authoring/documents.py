@@ -93,7 +93,7 @@ def _trace(
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise PipelineError(
             f"the pipeline `{pipeline.name}` must be a plain `def`; it calls asynchronous tasks"
-            " without `await`"
+            " without `await`. To wait for their results, call a function with `@dg.dynamic`"
         )
     return builder.trace(function, *bound.args, **bound.kwargs)
 
@@ -137,4 +137,6 @@ def add_nested(builder: Builder, pipeline: PipelineFunction[..., Any], arguments
         # Its finalizers wait only for its own steps, and react only to their failures.
         if step.is_finalizer and regular:
             step.keys.setdefault("needs", list({**step.needs, **{it.name: it for it in regular}}))
-    return Reference(Completion(regular), hints.NONE) if result is None else result
+    if result is None:
+        return Reference(Completion(regular), hints.NONE)
+    return builder.pipeline_result(result, regular)

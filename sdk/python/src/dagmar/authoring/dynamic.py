@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from typing_extensions import ParamSpec, Unpack
 
     from dagmar.authoring.graph import Builder
+    from dagmar.authoring.tasks import TaskDecorator
 
     P = ParamSpec("P")
 else:
@@ -30,6 +31,11 @@ class DynamicFunction(TaskFunction[P, R]):
 
         return Expansion(self.function)
 
+    def _call_plain(self, arguments: Arguments, constructor: Arguments | None) -> Any:
+        from dagmar.awaiting import plain
+
+        return plain.call_dynamic(self.function, *arguments[0], **arguments[1])
+
     def _add_steps(self, builder: Builder, arguments: Arguments) -> Any:
         from dagmar.authoring import sections
 
@@ -37,18 +43,27 @@ class DynamicFunction(TaskFunction[P, R]):
 
 
 @overload
+def dynamic(
+    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[TaskOptions]
+) -> TaskFunction[P, R]: ...
+
+
+@overload
 def dynamic(function: Callable[P, R], /, **options: Unpack[TaskOptions]) -> TaskFunction[P, R]: ...
 
 
 @overload
-def dynamic(**options: Unpack[TaskOptions]) -> Callable[[Callable[P, R]], TaskFunction[P, R]]: ...
+def dynamic(**options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
 
 def dynamic(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     """Makes a function a pipeline that is built during the run.
 
     Its body runs in a step and receives real values, so it can use `if` and `for` on them. The
-    tasks that it calls return references, and run after it. The options are those of its own step.
+    tasks that it calls become steps of the run, and return references. `await reference` and
+    `reference.result()` wait for the value, and `reference.cancel()` cancels the call.
+
+    The options are those of its own step. If that starts again, it repeats no finished call.
     """
     check_decorator("dynamic", function, options, TaskOptions)
     return partial(dynamic, **options) if function is None else DynamicFunction(function, options)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+from _thread import allocate_lock
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -58,13 +59,16 @@ class Names:
     def __init__(self, taken: Iterable[str] = ()) -> None:
         self.taken = set(taken)
         self._counts: dict[str, int] = {}
+        #: The threads of a dynamic function share its names.
+        self._lock = allocate_lock()
 
     def new(self, base: str) -> str:
         name = base
-        while name in self.taken:
-            self._counts[base] = self._counts.get(base, 1) + 1
-            name = f"{base}_{self._counts[base]}"
-        self.taken.add(name)
+        with self._lock:
+            while name in self.taken:
+                self._counts[base] = self._counts.get(base, 1) + 1
+                name = f"{base}_{self._counts[base]}"
+            self.taken.add(name)
         return name
 
 
@@ -90,6 +94,21 @@ class Step:
     aligned_with: list[Any] = field(default_factory=list)
     #: Of a map: the collections with which they would be aligned if no item failed.
     shortened_from: list[Any] = field(default_factory=list)
+
+    # A dynamic function that waits sends its steps to the engine separately, and needs these.
+
+    #: Its name without the number that makes it unique.
+    base_name: str = ""
+    #: The step in `needs` behind each variable that it uses.
+    producers: dict[str, Step] = field(default_factory=dict)
+    #: It is skipped unless these conditions are true and these steps have run.
+    guards: list[Variable | bool | Step] = field(default_factory=list)
+    #: The output that it declares only if something uses it.
+    optional_output: str | None = None
+    #: The steps that form one call with it, including itself. They share this set.
+    group: set[Step] = field(default_factory=set)
+    #: Whether it has become a part of a call, so that it can no longer be changed.
+    is_sent: bool = False
 
     def only_if(self, condition: str) -> None:
         if condition not in self.conditions:
@@ -122,6 +141,8 @@ class Step:
             step = step.scope.owner
         if producer is not None:
             step.wait_for(producer)
+            if variable:
+                step.producers[variable] = producer
 
     def document(self) -> dict[str, Any]:
         optional = {
@@ -180,15 +201,16 @@ class Builder:
         self.callees: dict[object, Any] = {}
         #: The modules that `settings.check` has read.
         self.checked_modules: set[str] = set()
+        #: Whether the body, which is that of a dynamic function, has waited for a step.
+        self.has_waited = False
         self._items: set[str] = set()
 
-    @contextmanager
-    def activate(self) -> Iterator[None]:
-        token = BUILDER.set(self)
-        try:
-            yield
-        finally:
-            BUILDER.reset(token)
+    @property
+    def is_dynamic(self) -> bool:
+        return bool(self.prefix)
+
+    def activate(self) -> AbstractContextManager[None]:
+        return BUILDER.using(self)
 
     def trace(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function that adds steps. `tracebacks` looks for this frame."""
@@ -198,11 +220,35 @@ class Builder:
     def document(self) -> dict[str, Any]:
         return {**locations.with_search_path({}, self.search_path), **self.root.document()}
 
+    # The builder of a dynamic function overrides these methods (see `dagmar.awaiting`).
+
+    def call(self) -> AbstractContextManager[None]:
+        """Surrounds the addition of the steps for one call of a task, a map or a pipeline."""
+        return nullcontext()
+
+    def inputs(self, step: Step) -> Inputs:
+        return Inputs(self, step)
+
+    def key_entry(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """The entry of a step for the option `key`. In a pipeline, its name identifies a step."""
+        return {}
+
+    def pipeline_result(self, result: Any, steps: list[Step]) -> Any:
+        """What the call of a nested pipeline returns."""
+        return result
+
+    def future_of(self, reference: Reference) -> Any:
+        raise PipelineError(
+            f"cannot wait for `{label(reference)}`, because a pipeline is built before any step"
+            " runs; move this code into a function with `@dg.dynamic`, and call that here"
+        )
+
     # Steps and scopes
 
     def add_step(self, name: str, keys: Mapping[str, Any], after: object = None) -> Step:
         """Adds a step, under the conditions of the blocks around it."""
         step = self.add_bare_step(name, keys)
+        step.guards += self.scope.conditions
         for condition in self.scope.conditions:
             if isinstance(condition, Variable):
                 step.only_if(f'params["{step.use(condition)}"]')
@@ -213,9 +259,11 @@ class Builder:
         return step
 
     def add_bare_step(self, name: str, keys: Mapping[str, Any]) -> Step:
-        name = self.scope.names.new(re.sub(r"[.%\x00-\x1f]", "_", name)[:_NAME_CHARS_MAX])
+        base_name = re.sub(r"[.%\x00-\x1f]", "_", name)[:_NAME_CHARS_MAX]
+        name = self.scope.names.new(base_name)
         # The compiler expects the location to be the first entry of a mapping.
         step = Step(name, self.scope, {locations.LOCATION_KEY: locations.calling_line(), **keys})
+        step.base_name = base_name
         self.scope.steps.append(step)
         return step
 
@@ -246,17 +294,19 @@ class Builder:
 
     def task_keys(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """The keys of a task with these options and the defaults of its pipelines."""
-        keys = constant_options(merge(self.defaults, options))
+        merged = merge(self.defaults, options)
+        merged.pop("key", None)
+        keys = {**constant_options(merged), **self.key_entry(options)}
         return locations.with_search_path(keys, self.search_path) if "working_dir" in keys else keys
 
     # Variables
 
     def variable_name(self, base: str) -> str:
-        return self.variables.new(self.prefix + _identifier(base))
+        return self.variables.new(self.prefix + identifier(base))
 
     def item(self, base: str) -> Variable:
         """A variable for the items of the current map. Separate maps can use the same name."""
-        name = _identifier(base)
+        name = identifier(base)
         if name not in self._items or name in self.scope.items:
             name = self.variables.new(name)
         self._items.add(name)
@@ -271,7 +321,7 @@ class Builder:
         """Whether a node is the output of a function, and can still be declared differently."""
         if not isinstance(node, Variable) or node.step is None or node.declaration is None:
             return False
-        return node.scope is self.scope and not node.step.has_dependents
+        return node.scope is self.scope and not (node.step.has_dependents or node.step.is_sent)
 
     def split(self, whole: Node, parts: Sequence[Any]) -> Node:
         """Replaces the only output of a function with one for each element of the tuple."""
@@ -286,7 +336,7 @@ class Builder:
 
     def encoder(self) -> Inputs:
         """For constants, which belong to no step."""
-        return Inputs(self, Step("", self.scope))
+        return self.inputs(Step("", self.scope))
 
     def constant(self, encoded: Any, *, always: bool = False) -> str | None:
         """The hidden parameter for a constant that should not be written into a step."""
@@ -311,8 +361,8 @@ class Builder:
 
         It runs in the environment of the options `like`, or else of a step that it depends on.
         """
-        step = self.add_step(name, {})
-        arguments = Inputs(self, step).arguments({"value": value})
+        step = self.add_step(name, self.key_entry(like or {}))
+        arguments = self.inputs(step).arguments({"value": value})
         producers = [other.keys for other in step.needs.values() if "command_type" in other.keys]
         keys = producers[0] if like is None and producers else self.task_keys(like or {})
         step.keys.update(python_keys(_EVALUATE))
@@ -350,7 +400,8 @@ class Inputs(ReferenceEncoder):
 
     def __init__(self, builder: Builder, step: Step) -> None:
         super().__init__(builder.directory)
-        self._builder, self._step = builder, step
+        self._builder = builder
+        self.step = step
         #: The variables that were encoded so far, each with its name in the step's `with`.
         self.aliases: dict[str, str] = {}
 
@@ -361,28 +412,36 @@ class Inputs(ReferenceEncoder):
 
     def _entry(self, name: str, value: object) -> Any:
         if isinstance(node := node_of(value), Variable):
-            return f"${self._step.use(node)}"
-        encoded = self.encode(value, self._step.name if name == calls.FUNCTION else name)
+            return f"${self.step.use(node)}"
+        encoded = self.encode(value, self.step.name if name == calls.FUNCTION else name)
         if constant := self._builder.constant(encoded):
             return f"${constant}"
-        return f"${encoded}" if isinstance(encoded, str) and encoded.startswith("$") else encoded
+        return self.entry_for_constant(name, encoded)
+
+    def entry_for_constant(self, name: str, encoded: Any) -> Any:
+        return escaped(encoded)
 
     def encode_node(self, node: Node) -> Any:
         if isinstance(node, Completion):
             for step in node.steps:
-                self._step.depend_on(step.scope, step)
+                self.step.depend_on(step.scope, step)
             return node.value
         if isinstance(node, Expression) and node.operation == "failed_indices":
-            name = self.alias(self._step.use(node.operands[0]._node))
+            name = self.alias(self.step.use(node.operands[0]._node))
             return values.expression(node.operation, name)
         if isinstance(node, Expression):
             operands = [self.encode(operand, node.operation) for operand in node.operands]
             return values.expression(node.operation, *operands)
-        return values.expression("parameter", self.alias(self._step.use(node)))
+        return values.expression("parameter", self.alias(self.step.use(node)))
 
     def alias(self, variable: str) -> str:
         # A number keeps the step's definition the same when the variable is renamed.
         return self.aliases.setdefault(variable, f"_{len(self.aliases) + 1}")
+
+
+def escaped(encoded: Any) -> Any:
+    """A constant as an entry of `with`, where a single `$` would start the name of a parameter."""
+    return f"${encoded}" if isinstance(encoded, str) and encoded.startswith("$") else encoded
 
 
 def step_of(value: object) -> Step | None:
@@ -455,7 +514,7 @@ def objects_directory() -> str:
     return os.path.join(project.state_directory(), "objects")
 
 
-def _identifier(text: str) -> str:
+def identifier(text: str) -> str:
     """A name that can follow `$`, is not hidden, and is not reserved, as `PATH` is."""
     name = re.sub(r"[\W_]+", "_", text, flags=re.ASCII).strip("_")[:_NAME_CHARS_MAX]
     name = name.lower() if re.match("[A-Z]{2}", name) else name

@@ -403,9 +403,10 @@ class _Sources:
         if directory is not None and self._pattern in (None, pattern):
             self._pattern = pattern
             return directory
-        listed = builder.evaluate(
-            computed("items", items), f"{self._call.name}_items", like=self._environment()
-        )
+        # The arguments of an awaited call are shown as its label, so a list stays as it is.
+        if not (builder.is_dynamic and isinstance(items, list)):
+            items = computed("items", items)
+        listed = builder.evaluate(items, f"{self._call.name}_items", like=self._environment())
         assert listed.declaration is not None
         listed.declaration["type"] = "list"
         return listed

@@ -71,6 +71,8 @@ class CallOptions(TaskOptions, total=False):
 
     after: object
     "A reference or a list of references to wait for, without receiving their values."
+    key: object
+    "A string, number or tuple that identifies an awaited call in place of its arguments."
 
 
 class PipelineOptions(TaskOptions, total=False):
@@ -91,6 +93,8 @@ class NestedOptions(TaskDefaults, total=False):
 
     after: object
     "A reference or a list of references for which all of its steps wait."
+    key: object
+    "A string, number or tuple that identifies an awaited call in place of its arguments."
 
 
 class StepOptions(TypedDict, total=False):
@@ -114,6 +118,8 @@ class MapOptions(TypedDict, total=False):
     max_parallel: int
     batch: int
     fail_fast: bool
+    stream: bool
+    "Starts each item as soon as a generator, or another map, has produced it."
 
 
 #: Our names for the options of other tools, where similar spelling would mislead.

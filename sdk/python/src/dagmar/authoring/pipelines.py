@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, overload
 
-from dagmar.authoring.context import BUILDER
+from dagmar.authoring.context import BUILDER, PLAIN_CALLER
 from dagmar.authoring.options import NestedOptions, PipelineOptions, check_task_options
 from dagmar.authoring.tasks import Decorated, check_decorator
 from dagmar.errors import PipelineError
@@ -51,11 +51,15 @@ class PipelineFunction(Decorated, Link, Generic[P, R]):
         builder = BUILDER.get()
         result: R
         if builder is None:
-            result = self.function(*args, **kwargs)
+            from dagmar.awaiting.plain import PipelineCaller
+
+            caller = PLAIN_CALLER.get() or PipelineCaller()
+            result = caller.call(self.function, args, kwargs, is_task=False)
         else:
             from dagmar.authoring import documents
 
-            result = documents.add_nested(builder, self, (args, kwargs))
+            with builder.call():
+                result = documents.add_nested(builder, self, (args, kwargs))
         return result
 
     def options(self, **options: Unpack[NestedOptions]) -> Self:

@@ -22,7 +22,7 @@ from typing import Any, Union
 import dagmar
 from dagmar.authoring import hints, locations, syntax
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.authoring.references import Reference, Variable
+from dagmar.authoring.references import FUTURE_METHODS, Reference, Variable
 from dagmar.authoring.signatures import signature_of
 from dagmar.authoring.tasks import TaskFunction, class_of_task
 from dagmar.errors import PipelineError
@@ -289,6 +289,8 @@ class _Checker:
         operands = [self._expression(child, names) for child in children]
         if isinstance(node, ast.Compare):
             self._check_identity(node, operands)
+        if isinstance(node, ast.Await):
+            return None
         if isinstance(node, (ast.Yield, ast.YieldFrom)):
             self._returned.append(_derived(operands))
         return _combined(node, operands)
@@ -335,6 +337,9 @@ class _Checker:
             return owner if _adds_steps(owner) else None
 
         callee = self._expression(node.func, names)
+        is_method = isinstance(node.func, ast.Attribute) and node.func.attr in FUTURE_METHODS
+        if is_method and _derived([callee]):
+            return None
         if isinstance(callee, _Task):
             return _Reference(callee.result)
         if isinstance(callee, (ast.FunctionDef, ast.Lambda)):
@@ -373,6 +378,10 @@ class _Checker:
             if not isinstance(operator, (ast.Is, ast.IsNot)):
                 continue
             for own, other in ((index, index + 1), (index + 1, index)):
+                # A coroutine may ask which of its calls `asyncio.wait` has returned.
+                is_coroutine = isinstance(self._definition, ast.AsyncFunctionDef)
+                if is_coroutine and not isinstance(operands[other], _Object):
+                    continue
                 known = operands[own]
                 if isinstance(known, _Reference) and _may_be(known, operands[other]):
                     test = _equality(sides[own], operator, sides[other])

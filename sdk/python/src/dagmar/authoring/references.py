@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, Union
 
 from dagmar.authoring import hints, unpacking
 from dagmar.authoring.context import BUILDER
+from dagmar.awaiting import loops
 from dagmar.errors import PipelineError
 from dagmar.files import Dir, File
 from dagmar.runtime.values import Encoder, Link
@@ -21,6 +23,15 @@ REPR_PREFIX = "<dagmar reference to "
 
 #: A pipeline file has a limited depth.
 _EXPRESSION_DEPTH_MAX = 16
+
+#: In a dynamic function, a reference has these methods of `asyncio.Future`. Unless it is called,
+#: such a name still means a field of the value.
+FUTURE_METHODS = (
+    *("result", "exception", "done", "cancel", "cancelled"),
+    *("add_done_callback", "remove_done_callback", "get_loop"),
+)
+#: These start far above the hashes of the small numbers that could be in the same set.
+_HASHES = itertools.count(1 << 60)
 
 _IN_A_TASK = "pass it to a function with `@dg.task`, which receives the value"
 _FOR_EACH = (
@@ -108,13 +119,32 @@ def _refusal(action: str, advice: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-class Reference(Link):
+class FutureLike:
+    """What asyncio expects of a future, besides `FUTURE_METHODS`."""
+
+    __slots__ = ("_hash",)
+    _asyncio_future_blocking = False
+    _cancel_message = None
+
+    def _make_cancelled_error(self) -> BaseException:
+        import asyncio
+
+        return asyncio.CancelledError()
+
+    def _sequence_number(self) -> int:
+        """A hash that no other has, so that the sets of asyncio never have to use `==`."""
+        if not hasattr(self, "_hash"):
+            self._hash = next(_HASHES)
+        return self._hash
+
+
+class Reference(Link, FutureLike):
     """Stands for a value while a pipeline is built. Type checkers see the value's own type.
 
     All of its own attributes start with `_`, because any other is a field of the value.
     """
 
-    __slots__ = ("_hint", "_node")
+    __slots__ = ("__weakref__", "_future", "_hint", "_node")
     __module__ = "dagmar"
     #: Makes `numpy_value * reference` call `__rmul__`.
     __array_priority__ = 1000.0
@@ -130,27 +160,57 @@ class Reference(Link):
     def __repr__(self) -> str:
         return f"{REPR_PREFIX}{label(self)}: {hints.describe(self._hint)}>"
 
-    def __getattr__(self, name: str) -> Reference:
+    def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return computed("getattr", self, name, hint=hints.attribute(self._hint, name))
+        if (parts := pipeline_result(self)) is not None and name not in FUTURE_METHODS:
+            return getattr(parts, name)
+        is_method = name == "result" or (name in FUTURE_METHODS and _is_in_dynamic_function())
+        try:
+            hint = hints.attribute(self._hint, name)
+        except PipelineError:
+            if not is_method:
+                raise
+            hint = Any
+        return computed("getattr", self, name, hint=hint)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return (yield from self._as_future().__await__())
+
+    def _as_future(self) -> Any:
+        if not hasattr(self, "_future"):
+            builder = BUILDER.get()
+            if builder is None:
+                raise PipelineError(f"`{label(self)}` is a reference, and has left its pipeline")
+            self._future = builder.future_of(self)
+        return self._future
+
+    def __hash__(self) -> int:
+        # asyncio keeps futures in sets. Anywhere else, a lookup is meant for the value.
+        if not (_is_in_dynamic_function() and loops.running()):
+            raise _value_needed(self, "look up", _IN_A_TASK)
+        return self._sequence_number()
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name not in self.__slots__:
+        if name not in self.__slots__ and name not in FutureLike.__slots__:
             raise _value_needed(self, "change", _IN_A_TASK)
         super().__setattr__(name, value)
 
     def __getitem__(self, key: Any) -> Any:
+        if (parts := pipeline_result(self)) is not None and not isinstance(key, Reference):
+            return parts[key]
         hint, node = hints.subscript(self._hint, key), self._node
         if isinstance(node, Expression) and node.operation == "tuple" and type(key) in (int, slice):
             return node.operands[key]
         return computed("getitem", self, key, hint=hint)
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Reference:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
         node = self._node
         if not (isinstance(node, Expression) and node.operation == "getattr"):
             raise _value_needed(self, "call", _IN_A_TASK)
         owner, method = node.operands
+        if method in FUTURE_METHODS:
+            return getattr(owner._as_future(), method)(*args, **kwargs)
         if method in ("glob", "rglob") and len(args) == 1 and not kwargs:
             pattern = args[0] if method == "glob" else "**/" + args[0]
             item = File if hints.class_of(hint_of(owner)) is Dir else Any
@@ -158,6 +218,8 @@ class Reference(Link):
         raise _value_needed(owner, f"call `.{method}()` on", _IN_A_TASK)
 
     def __iter__(self) -> Iterator[Any]:
+        if (result := pipeline_result(self)) is not None:
+            return iter(list(result))
         assignment = unpacking.current(sys._getframe(1))
         if (parts := hints.elements(self._hint)) is not None:
             if assignment is not None and assignment.targets not in (None, len(parts)):
@@ -224,7 +286,6 @@ class Reference(Link):
     )
     __len__ = _refusal("take the length of", _FOR_EACH)
     __contains__ = _refusal("search in", _IN_A_TASK)
-    __hash__ = _refusal("look up", _IN_A_TASK)
     __setitem__ = __delitem__ = _refusal("change", _IN_A_TASK)
     __int__ = __float__ = __round__ = __array__ = _refusal("convert", _IN_A_TASK)
     __matmul__ = __rmatmul__ = _refusal("multiply", _IN_A_TASK)
@@ -246,6 +307,14 @@ def computed(operation: str, *operands: Any, hint: Any = Any) -> Reference:
 
 def node_of(value: object) -> Node | None:
     return value._node if isinstance(value, Reference) else None
+
+
+def pipeline_result(reference: Reference) -> Any:
+    """What a nested pipeline has returned, if this reference only makes that awaitable."""
+    node = reference._node
+    if isinstance(node, Expression) and node.operation == "pipeline_result":
+        return node.operands[0]
+    return None
 
 
 def hint_of(value: object) -> Any:
@@ -271,7 +340,17 @@ def label(value: object) -> str:
     return next((label(it) for it in node.operands if isinstance(it, Reference)), node.operation)
 
 
+def _is_in_dynamic_function() -> bool:
+    builder = BUILDER.get()
+    return builder is not None and builder.is_dynamic
+
+
 def _value_needed(reference: Reference, action: str, advice: str) -> ValueNeededError:
+    if _is_in_dynamic_function():
+        return ValueNeededError(
+            f"cannot {action} `{label(reference)}`, because it is a reference; get its value with"
+            " `await` or `.result()`"
+        )
     return ValueNeededError(
         f"cannot {action} `{label(reference)}`, because it has no value until the pipeline runs;"
         f" {advice}"

@@ -1,32 +1,44 @@
-"""The two steps of a `@dynamic` call: one generates a document, and a section runs it."""
+"""The two steps of a `@dynamic` call: one runs the function, and a section runs what it calls."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from dagmar.authoring import locations, steps, tracebacks
-from dagmar.authoring.graph import Builder, constant_options, has_references
+from dagmar.authoring.graph import Builder, constant_options
 from dagmar.authoring.references import Reference, Variable
 from dagmar.authoring.tasks import Arguments, TaskFunction
-from dagmar.runtime import data
-from dagmar.runtime.values import Encoder, Link
+from dagmar.errors import PipelineError
+
+#: The options that make sense only for the tasks that a dynamic function calls.
+_TASK_ONLY_OPTIONS = ("concurrency", "nodes")
 
 
 def add_dynamic(builder: Builder, task: TaskFunction[..., Any], arguments: Arguments) -> Reference:
+    for option in task._options.keys() & _TASK_ONLY_OPTIONS:
+        raise PipelineError(
+            f"the dynamic function `{task.name}` cannot have `{option}`; set it on the tasks that"
+            " it calls"
+        )
+
+    # The `key` of a pipeline identifies this call, but not the calls that the function makes.
+    defaults = {name: value for name, value in builder.defaults.items() if name != "key"}
     output = builder.variable_name(task.name)
     context = {
         "output": output,
-        "defaults": constant_options(builder.defaults),
+        "defaults": constant_options(defaults),
         "search_path": list(builder.search_path),
     }
     expansion = Expansion(task.function, builder.functions)
     step = steps.add_task_step(builder, task, arguments, expansion, {"dagmar_section": context})
+    for option in _TASK_ONLY_OPTIONS:
+        step.keys.pop(option, None)
     document = builder.declare_output(step, f"_{output}_document")
     builder.declare_output(step, output)
-    section = builder.add_bare_step(f"{step.name}_steps", {"type": "section"})
+    section = builder.add_bare_step(f"{step.name}_steps", {"type": "section", "calls": True})
+    section.base_name = f"{step.base_name}_steps"
     section.keys["from"] = section.use(document)
     return Reference(Variable(output, section.scope, section), steps.describe(builder, task).result)
 
@@ -43,36 +55,14 @@ class Expansion:
         self, *args: Any, dagmar_section: dict[str, Any], **kwargs: Any
     ) -> tuple[Any, Any]:
         """Returns the document, and the result unless a step of the document overwrites it."""
-        output = dagmar_section["output"]
-        builder = Builder(
-            data.private_directory("objects"),
-            dagmar_section["search_path"],
-            functions=self.functions,
-            # A hash keeps the names short in a recursion.
-            prefix=f"_{hashlib.sha256(output.encode()).hexdigest()[:8]}_",
+        from dagmar.awaiting.function import Encoded, RunningFunction
+
+        running = RunningFunction(dagmar_section, self.functions)
+        result = tracebacks.build(
+            running,
+            lambda: running.run(self.function, *args, **kwargs),
+            locations.definition_line(self.function),
         )
-        builder.defaults = dagmar_section["defaults"]
-
-        def run_body() -> Any:
-            result = builder.trace(self.function, *args, **kwargs)
-            if not has_references(builder, result):
-                return result
-            builder.export(result, output, none_if_skipped=False)
-            return None
-
-        result = tracebacks.build(builder, run_body, locations.definition_line(self.function))
-        if self.functions is None:
-            return _Encoded(builder.document()), result
-        from dagmar.client import inline
-
-        return _Encoded(inline.adapt(builder.document())), result
-
-
-@dataclass(frozen=True)
-class _Encoded(Link):
-    """JSON in which values are already encoded."""
-
-    json: Any
-
-    def _encode(self, encoder: Encoder) -> Any:
-        return self.json
+        # The steps of a function that has waited have already run, as calls.
+        document = None if running.has_waited else running.adapted(running.document())
+        return Encoded(document), result

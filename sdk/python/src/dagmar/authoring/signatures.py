@@ -73,6 +73,8 @@ def bind(
         for keyword in kwargs:
             if keyword not in parameters:
                 advice = suggestion(keyword, parameters) or f"; it takes ({', '.join(parameters)})"
+                if keyword == "key":
+                    advice = f"; to identify the call, write `{name}.options(key=...)(...)`"
                 raise PipelineError(f"`{name}` has no argument `{keyword}`{advice}")
     try:
         bound = (signature.bind_partial if partial else signature.bind)(*args, **kwargs)

@@ -12,7 +12,7 @@ from typing import Any, Union
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
-Definition = Union[ast.FunctionDef, ast.Lambda]
+Definition = Union[ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda]
 
 
 def parse(file: str, *, if_contains: str = "") -> ast.Module | None:
@@ -44,7 +44,7 @@ def definition_of(code: CodeType, file: str) -> Definition | None:
     tree = parse(file)
     found = []
     for node in ast.walk(tree) if tree else ():
-        if isinstance(node, (ast.FunctionDef, ast.Lambda)):
+        if isinstance(node, FUNCTIONS):
             line = min(it.lineno for it in [node, *getattr(node, "decorator_list", ())])
             if (getattr(node, "name", "<lambda>"), line) == (code.co_name, code.co_firstlineno):
                 found.append(node)

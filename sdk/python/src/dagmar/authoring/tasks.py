@@ -9,7 +9,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from dagmar.authoring import locations
-from dagmar.authoring.context import BUILDER
+from dagmar.authoring.context import BUILDER, PLAIN_CALLER
 from dagmar.authoring.mappable import Mappable
 from dagmar.authoring.options import (
     CallOptions,
@@ -132,13 +132,14 @@ class TaskFunction(Decorated, Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         tracing.called(self)
         arguments = self._arguments(args, kwargs)
-        builder = BUILDER.get()
         result: R
-        if builder is None:
-            with PlainCall():
-                result = self._plain()(*arguments[0], **arguments[1])
+        if builder := BUILDER.get():
+            with builder.call():
+                result = self._add_steps(builder, arguments)
+        elif caller := PLAIN_CALLER.get():
+            result = caller.call(self._call_plain, (arguments, self._constructor), {}, is_task=True)
         else:
-            result = self._add_steps(builder, arguments)
+            result = self._call_plain(arguments, self._constructor)
         return result
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
@@ -149,11 +150,12 @@ class TaskFunction(Decorated, Generic[P, R]):
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         return (*self._bound[0], *args), {**self._bound[1], **kwargs}
 
-    def _plain(self) -> Callable[..., Any]:
-        if self._constructor is not None:
-            args, kwargs = self._constructor
-            self.function, self._constructor = self.function(*args, **kwargs), None
-        return self.function
+    def _call_plain(self, arguments: Arguments, constructor: Arguments | None) -> Any:
+        with PlainCall():
+            if constructor is not None:
+                self.function = self.function(*constructor[0], **constructor[1])
+                self._constructor = None
+            return self.function(*arguments[0], **arguments[1])
 
     def _add_steps(self, builder: Builder, arguments: Arguments) -> Any:
         from dagmar.authoring import steps
@@ -211,7 +213,7 @@ class _Constructor:
 
     def __call__(self, cls: type, /, *args: Any, **kwargs: Any) -> Any:
         tracing.called(cls)
-        if BUILDER.get() is not None:
+        if BUILDER.get() or PLAIN_CALLER.get():
             return _class_task(cls, self._options, *args, **kwargs)
         new: Any = self._original or super(self._owner, cls).__new__  # type: ignore[arg-type]
         return new(cls) if new is object.__new__ else new(cls, *args, **kwargs)

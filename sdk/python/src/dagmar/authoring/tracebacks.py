@@ -20,6 +20,9 @@ def build(builder: Builder, work: Callable[[], T], definition: str) -> T:
         with builder.activate():
             return work()
     except Exception as error:
+        # Once a function has waited, a `ValueError` is more likely that of a call than a misuse.
+        if builder.has_waited and not isinstance(error, PipelineError):
+            raise
         located = _locate(error, definition)
         if located is None:
             raise

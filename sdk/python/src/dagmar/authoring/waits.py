@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from dagmar.authoring import hints
-from dagmar.authoring.context import required_builder
-from dagmar.authoring.graph import Builder, Inputs, constant_options, has_references
+from dagmar.authoring.context import one_call, required_builder
+from dagmar.authoring.graph import Builder, constant_options, has_references
 from dagmar.authoring.options import StepOptions, check_options, merge
 from dagmar.authoring.parameters import unparsed
 from dagmar.authoring.pipelines import PipelineFunction
@@ -29,6 +29,7 @@ _POLL_DEFAULTS = (
 )
 
 
+@one_call
 def wait(
     duration: Duration | None = None,
     /,
@@ -69,7 +70,7 @@ def wait(
     elif time is not None:
         step.keys["at"] = time
     if until is not None:
-        step.keys["with"] = Inputs(builder, step).arguments(arguments)
+        step.keys["with"] = builder.inputs(step).arguments(arguments)
     return Reference(Completion([step]), hints.NONE)
 
 
@@ -82,6 +83,7 @@ class RunPipeline:
         check_options("`dg.run_pipeline.options`", options, StepOptions)
         return type(self)(merge(self._options, options))
 
+    @one_call
     def __call__(self, pipeline: PipelineFunction[..., Any] | str, /, **parameters: Any) -> Any:
         """Starts a deployed pipeline as a child run with these parameters, and returns its result.
 
@@ -100,10 +102,10 @@ class RunPipeline:
         arguments = {key: _as_text(builder, f"{name}_{key}", it) for key, it in parameters.items()}
         step = builder.add_step(name, keys, after)
         if arguments:
-            step.keys["with"] = Inputs(builder, step).arguments(arguments)
+            step.keys["with"] = builder.inputs(step).arguments(arguments)
         if hint is hints.NONE:
             return Reference(Completion([step]), hint)
-        output = builder.variable_name(f"{name}_result")
+        output = step.optional_output = builder.variable_name(f"{name}_result")
         return Reference(Variable(output, step.scope, step, is_on_demand=True), hint)
 
 

@@ -21,14 +21,15 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from typing import Any, TextIO
 
 from dagmar.authoring.locations import LOCATION_KEY
+from dagmar.awaiting.inline import SOURCES
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
 from dagmar.errors import PipelineError
-from dagmar.runtime import calls, data, event_loop, metrics, parameters, proxy, runner
+from dagmar.runtime import calls, data, event_loop, exceptions, metrics, parameters, proxy, runner
 
 #: The keys of a Python step that need a process of its own.
 _PROCESS_KEYS = (
-    *("cache", "trace", "reuse", "timeout"),
+    *("cache", "trace", "reuse", "concurrency", "timeout"),
     *("container", "mounts", "python", "requires", "resources"),
 )
 #: The keys of a pipeline that would count the time in a debugger.
@@ -49,6 +50,11 @@ def _adapt_step(name: str, step: Mapping[str, Any]) -> dict[str, Any]:
             " replace `inline=True` with `on=CLUSTER`, or call the pipeline to add its steps"
         )
     if step.get("command_type") == "python":
+        if step.get("nodes", 1) != 1:
+            raise PipelineError(
+                f"{step[LOCATION_KEY]}: `{name}` has `nodes`, so it needs several processes at"
+                " once; remove `inline=True`, or set `nodes=1`"
+            )
         kept = {key: value for key, value in step.items() if key not in _PROCESS_KEYS}
         return {**kept, "warm": False}
     if "command" in step or "until" in step:
@@ -81,11 +87,13 @@ def execute(
             # Ctrl-C at the prompt of a debugger must not reach the engine.
             start_new_session=True,
         )
-        executor = _Executor(engine, functions)
+        executor = _Executor(engine, functions, listener)
+        SOURCES.append(executor)
+        stack.callback(SOURCES.pop)
         event_loop.begin_sharing()
         stack.callback(_unload)
         with engine:
-            executor.serve(listener)
+            executor.serve()
         if executor.interruption is not None:
             raise executor.interruption
         stdout.seek(0)
@@ -105,26 +113,32 @@ class _Executor:
     """Executes the steps of one run, one at a time."""
 
     def __init__(
-        self, engine: subprocess.Popen[bytes], functions: Mapping[str, Callable[..., Any]]
+        self,
+        engine: subprocess.Popen[bytes],
+        functions: Mapping[str, Callable[..., Any]],
+        listener: socket.socket,
     ) -> None:
         self._engine, self._functions = engine, functions
+        self._listener = listener
+        #: The connections of the steps that were interrupted.
+        self._unanswered = ExitStack()
         self._streams = _Tee(sys.stdout), _Tee(sys.stderr)
         #: What the latest attempt of each failed step has raised.
         self.exceptions: dict[str, BaseException] = {}
         #: Why the run is being cancelled. It is raised once the run has ended.
         self.interruption: BaseException | None = None
 
-    def serve(self, listener: socket.socket) -> None:
+    def serve(self) -> None:
         """Returns when the engine has ended."""
         assert self._engine.stderr is not None
-        with selectors.DefaultSelector() as selector, ExitStack() as unanswered:
-            selector.register(listener, selectors.EVENT_READ)
+        with selectors.DefaultSelector() as selector, self._unanswered:
+            selector.register(self._listener, selectors.EVENT_READ)
             selector.register(self._engine.stderr, selectors.EVENT_READ)
             while True:
                 try:
                     ready = [key.fileobj for key, _ in selector.select()]
-                    if listener in ready:
-                        self._accept(listener, unanswered)
+                    if self._listener in ready:
+                        self.execute_next()
                     elif message := os.read(self._engine.stderr.fileno(), 1 << 16):
                         sys.stderr.write(message.decode(errors="replace"))
                     else:
@@ -134,13 +148,17 @@ class _Executor:
                     self.interruption = self.interruption or error
                     self._engine.send_signal(signal.SIGINT)
 
-    def _accept(self, listener: socket.socket, unanswered: ExitStack) -> None:
-        connection, _ = listener.accept()
+    def fileno(self) -> int:
+        return self._listener.fileno()
+
+    def execute_next(self) -> None:
+        """Executes one step. A dynamic function also calls this, while it waits."""
+        connection, _ = self._listener.accept()
         try:
             code = self._handle(connection)
         except BaseException:
             # An exit code could reach the engine before the cancellation, and start a retry.
-            unanswered.enter_context(connection)
+            self._unanswered.enter_context(connection)
             raise
         with connection, suppress(OSError):
             connection.sendall(bytes([code]))
@@ -180,6 +198,7 @@ class _Executor:
         self.exceptions[step] = error
         log, summary = self._streams[1], traceback.format_exception_only(type(error), error)[0]
         log.copy("".join(traceback.format_exception(type(error), error, error.__traceback__)))
+        log.copy(exceptions.describe(error))
         log.original.write(f"dagmar: `{step}` raised {summary}")
         return 1
 
@@ -201,6 +220,8 @@ def _exit_code(exit: SystemExit) -> int:
 @contextmanager
 def _step_process(environment: Mapping[str, str], directory: str) -> Iterator[None]:
     """Makes this process look like that of a step, and restores it afterwards."""
+    # A dynamic function that waits for this step may have logged metrics of its own.
+    metrics.flush()
     with ExitStack() as restore:
         restore.callback(_set_environment, dict(os.environ))
         restore.callback(os.chdir, os.getcwd())
@@ -247,11 +268,12 @@ class _Tee:
     @contextmanager
     def copying_to(self, descriptor: int) -> Iterator[None]:
         os.set_inheritable(descriptor, False)
+        outer = self._log
         self._log = descriptor
         try:
             yield
         finally:
-            self._log = None
+            self._log = outer
             os.close(descriptor)
 
     def copy(self, text: str) -> None:

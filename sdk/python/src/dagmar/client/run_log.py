@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Any
 
 from dagmar.runtime import calls
+from dagmar.runtime.exceptions import without_description
 
 #: The run log has the words of Magnus.
 STATUSES = {
@@ -62,13 +63,20 @@ class Node:
             return nodes
         branches = self.record["branches"].items()
         keyed = [(name.rpartition(".")[2], branch) for name, branch in branches]
+        # Only an earlier attempt has asked for a dropped call or item.
+        keyed = [(key, branch) for key, branch in keyed if not branch.get("dropped")]
         if self.is_numbered:
-            keyed.sort(key=lambda entry: int(entry[0]))
+            keyed.sort(key=lambda entry: _position(*entry))
         return [self._branch(key, branch) for key, branch in keyed]
 
     @property
     def is_numbered(self) -> bool:
-        return self.type in _NUMBERED
+        return self.type in _NUMBERED or self.has_calls
+
+    @cached_property
+    def has_calls(self) -> bool:
+        """Whether its branches are the calls of a function that has waited."""
+        return any("definition" in branch for branch in self.record.get("branches", {}).values())
 
     @cached_property
     def parts(self) -> list[Node]:
@@ -104,7 +112,7 @@ class Node:
     @property
     def last_lines(self) -> str:
         """The end of a failed step's output."""
-        return str(self.attempts[-1]["last_lines"]) if self.attempts else ""
+        return without_description(self.attempts[-1]["last_lines"]) if self.attempts else ""
 
     def failures(self) -> list[Node]:
         """The innermost steps because of which this has failed, the most direct cause first."""
@@ -137,13 +145,16 @@ class Node:
         sections = self.definition.get("branches", {})
         # A section that a step has generated is listed by its hash, and the newest comes last.
         newest: Mapping[str, Any] = next(reversed(sections.values()), {})
-        definition = self.definition.get("branch") or sections.get(key) or newest
+        definition = (
+            self.definition.get("branch") or sections.get(record.get("definition", key)) or newest
+        )
         path = f"{self.path}[{key}]" if self.is_numbered else f"{self.path}.{key}"
         return Node(record, definition, path)
 
     def _as_item(self, map_name: str) -> Node:
-        """An item of `fit.map` is its step `fit`."""
-        is_one_call = len(self.parts) == 1 and self.parts[0].name == map_name
+        """An item of `fit.map` is its step `fit`, and so is an awaited call of `fit`."""
+        is_awaited = "definition" in self.record
+        is_one_call = len(self.parts) == 1 and (is_awaited or self.parts[0].name == map_name)
         return self.parts[0] if is_one_call else self
 
     def _is_visible(self) -> bool:
@@ -153,6 +164,12 @@ class Node:
         if self.type:
             return self.record.get("ended_index") or 0
         return max((child._end_index() for child in self.children), default=0)
+
+
+def _position(key: str, branch: Mapping[str, Any]) -> int:
+    """After a retry, the number of a streamed item can differ from its place in the result."""
+    position = branch.get("position")
+    return int(key if position is None else position)
 
 
 def status(word: str) -> str:

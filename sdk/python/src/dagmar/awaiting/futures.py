@@ -1,0 +1,226 @@
+"""The methods of a future, which a reference has in a dynamic function.
+
+asyncio accepts any object with these methods, so `gather`, `wait`, `wait_for` and `as_completed`
+work on references. A value is fetched only when `result` asks for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import weakref
+from collections.abc import Callable, Generator
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Protocol
+
+from dagmar.authoring.graph import Inputs, Step
+from dagmar.authoring.references import Reference, pipeline_result
+from dagmar.awaiting import loops
+from dagmar.awaiting.arguments import as_plain_json
+from dagmar.awaiting.call_table import Call, CallTable, State
+from dagmar.awaiting.dispatcher import Dispatcher
+from dagmar.errors import CallFailed, PipelineError
+from dagmar.runtime import exceptions, values
+
+
+class Function(Protocol):
+    """The running function that a reference belongs to."""
+
+    @property
+    def dispatcher(self) -> Dispatcher: ...
+
+    def encoder(self) -> Inputs: ...
+
+    def send(self, steps: list[Step]) -> list[Call]: ...
+
+    def cancel(self, steps: list[Step]) -> bool: ...
+
+
+class CallFuture:
+    def __init__(self, function: Function, reference: Reference) -> None:
+        self._function = function
+        # Without a cycle, a large value is freed as soon as its reference is.
+        self._reference = weakref.ref(reference)
+        # The reference is evaluated like the argument of a step, so it may combine several calls.
+        self._inputs = function.encoder()
+        self._encoded = as_plain_json(self._inputs.encode(reference, "result"))
+        self._steps = list(self._inputs.step.needs.values())
+        #: Whether each part of the value is None on its own if its step is skipped.
+        self._has_separate_parts = pipeline_result(reference) is not None
+
+        self._sent_calls: list[Call] | None = None
+        self._outcome: concurrent.futures.Future[Any] | None = None
+        self._is_polled = False
+        self._signals: dict[asyncio.AbstractEventLoop, _Signal] = {}
+        self._callbacks: dict[Callable[..., Any], Callable[..., Any]] = {}
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from self._signal().__await__()
+        return self.result()
+
+    def result(self, timeout: None = None) -> Any:
+        if timeout is not None:
+            raise PipelineError(
+                "`result` takes no timeout; write `task.options(timeout=...)`, or use"
+                " `asyncio.wait_for` in an `async def`"
+            )
+        # Raising it here keeps the frames of `concurrent.futures` out of the user's traceback.
+        if (error := self.exception()) is not None:
+            raise error
+        return self._wait().result()
+
+    def exception(self) -> BaseException | None:
+        return self._wait().exception()
+
+    def done(self) -> bool:
+        dispatcher = self._function.dispatcher
+        # A function that polls also waits, and must release its CPUs.
+        if loops.running():
+            self._signal()
+        elif self._is_polled:
+            dispatcher.poll()
+        else:
+            self._is_polled = True
+            dispatcher.watch(self._calls(), lambda: None, None)
+        return dispatcher.error is not None or self._has_ended() or self.cancelled()
+
+    def cancel(self, msg: object = None) -> bool:
+        if (loop := loops.running()) in self._signals:
+            return self._signals[loop].cancel(msg)
+        return self._function.cancel(self._steps)
+
+    def cancelled(self) -> bool:
+        if any(signal.cancelled() for signal in self._signals.values()):
+            return True
+        return any(call.state is State.CANCELLED for call in self._calls())
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
+    def add_done_callback(self, callback: Callable[..., Any], *, context: Any = None) -> None:
+        reference = self._reference()
+
+        def call_with_reference(_signal: object) -> None:
+            self._callbacks.pop(callback, None)
+            callback(reference)
+
+        wrapper = self._callbacks.setdefault(callback, call_with_reference)
+        # Given None, asyncio would use the context of whatever ends the call.
+        context = copy_context() if context is None else context
+        self._signal().add_done_callback(wrapper, context=context)
+
+    def remove_done_callback(self, callback: Callable[..., Any]) -> int:
+        wrapper = self._callbacks.pop(callback, None)
+        return self._signal().remove_done_callback(wrapper) if wrapper else 0
+
+    def _calls(self) -> list[Call]:
+        if self._sent_calls is None:
+            self._sent_calls = self._function.send(self._steps)
+        return self._sent_calls
+
+    def _has_ended(self) -> bool:
+        return all(call.has_ended for call in self._calls())
+
+    def _signal(self) -> _Signal:
+        loop = asyncio.get_running_loop()
+        if loop not in self._signals:
+            signal = _Signal(loop, partial(self._function.cancel, self._steps))
+            self._function.dispatcher.watch(self._calls(), signal.wake, loop)
+            self._signals[loop] = signal
+        return self._signals[loop]
+
+    def _wait(self) -> concurrent.futures.Future[Any]:
+        if self._outcome is not None:
+            return self._outcome
+
+        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        try:
+            if not self.cancelled():
+                self._block()
+            if not self.cancelled():
+                raise_failure(self._calls())
+                outcome.set_result(self._load())
+        except Exception as error:
+            # asyncio calls `exception` from callbacks, where raising would leave `gather` hanging.
+            outcome.set_exception(error)
+        if not outcome.done():
+            raise asyncio.CancelledError if loops.running() else concurrent.futures.CancelledError
+        self._outcome = outcome
+        return outcome
+
+    def _block(self) -> None:
+        calls = self._calls()
+        if not (self._has_ended() and all(call.is_awaited for call in calls)):
+            self._function.dispatcher.block(calls)
+
+    def _load(self) -> Any:
+        dispatcher = self._function.dispatcher
+        source = _Results(dispatcher.table, self._inputs)
+        if source.is_skipped() and not self._has_separate_parts:
+            return None
+        with dispatcher.fetching():
+            return values.decode(self._encoded, source)
+
+
+def raise_failure(calls: list[Call]) -> None:
+    """Raises the exception of the first call that has failed, if any."""
+    for call in calls:
+        if call.state is State.FAILED:
+            delivery = call.delivery
+            assert delivery is not None
+            step = delivery.step or call.steps[-1].base_name
+            failure = CallFailed(f"`{step}` failed: {delivery.reason or delivery.status}")
+            failure.step = step
+            failure.is_unknown = delivery.status == "unknown"
+            raise exceptions.restore(failure, delivery.last_lines or "")
+
+
+class _Signal(asyncio.Future):  # type: ignore[type-arg]
+    """Suspends coroutines until calls have ended. Cancelling one of them cancels the calls."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, cancel_calls: Callable[[], bool]) -> None:
+        super().__init__(loop=loop)
+        self._cancel_calls = cancel_calls
+
+    def cancel(self, msg: Any = None) -> bool:
+        is_cancelled = super().cancel(msg)
+        if is_cancelled:
+            self._cancel_calls()
+        return is_cancelled
+
+    def wake(self) -> None:
+        if self.get_loop() is not loops.running():
+            loops.call_soon(self.get_loop(), self.wake)
+        elif not self.done():
+            self.set_result(None)
+
+
+class _Results:
+    """The `values.Source` for an expression over the results of calls."""
+
+    def __init__(self, table: CallTable, inputs: Inputs) -> None:
+        self._table = table
+        self._step = inputs.step
+        self._variables = {alias: variable for variable, alias in inputs.aliases.items()}
+
+    def is_skipped(self) -> bool:
+        """Whether `dg.when` has skipped a step that the value comes from."""
+        sources = self._step.producers or self._step.needs
+        return not all(map(self._table.has_run, sources.values()))
+
+    def parameter(self, name: str) -> Any:
+        output = self._output(name)
+        return None if output is None else output.load()
+
+    def stored(self, name: str) -> Any:
+        return self._output(name).resolved()
+
+    def path(self, reference: dict[str, Any]) -> Any:
+        raise AssertionError("the constants of an expression are still on this machine")
+
+    pickle = path
+
+    def _output(self, alias: str) -> Any:
+        variable = self._variables[alias]
+        return self._table.output(self._step.producers[variable], variable)

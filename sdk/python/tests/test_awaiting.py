@@ -1,0 +1,247 @@
+"""The keys and the order of awaited calls, against an engine that the test controls."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import queue
+import random
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dagmar as dg
+from dagmar.authoring.sections import Expansion
+from dagmar.awaiting import dispatcher
+from dagmar.runtime import exceptions, step_channel
+from dagmar.runtime.step_channel import Delivery
+from dagmar.runtime.step_values import DeliveredValue
+from harness import Project
+
+
+def _echo(value: Any) -> Any:
+    """The engine below returns the value, fails for "fail", and never ends for "hang"."""
+
+
+echo: Any = dg.task(_echo)
+
+
+class Engine:
+    """Keeps the calls of one step across its attempts, and ends them in a random order."""
+
+    def __init__(self) -> None:
+        self.definitions: dict[str, Any] = {}
+        self.arguments: dict[str, Any] = {}
+        self.running: dict[str, str] = {}
+        self.cancelled: list[Any] = []
+        self.deliveries: list[Delivery] = []
+        self._random = random.Random(0)
+
+    def attempt(self, function: Callable[[], Any]) -> Any:
+        context = {"output": "out", "defaults": {}, "search_path": []}
+        self.document, result = Expansion(function)(dagmar_section=context)
+        return result
+
+    def end_one(self) -> list[Delivery]:
+        keys = [key for key in list(self.running) if self.arguments[key] != "hang"]
+        if not keys:
+            return []
+        key = self._random.choice(keys)
+        output = self.running.pop(key)
+        status = "failed" if self.arguments[key] == "fail" else "succeeded"
+        values = {output: DeliveredValue(output, json.dumps(self.arguments[key]), "")}
+        self.deliveries.append(Delivery(len(self.deliveries), key, status, values))
+        return self.deliveries[-1:]
+
+
+class Channel:
+    error = None
+
+    def __init__(self, engine: Engine, on_progress: Callable[[list[Delivery]], None]) -> None:
+        self.first_delivery_end = len(engine.deliveries)
+        self._engine = engine
+        self._on_progress = on_progress
+        self._stays_open: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        self._on_progress(list(self._engine.deliveries))
+        while self._stays_open.get():
+            self._on_progress(self._engine.end_one())
+
+    def define(self, definition: str, document: Any) -> None:
+        self._engine.definitions[definition] = json.loads(json.dumps(document))
+
+    def call(self, key: str, definition: str, arguments: dict[str, Any], *_: Any) -> None:
+        if key not in self._engine.arguments:
+            [step] = self._engine.definitions[definition]["steps"].values()
+            self._engine.arguments[key] = arguments["value"]
+            self._engine.running[key] = step["returns"][0]
+            self._stays_open.put(True)
+
+    def cancel(self, key: str) -> None:
+        self._engine.cancelled.append(self._engine.arguments[key])
+
+    def close(self) -> None:
+        self._stays_open.put(False)
+        self._thread.join()
+
+    def set_waiting(self, is_waiting: bool) -> None: ...
+    def flush(self) -> None: ...
+    def drain(self) -> None: ...
+
+
+@pytest.fixture
+def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
+    engine = Engine()
+    monkeypatch.setenv("DAGMAR_ADDED_WORK", "calls")
+    monkeypatch.setenv("DAGMAR_SCRATCH", str(tmp_path))
+    monkeypatch.setattr(step_channel, "StepChannel", lambda report: Channel(engine, report))
+    return engine
+
+
+def test_a_function_that_never_waits_generates_a_section(engine: Engine) -> None:
+    engine.attempt(lambda: echo.options(key=1)("$1"))
+    [step] = engine.document.json["steps"].values()
+    assert step["with"] == {"value": "$$1"}
+    assert "key" not in step
+    assert not engine.arguments
+
+
+def test_calls_of_a_task_share_a_definition_and_equal_ones_stay_apart(engine: Engine) -> None:
+    def body() -> Any:
+        return [echo(1).result(), echo(1).result(), echo(echo("a")).result()]
+
+    assert engine.attempt(body) == engine.attempt(body) == [1, 1, "a"]
+    assert len(engine.definitions) == 1
+    assert len(engine.arguments) == 4
+
+
+def test_a_second_attempt_sees_the_original_order(engine: Engine) -> None:
+    async def body() -> Any:
+        history: list[Any] = []
+
+        async def search(worker: int) -> None:
+            while len(history) < 100:
+                value = await echo([worker, len(history)])
+                # Each worker needs another number of turns of the loop to react.
+                for _ in range(worker):
+                    await asyncio.sleep(0)
+                history.append(value)
+
+        await asyncio.gather(*map(search, range(5)))
+        return history
+
+    history = engine.attempt(body)
+    assert engine.attempt(body) == history
+    assert len(engine.arguments) == len(history)
+
+
+def test_a_recorded_end_waits_for_the_call_that_follows_a_sleep(engine: Engine) -> None:
+    async def late() -> Any:
+        await asyncio.sleep(0.01)
+        return await echo("first")
+
+    async def body() -> Any:
+        return [await it for it in asyncio.as_completed([late(), echo("second")])]
+
+    engine.attempt(lambda: [echo("first").result(), echo("second").result()])
+    assert engine.attempt(body) == ["first", "second"]
+
+
+def test_another_path_does_not_hang(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body() -> Any:
+        return await asyncio.wait_for(asyncio.gather(echo("new"), echo("kept")), 600)
+
+    monkeypatch.setattr(dispatcher, "HOLD_SECONDS", 0.01)
+    engine.attempt(lambda: [echo("old").result(), echo("kept").result()])
+    assert engine.attempt(body) == ["new", "kept"]
+    assert list(engine.arguments.values()) == ["old", "kept", "new"]
+
+
+def test_a_failure_that_nothing_awaited_fails_the_function(engine: Engine) -> None:
+    def body() -> None:
+        echo(1).result()
+        echo("fail")
+
+    with pytest.raises(dg.CallFailed):
+        engine.attempt(body)
+
+
+def test_a_function_that_fails_leaves_its_calls_to_the_next_attempt(engine: Engine) -> None:
+    async def body() -> None:
+        await asyncio.gather(asyncio.create_task(echo("hang")), echo("fail"))
+
+    with pytest.raises(dg.CallFailed):
+        engine.attempt(body)
+    assert engine.cancelled == []
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs `asyncio.TaskGroup`")
+def test_a_task_group_cancels_the_other_calls(engine: Engine) -> None:
+    async def body() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(echo("hang"))
+            group.create_task(echo("fail"))
+
+    with pytest.raises(Exception, match="TaskGroup"):
+        engine.attempt(body)
+    assert engine.cancelled == ["hang"]
+
+
+def test_a_key_stands_for_the_arguments(engine: Engine) -> None:
+    pay = echo.options(idempotent=False)
+    assert engine.attempt(lambda: pay.options(key="a")(1).result()) == 1
+    assert engine.attempt(lambda: pay.options(key="a", memory="2GB")(echo(2)).result()) == 1
+    assert engine.attempt(lambda: pay.options(key="b")(3).result()) == 3
+
+    def without_key() -> None:
+        with suppress(Exception):
+            pay(4).result()
+
+    with pytest.raises(dg.PipelineError, match="needs a `key`"):
+        engine.attempt(without_key)
+
+
+def test_a_missing_await_is_refused(engine: Engine) -> None:
+    async def body() -> bool:
+        return echo(None) is None
+
+    with pytest.raises(dg.PipelineError, match="tests a reference"):
+        engine.attempt(body)
+    with pytest.raises(dg.PipelineError, match="`await` or"):
+        engine.attempt(lambda: bool(echo(1)))
+
+
+def test_the_fingerprint_of_an_object_is_the_same_in_every_process(project: Project) -> None:
+    program = (
+        "from types import SimpleNamespace as N; from dagmar.awaiting.fingerprints import *\n"
+        "for last in 'yz': print(of_object(N(a={(c, frozenset('uvw')) for c in 'abc' + last}), id))"
+    )
+    [output] = {project.python("-c", program, env={"PYTHONHASHSEED": n}).stdout for n in "123"}
+    assert len(set(output.split())) == 2
+
+
+@pytest.mark.parametrize(
+    "error",
+    [KeyError("a"), FileNotFoundError(2, "gone", "a.txt"), json.JSONDecodeError("bad", "{", 1)],
+)
+def test_an_exception_keeps_its_class(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DAGMAR_STEP", "tune_steps[0].fit")
+    restored = exceptions.restore(dg.CallFailed("failed"), exceptions.describe(error))
+    assert isinstance(restored, type(error))
+    assert (str(restored), restored.args) == (str(error), error.args)
+
+
+def test_a_forged_description_is_only_a_failure() -> None:
+    forged = {"classes": ["os:system", "builtins:SystemExit"], "message": "", "fields": {}}
+    for text in ("[", "1", repr(forged)):
+        restored = exceptions.restore(dg.CallFailed("failed"), f"dagmar: raised {text}")
+        assert isinstance(restored, dg.CallFailed)
+        assert not isinstance(restored, SystemExit)

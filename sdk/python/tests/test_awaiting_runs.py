@@ -1,0 +1,75 @@
+"""Dynamic functions that wait for their calls: in a run, inline and as plain Python."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import dagmar as dg
+from harness import Project
+
+PROGRAMS = ["control_flow", "values", "files", "composites", "failures", "threads"]
+
+
+@pytest.fixture
+def programs(project: Project, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    project.copy_fixture("awaiting.py")
+    monkeypatch.syspath_prepend(project.root)
+    yield importlib.import_module("awaiting")
+    del sys.modules["awaiting"]
+
+
+def pipeline_of(function: Any) -> Any:
+    # The parameter has the name of an argument of the calls, but another type.
+    def flow(x: str = "unused") -> Any:
+        return function()
+
+    return dg.pipeline(flow)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_plain_python(programs: Any, name: str) -> None:
+    result = pipeline_of(getattr(programs, name))()
+    assert type(result) is str
+    assert result == "done"
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_run_with_one_cpu(programs: Any, name: str) -> None:
+    assert pipeline_of(getattr(programs, name)).run(jobs=1).result == "done"
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_an_inline_run(programs: Any, name: str) -> None:
+    assert pipeline_of(getattr(programs, name)).run(inline=True).result == "done"
+
+
+def test_a_cluster(programs: Any, cluster: str) -> None:
+    flow = dg.pipeline(lambda: [programs.values(), programs.files(), programs.failures()])
+    assert flow.run(on=cluster).result == ["done"] * 3
+
+
+def test_cancelled_skipped_and_unfetched_calls(programs: Any, project: Project) -> None:
+    run = pipeline_of(lambda: programs.read(programs.engine_only())).run()
+    assert run.result == "A"
+    assert project.read("notes") == "timed out\n"
+
+
+def test_a_function_that_starts_again_repeats_no_call(programs: Any, project: Project) -> None:
+    pipeline_of(programs.crashes_once).run()
+    assert project.read("notes").split() == ["same", "same", "files", "keyed", "last"]
+
+
+def test_a_map_in_a_task_says_what_to_write(programs: Any, project: Project) -> None:
+    with pytest.raises(dg.RunFailed):
+        pipeline_of(programs.maps_in_a_task).run(run_id="r")
+    assert "`add.map(items).result()`" in project.logs("maps_in_a_task")
+
+
+def test_a_pipeline_cannot_wait(programs: Any) -> None:
+    with pytest.raises(dg.PipelineError, match=r"cannot wait for `add`.*@dg\.dynamic"):
+        pipeline_of(lambda: programs.add(1).result()).define({})
