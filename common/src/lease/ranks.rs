@@ -24,7 +24,8 @@ pub struct TrialRank {
 /// A point at which a worker waits for the other ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Barrier {
-    /// No process starts until every rank has its inputs and the checkpoint.
+    /// No process starts until every rank has its inputs and the checkpoint. A trial without ranks
+    /// waits here for the rate of its pool, if it has a [`StartTrial::start_spacing`].
     Start,
     /// Rank 0 has succeeded, but keeps its checkpoint until all other ranks have succeeded too.
     End,

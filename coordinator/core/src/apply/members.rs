@@ -18,6 +18,12 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         let affected_workers = self.workers_affected_by(&change);
+        let removed_name = match &change {
+            MemberChange::Remove { member, .. } => {
+                self.members.find(member).map(|member| member.name.clone())
+            }
+            _ => None,
+        };
         let applied = self.resolve_references(change).and_then(|change| {
             Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
         });
@@ -28,7 +34,26 @@ impl State {
         for worker in affected_workers {
             self.remove_if_revoked(entry, worker, units, out);
         }
+        if let Some(name) = removed_name {
+            self.mark_runs_of_removed_member(&name);
+        }
         Reply::Done
+    }
+
+    /// Keeps a revocation in force for the member's runs, whose steps may add no more work. A missing
+    /// row could not say so: rows also expire, and some holders of certificates have none.
+    fn mark_runs_of_removed_member(&mut self, name: &str) {
+        let mut slots = Vec::new();
+        for (slot, run) in self.runs.unarchived() {
+            if let Some(submitter) = &run.context.fields.submitter
+                && submitter.name.eq_ignore_ascii_case(name)
+            {
+                slots.push(slot);
+            }
+        }
+        for slot in slots {
+            self.runs.get_mut(slot).is_submitter_removed = true;
+        }
     }
 
     /// The workers whose certificates the change may revoke.

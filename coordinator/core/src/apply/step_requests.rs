@@ -3,12 +3,13 @@
 //! A worker resends requests until it learns that they were accepted, so duplicates are normal. So
 //! are requests from a process that was given up for lost, and whose step runs elsewhere by now.
 
-use dagmar_common::ids::{Fence, WorkerId};
+use dagmar_common::ids::{Fence, RunNo, WorkerId};
 use dagmar_common::lease::{CallOutcome, StepRequest, StepRequests};
 use dagmar_common::member::Role;
 use dagmar_common::record::retry::RetrySelection;
 use thiserror::Error;
 
+use super::children::parent_of;
 use crate::effect::{ApplyOutput, Reply};
 use crate::exceeded::LimitExceeded;
 use crate::members::MemberKind;
@@ -116,7 +117,7 @@ impl State {
         }
         if let Some(bytes) = footprint::of_request(&request) {
             let run = self.runs.get(slot);
-            self.check_submitter(run)?;
+            self.check_submitter(self.outermost_run(run))?;
             self.check_room(&run.namespace, bytes, Threshold::RefuseAll)?;
         }
 
@@ -145,6 +146,17 @@ impl State {
         Ok(())
     }
 
+    /// The run on whose behalf a child run works, or else `run` itself. A child names the first
+    /// submitter of its parent, even if a schedule has started that, or somebody else has retried it.
+    fn outermost_run<'a>(&'a self, mut run: &'a RunRow) -> &'a RunRow {
+        while let Some(parent) = parent_of(&run.context.fields, run.generation)
+            && let Some(slot) = self.runs.slot(RunNo(parent.run_number))
+        {
+            run = self.runs.get(slot);
+        }
+        run
+    }
+
     /// Fails if the member who has submitted the run could not submit it now. A function can go on
     /// making calls for ever, and would otherwise be a way around a revocation.
     fn check_submitter(&self, run: &RunRow) -> Result<(), RequestError> {
@@ -156,7 +168,11 @@ impl State {
         if submitter.role.is_empty() || context.is_triggered() {
             return Ok(());
         }
-        // The holder of a certificate from an external authority need not be registered.
+        if run.is_submitter_removed {
+            return Err(RequestError::NotPermitted(submitter.name.clone()));
+        }
+        // The row of somebody who has signed in expires, and the holder of a certificate from an
+        // external authority need not have one.
         let Some(member) = self.members.named(&submitter.name) else {
             return Ok(());
         };

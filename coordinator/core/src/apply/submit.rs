@@ -526,6 +526,7 @@ pub(super) fn new_run(
         open_steps: 0,
         accepted_requests: Default::default(),
         refused_steps: Default::default(),
+        is_submitter_removed: false,
         throttled_maps: Default::default(),
         last_resumed_map: 0,
         is_abandoned: false,

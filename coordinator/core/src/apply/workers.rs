@@ -4,7 +4,7 @@
 //! begins with a *hello*, and becomes a *session*. Only a ready worker is granted leases; a
 //! suspended one keeps those that it has until it reconnects or is declared lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::LIFETIME;
@@ -228,6 +228,9 @@ impl State {
             resources: Arc::default(),
             used_resources: BTreeMap::new(),
             gpu_shares: GpuShares::default(),
+            processes: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            isolated: BTreeSet::new(),
         })
     }
 

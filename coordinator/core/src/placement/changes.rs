@@ -65,7 +65,7 @@ impl State {
     }
 
     fn review_class(&mut self, class_no: ClassNo) {
-        let is_withheld = self.awaits_other_processes(class_no);
+        let is_withheld = self.is_withheld(class_no);
         let class = &mut self.scheduler.classes[class_no];
         if is_withheld {
             class.status = WaitStatus::Withheld;
@@ -74,6 +74,9 @@ impl State {
             // Waiting for a pool or an exclusive process is not starvation, so that time does not
             // count towards a reservation.
             class.blocked_since = self.time;
+        }
+        if class.shares_processes() && !is_withheld {
+            self.scheduler.classes_to_fill.insert(class_no);
         }
         self.end_surplus_reservations(class_no);
         self.index_class(class_no);
@@ -113,7 +116,7 @@ impl State {
         while let Some(index) = run.queues.next_to_review() {
             self.census.queues.note_change(slot, index);
             let queue = &mut run.queues[index];
-            let key = (may_run && queue.len > 0).then_some(leases);
+            let key = (may_run && queue.has_startable()).then_some(leases);
             if key.is_none() && queue.key.is_none() {
                 continue;
             }
@@ -188,12 +191,14 @@ impl State {
             self.add_to_classes(slot);
         }
         for (worker, row) in self.workers.iter() {
+            self.scheduler.waiting_leases.extend(&row.waiting);
             for reservation in row.reserved_for.values() {
                 self.scheduler.list_reservation(worker, *reservation);
             }
         }
 
         self.scheduler.pools.releases = self.scheduler.pools.list_releases();
+        self.scheduler.open_processes = self.list_open_processes();
         self.scheduler.directory = ClassDirectory::build(&self.scheduler.classes);
         self.scheduler.waiting = ClassIndex::build(self);
         self.scheduler.workers = WorkerIndex::build(self);
@@ -212,6 +217,8 @@ impl State {
             Some("classes by requirements")
         } else if scheduler.pools.releases != scheduler.pools.list_releases() {
             Some("slots of lost trials")
+        } else if scheduler.open_processes != self.list_open_processes() {
+            Some("shared processes with room")
         } else {
             None
         }

@@ -204,12 +204,26 @@ impl State {
         // A worker lists the leases that occupy resources (charged ones) before all that are only
         // queued on it; see `WorkerRow::charge_prefetched`.
         let running = leases.take_while(|lease| lease.is_charged);
-        let classes = running.map(|lease| &self.scheduler.classes[lease.class]);
-        let own: Vec<_> = classes
-            .filter(|other| other.namespace == class.namespace)
-            .collect();
+        let separate = running
+            .filter(|lease| lease.process.is_none())
+            .map(|lease| (lease.class, lease.is_waiting));
+        let shared = worker
+            .processes
+            .values()
+            .map(|process| (process.class, false));
 
-        let own_cpu_millis: u64 = own.iter().map(|other| u64::from(other.cpu_millis())).sum();
+        let mut own = Vec::new();
+        let mut own_cpu_millis = 0;
+        for (other, is_waiting) in separate.chain(shared) {
+            let other = &self.scheduler.classes[other];
+            if other.namespace != class.namespace {
+                continue;
+            }
+            own.push(other);
+            if !is_waiting {
+                own_cpu_millis += u64::from(other.cpu_millis());
+            }
+        }
         if own_cpu_millis + self.claimed_by(claim).cpu_millis > u64::from(worker.cpu_millis) {
             return false;
         }

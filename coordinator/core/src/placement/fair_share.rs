@@ -31,6 +31,8 @@ const HISTORY_WITHIN_SHARE: Span = Span::from_secs(5);
 pub(crate) struct Account {
     /// What its live leases have requested, including prefetched ones.
     pub used: Allocation,
+    /// The part of `used` that belongs to steps that wait for other steps.
+    pub kept_by_waiting: Allocation,
     pub leases: u64,
     /// The namespace's share, summed over the microseconds in which another namespace waited.
     pub lead: u128,
@@ -75,20 +77,20 @@ impl Scheduler {
     }
 
     /// Counts a live lease in its pool and its namespace.
-    pub fn add_lease(&mut self, class: ClassNo, fence: Fence) {
+    pub fn add_lease(&mut self, class: ClassNo, fence: Fence, added: Allocation) {
         self.take_slot(class, fence);
         let class = &self.classes[class];
         let account = self.accounts.entry(class.namespace.clone()).or_default();
-        account.used = account.used.plus(class.allocation());
+        account.used = account.used.plus(added);
         account.leases += 1;
         account.last_fence = fence.0;
     }
 
-    pub fn remove_lease(&mut self, class: ClassNo, fence: Fence) {
+    pub fn remove_lease(&mut self, class: ClassNo, fence: Fence, freed: Allocation) {
         self.release_slot(class, fence);
         let class = &self.classes[class];
         if let Some(account) = self.accounts.get_mut(&class.namespace) {
-            account.used = account.used.minus(class.allocation());
+            account.used = account.used.minus(freed);
             account.leases -= 1;
         }
     }

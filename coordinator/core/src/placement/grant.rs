@@ -18,6 +18,7 @@ use super::claims::Claim;
 use super::class::WaitStatus;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
+use super::shared_processes::OpenProcess;
 use super::worker_index::LoadTree;
 use super::worker_selection::{GrantTarget, SearchPass};
 use crate::effect::{ApplyOutput, Effect};
@@ -61,8 +62,8 @@ pub(super) enum Seat {
     Free,
     /// It queues on the worker until CPUs are free.
     Prefetched,
-    /// It runs in the shared process with this id, which has them already.
-    InProcess(Fence),
+    /// It runs in a shared process, which has them already.
+    InProcess(OpenProcess),
 }
 
 /// What a namespace has done with its turn.
@@ -506,11 +507,12 @@ impl State {
             self.leases.remove(old_fence);
         }
 
-        let process = match seat {
-            Seat::InProcess(process) => Some(process),
-            _ => self.scheduler.classes[class]
-                .shares_processes()
-                .then_some(fence),
+        let (process, setup) = match seat {
+            Seat::InProcess(open) => (Some(open.id), Some(open.setup)),
+            _ if self.scheduler.classes[class].shares_processes() => {
+                (Some(fence), self.setup_of(ReadyTrial { slot, row }))
+            }
+            _ => (None, None),
         };
         let is_charged = match seat {
             Seat::Free => true,
@@ -531,6 +533,7 @@ impl State {
                 is_waiting: false,
                 has_blocked_consumers: false,
                 process,
+                setup,
                 granted_at: entry.index.0,
                 // `occupy` sets the neighbours below.
                 previous: 0,

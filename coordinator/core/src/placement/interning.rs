@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources, Task};
+use dagmar_common::graph::{ExecutionGuarantees, Graph, Placement, Resources, Task};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
+use super::shared_processes::Concurrency;
+use super::waiting_steps::waiting_depths;
 use super::{ClassNo, Scheduler, SchedulingClass, remove_from_group};
 use crate::exceeded::{LimitExceeded, NamespaceLimit};
 use crate::state::State;
@@ -28,16 +30,20 @@ struct Requirements {
     pool: Option<PoolId>,
     placement: Placement,
     is_isolated: bool,
+    concurrency: Option<Concurrency>,
+    waiting_depth: Option<u32>,
 }
 
 impl Requirements {
-    fn of_task(task: &Task) -> Self {
+    fn of_task(task: &Task, waiting_depth: Option<u32>) -> Self {
         Requirements {
             resources: task.resources,
             guarantees: task.guarantees,
             pool: PoolId::of(task),
             placement: task.requirements(),
             is_isolated: false,
+            concurrency: Concurrency::of(task),
+            waiting_depth,
         }
     }
 
@@ -48,6 +54,8 @@ impl Requirements {
             pool: class.pool.clone(),
             placement: class.placement.clone(),
             is_isolated: class.is_isolated,
+            concurrency: class.concurrency.clone(),
+            waiting_depth: class.waiting_depth,
         }
     }
 
@@ -56,6 +64,8 @@ impl Requirements {
             pool: self.pool,
             placement: self.placement,
             is_isolated: self.is_isolated,
+            concurrency: self.concurrency,
+            waiting_depth: self.waiting_depth,
             ..SchedulingClass::new(namespace.clone(), self.resources, self.guarantees, now)
         }
     }
@@ -124,6 +134,8 @@ impl Scheduler {
         let namespace = original.namespace.clone();
         SchedulingClass {
             pool: original.pool.clone(),
+            concurrency: original.concurrency.clone(),
+            waiting_depth: original.waiting_depth,
             placement: original.placement.clone(),
             ..SchedulingClass::new(namespace, original.resources, original.guarantees, now)
         }
@@ -161,18 +173,21 @@ impl Scheduler {
 
 impl State {
     /// Returns the class of each task, and creates the missing ones in the order of the tasks.
+    /// `depth` is the number of composites around the graph, which is 0 unless it was generated.
     pub(crate) fn intern_classes(
         &mut self,
         namespace: &Namespace,
-        tasks: &[Task],
+        graph: &Graph,
+        depth: u32,
         now: LogTime,
     ) -> Result<Vec<ClassNo>, LimitExceeded> {
         // Many tasks have equal requirements. Give each distinct set a position in `classes`.
         let mut distinct = BTreeMap::new();
-        let mut task_positions = Vec::with_capacity(tasks.len());
-        for task in tasks {
+        let mut task_positions = Vec::with_capacity(graph.tasks.len());
+        for (task, waiting_depth) in graph.tasks.iter().zip(waiting_depths(graph, depth)) {
+            let requirements = Requirements::of_task(task, waiting_depth);
             let next = distinct.len();
-            task_positions.push(*distinct.entry(Requirements::of_task(task)).or_insert(next));
+            task_positions.push(*distinct.entry(requirements).or_insert(next));
         }
         // Each placeholder is overwritten below, with either an existing class or a new one.
         let mut classes = vec![ClassNo(0); distinct.len()];

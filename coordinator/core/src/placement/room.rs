@@ -24,7 +24,7 @@ pub(super) struct Room {
     custom: u64,
     pub cpu_millis: u64,
     pub memory: u64,
-    /// The worker has no lease, or the trial needs such a worker.
+    /// The worker runs no trial, or the trial needs such a worker.
     is_idle: bool,
     /// A Bloom filter of the labels, and of the names of the custom resources.
     pub labels: u128,
@@ -103,7 +103,7 @@ impl Room {
         let mut room = Room {
             cpu_millis: worker.free_cpu_millis(),
             memory: worker.free_resource(MEMORY),
-            is_idle: worker.leases == 0,
+            is_idle: worker.is_idle(),
             ..total
         };
         if takes_any_resource(worker) {

@@ -138,7 +138,7 @@ impl RunRow {
     }
 
     /// Whether the `env` of a nested step depends on more than the parameters of the run.
-    fn has_env_per_frame(&self, row: u32, task: &Task) -> bool {
+    pub(super) fn has_env_per_frame(&self, row: u32, task: &Task) -> bool {
         let values = task
             .environment
             .env

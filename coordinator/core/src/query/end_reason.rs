@@ -26,6 +26,31 @@ impl RunRow {
         summary: &NodeSummary,
         indices: &[u32],
     ) -> String {
+        let reason = self.describe_status(location, section, no, summary, indices);
+        match self.divergence_warning(summary) {
+            Some(warning) if reason.is_empty() => warning,
+            Some(warning) => format!("{reason}; {warning}"),
+            None => reason,
+        }
+    }
+
+    /// The warning of a section whose function has made other calls than in an earlier attempt.
+    fn divergence_warning(&self, summary: &NodeSummary) -> Option<String> {
+        let calls = self.groups.get(summary.group()?).calls.as_ref()?;
+        let call = calls.first_diverging_call?;
+        Some(format!(
+            "warning: the function started again and took another path; call {call} is its first new one"
+        ))
+    }
+
+    fn describe_status(
+        &self,
+        location: FrameLocation,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+        indices: &[u32],
+    ) -> String {
         let steps = self.graph.graph.section(section);
         let cause = || match summary.skip_cause() {
             Some(cause) => cause,
@@ -36,14 +61,6 @@ impl RunRow {
             let path = self.graph.graph.path(section, no, indices);
             self.decision_errors.get(&*path).map_or("", |error| error)
         };
-        if summary.end_reason == EndReason::Normal
-            && let Some(calls) = group().and_then(|group| group.calls.as_ref())
-            && let Some(call) = calls.first_diverging_call
-        {
-            return format!(
-                "warning: the function started again and took another path; call {call} is its first new one"
-            );
-        }
         if !summary.status.has_ended() {
             return match location {
                 FrameLocation::Open { first } => {

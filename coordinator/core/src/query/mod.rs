@@ -13,6 +13,7 @@ mod namespace_view;
 mod output_owners;
 mod pool_views;
 mod preceding_steps;
+mod process_setup;
 mod queue_clock;
 mod ranks;
 mod records;

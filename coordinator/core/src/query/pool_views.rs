@@ -60,6 +60,7 @@ impl NamespaceView<'_> {
         let holders = holders.take(HOLDERS_LISTED_MAX).collect();
         PoolOccupancy {
             size: pools.size(self.namespace, pool),
+            rate: pools.rate(self.namespace, pool),
             used: pools.used(self.namespace, pool),
             holders,
         }

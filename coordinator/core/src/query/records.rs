@@ -452,13 +452,6 @@ impl RunRow {
             let range = group.range_starting_at(*item)?;
             return (self.body(group, *item) == section).then(|| FrameLocation::of_range(range));
         }
-        // A call that has run again can have another definition by now.
-        if group
-            .added_frame(*item)
-            .is_some_and(|frame| frame.body != section)
-        {
-            return None;
-        }
         // Ranges are indexed only by their first item, so search backwards for the nearest.
         let range = (0..=*item)
             .rev()

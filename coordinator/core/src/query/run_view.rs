@@ -152,7 +152,7 @@ impl<'a> RunView<'a> {
         let maps: BTreeSet<(&[u32], u32)> = frames
             .filter(|frame| !frame.is_free() && frame.indices.len() > 1)
             .map(|frame| (run.groups.get(frame.group), frame.group))
-            .filter(|(group, _)| run.composite(group).is_map())
+            .filter(|(group, _)| run.composite(group).is_map() || group.calls.is_some())
             .map(|(group, group_no)| (&*group.indices, group_no))
             .collect();
         maps.into_iter().map(move |(_, group_no)| {
@@ -380,7 +380,8 @@ impl RunRow {
             duration: last
                 .filter(|last| summary.status.has_ended() && last.status.has_duration())
                 .map(|last| last.duration),
-            is_map: group.is_some_and(|group| self.composite(group).is_map()),
+            is_map: group
+                .is_some_and(|group| self.composite(group).is_map() || group.calls.is_some()),
             frame_count: group.map_or(0, |group| group.frame_count()),
             succeeded_frame_count: group.map_or(0, |group| group.succeeded_frame_count()),
             failed_frame_count: group.map_or(0, |group| group.failed_frame_count()),

@@ -179,6 +179,46 @@ pub(crate) fn map_names(run: &RunRow, frame: u32) -> Arc<[MapNames]> {
     names.into()
 }
 
+/// The lists that the task at `row` would receive, if the maps around it did not have `stream`.
+pub(crate) fn unfinished_lists(run: &RunRow, mut row: u32) -> Vec<String> {
+    // A step with `with` receives only what it names, and the compiler has checked those names.
+    let has_arguments = run
+        .task_of(row)
+        .is_some_and(|task| run.graph.graph.task(task).arguments.is_some());
+    if has_arguments || !run.is_inside_stream(row) {
+        return Vec::new();
+    }
+
+    let mut lists = Vec::new();
+    let mut inner_rows = Vec::new();
+    loop {
+        let frame = run.frames.get(run.nodes.get(row).frame);
+        if frame.is_root() {
+            return lists;
+        }
+        let group = run.groups.get(frame.group);
+        inner_rows.push(row);
+        row = group.node;
+        if group.is_reducer(frame.item) {
+            continue;
+        }
+        for name in run.lists_of_owners(row) {
+            // A value from inside the stream hides a list of the same name.
+            if !inner_rows.iter().any(|inner| is_local(run, *inner, name)) {
+                lists.push(name.to_owned());
+            }
+        }
+    }
+}
+
+/// Whether a node inside a composite gets this value from its own frame, or from a step in it.
+fn is_local(run: &RunRow, row: u32, name: &str) -> bool {
+    let node = run.nodes.get(row);
+    let frame = run.frames.get(node.frame);
+    node.view.get(name).is_some()
+        || frame_value(run, run.groups.get(frame.group), frame, name).is_some()
+}
+
 /// Whether any of the composites around a frame is a loop.
 pub(crate) fn is_in_loop(run: &RunRow, frame: u32) -> bool {
     let mut frame = run.frames.get(frame);

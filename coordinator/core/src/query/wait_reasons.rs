@@ -532,10 +532,19 @@ fn lease_reason(
 
     let lease = state.leases.live(fence)?;
     let class = &state.scheduler.classes[lease.class];
+    let pools = &state.scheduler.pools;
+    if let Some(pool) = &class.pool
+        && let Some(until) = pools.awaited_start(&run.namespace, pool, fence)
+        && let Some(rate) = pools.rate(&run.namespace, pool)
+    {
+        let pool = pool.clone();
+        return Some(WaitReason::PoolRate { pool, rate, until });
+    }
+
     let has_started = running.contains(fence);
     if let Some(pool) = &class.pool
         && !has_started
-        && state.scheduler.pools.are_external
+        && pools.are_external
     {
         return Some(WaitReason::Pool {
             pool: pool.clone(),

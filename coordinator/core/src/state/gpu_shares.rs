@@ -66,6 +66,16 @@ impl GpuShares {
             .unwrap_or(0)
     }
 
+    /// What would be left if all but the selected leases ended.
+    pub fn filtered(&self, is_selected: impl Fn(Fence) -> bool) -> GpuShares {
+        let mut devices = self.devices.clone();
+        for device in devices.values_mut() {
+            device.shares.retain(|fence, _| is_selected(*fence));
+        }
+        devices.retain(|_, device| !device.shares.is_empty());
+        GpuShares { devices }
+    }
+
     pub fn device_of(&self, fence: Fence) -> Option<u32> {
         self.devices
             .iter()

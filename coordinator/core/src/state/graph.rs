@@ -9,12 +9,13 @@ use std::sync::{Arc, OnceLock};
 
 use dagmar_common::graph::{
     DeclaredSecrets, DecodeError, DynamicSectionError, Graph, GraphAssembler, NodeKind,
-    ParameterKinds, Task,
+    ParameterKinds, SectionRole, Task,
 };
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
 use thiserror::Error;
 
 use super::footprint::{self, FrameCosts};
+use super::stream::StreamLinks;
 use crate::query::resident_work::CallIndex;
 use crate::ruleset::Ruleset;
 
@@ -39,10 +40,13 @@ pub(crate) struct SharedGraph {
     frame_costs: Vec<FrameCosts>,
     /// Whether any section or composite has `fail_fast`.
     pub has_fail_fast: bool,
+    /// The most trials that any task runs in one process.
+    pub highest_concurrency: u32,
     /// For each map, the names that tasks in it declare in `returns`: they become lists.
     pub list_outputs: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
     /// Sections with finalizers.
     pub finalizers: BTreeMap<SectionNo, SectionFinalizers>,
+    pub streams: StreamLinks,
     secrets: DeclaredSecrets,
     /// Built when a worker first asks about a resident process.
     pub calls: OnceLock<CallIndex>,
@@ -125,8 +129,10 @@ impl SharedGraph {
             total_steps: 0,
             frame_costs: Vec::new(),
             has_fail_fast: has_fail_fast(&graph),
+            highest_concurrency: highest_concurrency(&graph),
             list_outputs: BTreeMap::new(),
             finalizers: BTreeMap::new(),
+            streams: StreamLinks::default(),
             secrets,
             calls: OnceLock::new(),
             graph: Arc::new(graph),
@@ -151,6 +157,7 @@ impl SharedGraph {
         &mut self,
         node: (SectionNo, NodeNo),
         source: Digest,
+        role: SectionRole,
         generated: DecodedGraph,
         ruleset: &Ruleset,
     ) -> Result<(), ExtendError> {
@@ -183,10 +190,11 @@ impl SharedGraph {
         }
         let kinds = ParameterKinds::of(&subgraph);
         let fails_fast = has_fail_fast(&subgraph);
+        let concurrency = highest_concurrency(&subgraph);
 
         // Nothing has been changed up to here, and nothing can fail after `add_dynamic_section`.
         let graph = Arc::make_mut(&mut self.graph);
-        graph.add_dynamic_section(node, source, subgraph)?;
+        graph.add_dynamic_section(node, source, role, subgraph)?;
         secrets.propagate(&mut graph.tasks[first_changed..]);
         self.tasks.truncate(first_changed);
         self.tasks
@@ -196,6 +204,7 @@ impl SharedGraph {
         }
 
         self.has_fail_fast |= fails_fast;
+        self.highest_concurrency = self.highest_concurrency.max(concurrency);
         self.secrets = secrets;
         self.generated_bytes = generated_bytes;
         self.calls = OnceLock::new();
@@ -204,7 +213,13 @@ impl SharedGraph {
         let (section_no, node_no) = node;
         let position = [section_no.0.to_le_bytes(), node_no.0.to_le_bytes()].concat();
         // No encoded graph starts with a zero byte, so no submitted graph can have this digest.
-        let parts: [&[u8]; 5] = [&[0], &self.digest.0, &position, &source.0, &digest.0];
+        let parts: [&[u8]; 5] = [
+            &[0, role as u8],
+            &self.digest.0,
+            &position,
+            &source.0,
+            &digest.0,
+        ];
         self.digest = Digest::of(&parts.concat());
         Ok(())
     }
@@ -219,6 +234,7 @@ impl SharedGraph {
             let steps = section.step_count() as u64;
             self.step_counts.push(steps);
             self.total_steps += steps;
+            self.streams.add_section(graph, number);
             let names = returned_names(graph, number);
             if !names.is_empty() {
                 for map in enclosing_maps(graph, number) {
@@ -258,6 +274,11 @@ impl SharedGraph {
             }
         }
     }
+}
+
+fn highest_concurrency(graph: &Graph) -> u32 {
+    let declared = graph.tasks.iter().filter_map(Task::concurrency);
+    declared.max().unwrap_or(1)
 }
 
 fn has_fail_fast(graph: &Graph) -> bool {

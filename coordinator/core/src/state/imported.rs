@@ -6,12 +6,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use dagmar_common::record::archive_format::decode_entry;
-use dagmar_common::record::{NodeRecord, RepeatedFrames, RunLogEntry};
+use dagmar_common::record::{FrameRecord, NodeRecord, RepeatedFrames, RunLogEntry};
 
 use super::footprint;
 
 /// Records by dot path, still in their archive encoding: decoding all at once would make one entry
-/// slow. Items that ended identically share one record, under a [`range_key`].
+/// slow. Items that ended identically share one record, under a [`range_key`]. Calls and
+/// streamed items have a record besides those of their steps, under an [`added_frame_key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ImportedSteps {
     pub records: BTreeMap<Arc<str>, Box<[u8]>>,
@@ -47,6 +48,29 @@ impl ImportedSteps {
             self.get(path)
                 .is_some_and(|record| record.status.has_ended())
         })
+    }
+
+    /// The calls or streamed items of a composite, in the order of their numbers. Each has a number
+    /// and [`FrameRecord::added`]. Those whose status has not ended only reserve their numbers.
+    pub fn added_frames(&self, composite: &str) -> Vec<FrameRecord> {
+        let prefix = format!("{composite}.@");
+        let following = self
+            .records
+            .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+        let mut frames = Vec::new();
+        for (key, record) in following.take_while(|(key, _)| key.starts_with(&prefix)) {
+            // A client can forge an import, and tables are sized by the numbers of frames.
+            if let Ok((RunLogEntry::Frame(frame), _)) = decode_entry(record)
+                && frame.added.is_some()
+                && frame
+                    .number()
+                    .is_some_and(|number| number < ADDED_FRAME_NUMBER_END)
+                && added_frame_key(&frame) == *key
+            {
+                frames.push(frame);
+            }
+        }
+        frames
     }
 
     fn get_from_range(&self, path: &str) -> Option<NodeRecord> {
@@ -91,4 +115,13 @@ const ITEM_DIGITS: usize = 10;
 /// with item 3. It cannot collide with a step's path.
 pub(crate) fn range_key(composite: &str, first: u32) -> String {
     format!("{composite}.#{first:0ITEM_DIGITS$}")
+}
+
+/// No run has room for this many calls or items of one step.
+const ADDED_FRAME_NUMBER_END: u32 = 1 << 24;
+
+/// The key of a call or a streamed item, such as `each.@0000000003`.
+pub(crate) fn added_frame_key(frame: &FrameRecord) -> Arc<str> {
+    let number = frame.number().unwrap_or_default();
+    format!("{}.@{number:0ITEM_DIGITS$}", frame.composite()).into()
 }

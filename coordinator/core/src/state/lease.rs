@@ -10,6 +10,7 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use super::cow_table::{Column, Freeze, Page};
 use crate::cow_map::CowMap;
 use crate::placement::ClassNo;
+use crate::placement::shared_processes::SetupId;
 
 /// The low 48 bits of a fence count grants. The bits above them are its *epoch*, which is raised
 /// when fences may exist that this state does not know, as after a restore from a backup.
@@ -39,11 +40,26 @@ pub(crate) struct LeaseRow {
     pub is_charged: bool,
     /// Whether its worker was asked to return it.
     pub is_recalled: bool,
+    /// Whether its process waits for other steps, and has released its CPUs meanwhile.
+    pub is_waiting: bool,
+    /// It produces a stream whose consumers could not start, so it no longer waits for them.
+    pub has_blocked_consumers: bool,
+    /// For a task with `concurrency`: its process, named by the fence of the first lease in it.
+    pub process: Option<Fence>,
+    /// Which trials that process can run. Set whenever `process` is.
+    pub setup: Option<SetupId>,
     /// The index of the entry that granted it.
     pub granted_at: u64,
     /// The fences of the worker's previous and next lease, or [`NO_FENCE`].
     pub previous: u64,
     pub next: u64,
+}
+
+impl LeaseRow {
+    /// Whether the lease takes CPUs of its own once it is charged.
+    pub fn needs_cpus(&self) -> bool {
+        !self.is_waiting && self.process.is_none()
+    }
 }
 
 /// Pages of blocks of leases. A lease that outlives its neighbours keeps only its own block in

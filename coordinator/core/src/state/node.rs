@@ -128,7 +128,8 @@ pub(crate) enum EndReason {
     Reused,
     /// No branch of a conditional has the name that was looked for.
     NoBranch,
-    /// Another step failed, and `fail_fast` stopped the rest.
+    /// Another step failed, and `fail_fast` stopped the rest. Also used if the call or the streamed
+    /// item around the step was cancelled.
     FailFast,
     /// The step has `enabled: false`. It is skipped, and its chain continues.
     Disabled,
@@ -162,6 +163,10 @@ pub(crate) enum EndReason {
     /// Like `Blocked`, in a chain that leads to the terminal node `fail`. Such a chain has to
     /// continue, or the run would succeed.
     BlockedBeforeFail,
+    /// The step tried to add a call or an item that the run could not accept.
+    RequestRefused,
+    /// A call could never start, because functions that wait for their calls hold what it needs.
+    Deadlock,
 }
 
 impl EndReason {
@@ -182,6 +187,8 @@ impl EndReason {
                 | EndReason::SectionError
                 | EndReason::ItemsError
                 | EndReason::BindError
+                | EndReason::RequestRefused
+                | EndReason::Deadlock
                 | EndReason::WaitEnded
         )
     }

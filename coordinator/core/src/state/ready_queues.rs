@@ -22,13 +22,17 @@ pub(crate) struct ReadyQueue {
     pub key: Option<u32>,
     /// The queue for this class's isolated trials, once one was needed.
     pub isolated: Option<u32>,
+    /// The live leases of this run and class whose processes wait for other steps.
+    pub waiting_leases: u32,
+    /// Whether those are so many that no trial of this queue may start.
+    pub is_held: bool,
 }
 
 /// All queues of a run. The two sets hold positions in `all`, and are not stored in snapshots.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadyQueues {
     all: Vec<ReadyQueue>,
-    /// The queues that had trials when the scheduler last reviewed them. They all have the same key.
+    /// The queues that had startable trials at the last review. They all have the same key.
     filled: BTreeSet<usize>,
     /// The queues that the scheduler has yet to review. There are none between entries.
     changed: BTreeSet<usize>,
@@ -43,7 +47,13 @@ impl ReadyQueue {
             len: 0,
             key: None,
             isolated: None,
+            waiting_leases: 0,
+            is_held: false,
         }
+    }
+
+    pub fn has_startable(&self) -> bool {
+        self.len > 0 && !self.is_held
     }
 
     /// The number of trials with which the queue waits in its class.
@@ -63,7 +73,9 @@ impl ReadyQueue {
 impl ReadyQueues {
     pub fn restored(all: Vec<ReadyQueue>) -> Self {
         ReadyQueues {
-            filled: (0..all.len()).filter(|index| all[*index].len > 0).collect(),
+            filled: (0..all.len())
+                .filter(|index| all[*index].has_startable())
+                .collect(),
             changed: BTreeSet::new(),
             all,
         }
@@ -91,7 +103,7 @@ impl ReadyQueues {
     /// Returns the position of a changed queue, which then counts as reviewed.
     pub fn next_to_review(&mut self) -> Option<usize> {
         let index = self.changed.pop_first()?;
-        if self.all[index].len > 0 {
+        if self.all[index].has_startable() {
             self.filled.insert(index);
         } else {
             self.filled.remove(&index);

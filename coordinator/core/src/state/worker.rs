@@ -3,8 +3,11 @@
 //! A *charged* lease occupies CPUs and other resources. A *prefetched* lease is granted beyond the
 //! worker's capacity and queues there, so that short trials follow each other without a round trip.
 //! The leases form a doubly linked list whose links are fences (lease numbers), charged ones first.
+//!
+//! A lease that waits for other steps occupies no CPUs. A lease of a task with `concurrency` occupies
+//! nothing itself: its process does, from the first lease in it until the last one ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{GPU_SHARE, GPUS, PLACEMENT_WILDCARD, TERMINATION_TIME, amount_of};
@@ -15,7 +18,7 @@ use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
 use super::gpu_shares::GpuShares;
-use super::lease::{Leases, NO_FENCE};
+use super::lease::{LeaseRow, Leases, NO_FENCE};
 use crate::placement::class::Reservation;
 use crate::placement::{ClassNo, SchedulingClass};
 
@@ -63,6 +66,21 @@ pub(crate) struct WorkerRow {
     pub used_resources: BTreeMap<String, u64>,
     /// Each of these devices is also one of the GPUs in `used_resources`.
     pub gpu_shares: GpuShares,
+    /// The processes that leases share, by [`LeaseRow::process`]. Derived, like the next two fields.
+    pub processes: BTreeMap<Fence, SharedProcess>,
+    /// The leases whose processes wait for other steps.
+    pub waiting: BTreeSet<Fence>,
+    /// The leases that run in isolation.
+    pub isolated: BTreeSet<Fence>,
+}
+
+/// A process that runs several trials of one function and one run at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SharedProcess {
+    pub class: ClassNo,
+    /// The slot of its run.
+    pub slot: u32,
+    pub leases: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +106,15 @@ pub(crate) struct LeaderEpoch {
 impl WorkerRow {
     pub fn free_cpu_millis(&self) -> u64 {
         u64::from(self.cpu_millis).saturating_sub(self.used_cpu_millis)
+    }
+
+    /// Whether it has no lease, except for those that wait for other steps.
+    pub fn is_idle(&self) -> bool {
+        self.leases as usize == self.waiting.len()
+    }
+
+    pub fn runs_isolated(&self) -> bool {
+        !self.isolated.is_subset(&self.waiting)
     }
 
     pub fn has_prefetched(&self) -> bool {
@@ -167,16 +194,111 @@ impl WorkerRow {
         }
         self.last_lease = fence.0;
         self.leases += 1;
+
+        let Some(lease) = leases.get(fence) else {
+            return;
+        };
+        if let Some(process) = lease.process
+            && !self.processes.contains_key(&process)
+        {
+            self.used_cpu_millis += u64::from(class.cpu_millis());
+            self.occupy_amounts(process, class);
+        }
+        self.index_lease(fence, lease, class);
         if is_charged {
-            self.charge(fence, class);
+            self.charge(fence, lease, class);
         } else if self.first_prefetched == NO_FENCE {
             self.first_prefetched = fence.0;
         }
     }
 
-    fn charge(&mut self, fence: Fence, class: &SchedulingClass) {
+    /// Enters a lease in `processes`, `waiting` and `isolated`.
+    fn index_lease(&mut self, fence: Fence, lease: &LeaseRow, class: &SchedulingClass) {
+        if let Some(id) = lease.process {
+            let process = self.processes.entry(id).or_insert(SharedProcess {
+                class: lease.class,
+                slot: lease.slot,
+                leases: 0,
+            });
+            process.leases += 1;
+        }
+        if lease.is_waiting {
+            self.waiting.insert(fence);
+        }
+        if class.is_isolated {
+            self.isolated.insert(fence);
+        }
+    }
+
+    fn charge(&mut self, fence: Fence, lease: &LeaseRow, class: &SchedulingClass) {
         self.charged += 1;
-        self.used_cpu_millis += u64::from(class.cpu_millis());
+        if lease.needs_cpus() {
+            self.used_cpu_millis += u64::from(class.cpu_millis());
+        }
+        if lease.process.is_none() {
+            self.occupy_amounts(fence, class);
+        }
+    }
+
+    fn discharge(&mut self, fence: Fence, lease: &LeaseRow, class: &SchedulingClass) {
+        self.charged -= 1;
+        if lease.needs_cpus() {
+            self.used_cpu_millis -= u64::from(class.cpu_millis());
+        }
+        if lease.process.is_none() {
+            self.release_amounts(fence, class);
+        }
+    }
+
+    fn leave_process(&mut self, id: Fence, class: &SchedulingClass) {
+        let Some(process) = self.processes.get_mut(&id) else {
+            return;
+        };
+        process.leases -= 1;
+        if process.leases == 0 {
+            self.processes.remove(&id);
+            self.used_cpu_millis -= u64::from(class.cpu_millis());
+            self.release_amounts(id, class);
+        }
+    }
+
+    /// Releases the CPUs of a lease that has begun to wait, or takes them back, free or not.
+    pub fn on_waiting_changed(
+        &mut self,
+        leases: &mut Leases,
+        fence: Fence,
+        classes: &[SchedulingClass],
+    ) {
+        let Some(lease) = leases.get(fence) else {
+            return;
+        };
+        let cpu_millis = if lease.is_charged {
+            u64::from(classes[lease.class.0 as usize].cpu_millis())
+        } else {
+            0
+        };
+        if lease.is_waiting {
+            self.waiting.insert(fence);
+            self.used_cpu_millis -= cpu_millis;
+            self.charge_prefetched(leases, classes);
+        } else {
+            self.waiting.remove(&fence);
+            self.used_cpu_millis += cpu_millis;
+        }
+    }
+
+    fn release_amounts(&mut self, fence: Fence, class: &SchedulingClass) {
+        for (name, amount) in &class.placement.amounts {
+            if name != GPU_SHARE {
+                self.subtract_used(name, *amount);
+            } else if self.gpu_shares.remove(fence) {
+                self.subtract_used(GPUS, 1);
+            }
+        }
+    }
+
+    /// Occupies the resources besides CPUs, for a lease or for the shared process with this id.
+    fn occupy_amounts(&mut self, fence: Fence, class: &SchedulingClass) {
         for (name, amount) in &class.placement.amounts {
             if name != GPU_SHARE {
                 self.add_used(name, *amount);
@@ -200,12 +322,10 @@ impl WorkerRow {
     /// Removes `fence` from the worker's list, and gives its CPUs to prefetched leases. Its row
     /// must still be in `leases`.
     pub fn unlink(&mut self, leases: &mut Leases, fence: Fence, classes: &[SchedulingClass]) {
-        let Some(row) = leases.get(fence) else { return };
-        let previous = row.previous;
-        let next = row.next;
-        let class = row.class;
-        let is_charged = row.is_charged;
-        let is_recalled = row.is_recalled;
+        let Some(lease) = leases.get(fence).cloned() else {
+            return;
+        };
+        let LeaseRow { previous, next, .. } = lease;
         match leases.get_mut(Fence(previous)) {
             Some(row) if previous != NO_FENCE => row.next = next,
             _ => self.first_lease = next,
@@ -216,23 +336,20 @@ impl WorkerRow {
             _ => self.last_lease = previous,
         }
         self.leases -= 1;
-        self.recalled -= u32::from(is_recalled);
+        self.recalled -= u32::from(lease.is_recalled);
         if self.first_prefetched == fence.0 {
             self.first_prefetched = next;
         }
 
-        if is_charged {
-            let class = &classes[class.0 as usize];
-            self.charged -= 1;
-            self.used_cpu_millis -= u64::from(class.cpu_millis());
-            for (name, amount) in &class.placement.amounts {
-                if name != GPU_SHARE {
-                    self.subtract_used(name, *amount);
-                } else if self.gpu_shares.remove(fence) {
-                    self.subtract_used(GPUS, 1);
-                }
-            }
+        let class = &classes[lease.class.0 as usize];
+        if lease.is_charged {
+            self.discharge(fence, &lease, class);
         }
+        if let Some(process) = lease.process {
+            self.leave_process(process, class);
+        }
+        self.waiting.remove(&fence);
+        self.isolated.remove(&fence);
         self.charge_prefetched(leases, classes);
     }
 
@@ -244,17 +361,20 @@ impl WorkerRow {
             };
             let class = &classes[row.class.0 as usize];
             // A smaller lease must not overtake: the charged leases stay a prefix of the list.
-            if class.free_slots(self) == 0 {
+            if row.needs_cpus() && class.free_slots(self) == 0 {
                 return;
             }
             row.is_charged = true;
-            self.charge(Fence(self.first_prefetched), class);
+            self.charge(Fence(self.first_prefetched), row, class);
             self.first_prefetched = row.next;
         }
     }
 
-    /// Recomputes the resources that the charged leases occupy.
+    /// Recomputes the fields that are derived from the leases.
     pub fn recount(&mut self, leases: &Leases, classes: &[SchedulingClass]) {
+        self.processes.clear();
+        self.waiting.clear();
+        self.isolated.clear();
         self.used_resources.clear();
         if self.gpu_shares.device_count() > 0 {
             self.add_used(GPUS, self.gpu_shares.device_count());
@@ -263,15 +383,19 @@ impl WorkerRow {
         let mut fence = Fence(self.first_lease);
         let mut previous = NO_FENCE;
 
-        // The charged leases come first in the list. Checking each backward link ends the loop even
-        // if a corrupt snapshot has a cycle.
+        // Checking each backward link ends the loop even if a corrupt snapshot has a cycle.
         while fence.0 != NO_FENCE
             && let Some(lease) = leases.get(fence)
-            && lease.is_charged
             && lease.previous == previous
         {
-            for (name, amount) in &classes[lease.class.0 as usize].placement.amounts {
-                if name != GPU_SHARE {
+            let class = &classes[lease.class.0 as usize];
+            let occupies_amounts = match lease.process {
+                Some(process) => !self.processes.contains_key(&process),
+                None => lease.is_charged,
+            };
+            self.index_lease(fence, lease, class);
+            for (name, amount) in &class.placement.amounts {
+                if occupies_amounts && name != GPU_SHARE {
                     self.add_used(name, *amount);
                 }
             }

@@ -1,5 +1,6 @@
 //! Stored forms of the state machine: log entries, parameters of a submission, snapshots.
 
+mod added_work;
 mod basic_types;
 mod entry;
 mod pack;
@@ -7,6 +8,7 @@ mod payloads;
 mod rows;
 mod ruleset;
 mod snapshot;
+mod streams;
 #[cfg(test)]
 mod tests;
 

@@ -39,7 +39,7 @@ use crate::placement::gang_reservation::GangReservation;
 use crate::placement::pool_rates::RateLimit;
 use crate::placement::pool_slots::{PoolUsage, Pools};
 use crate::placement::quota::Allocation;
-use crate::placement::shared_processes::Concurrency;
+use crate::placement::shared_processes::{Concurrency, SetupId};
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};
 use crate::state::composite::{
@@ -331,6 +331,7 @@ fields!(RunRow {
     open_steps,
     accepted_requests,
     refused_steps,
+    is_submitter_removed,
     streams,
     throttled_maps,
     last_resumed_map,
@@ -429,6 +430,7 @@ fields!(LeaseRow {
     is_waiting,
     has_blocked_consumers,
     process,
+    setup,
     granted_at,
     previous,
     next,
@@ -505,6 +507,7 @@ fields!(RateLimit {
 });
 fields!(DeadlockCheck { due_at, visited });
 fields!(Concurrency { function, limit });
+fields!(SetupId { hash });
 fields!(LostProcesses {
     deadlines,
     unknown_until

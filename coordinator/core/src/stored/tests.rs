@@ -117,6 +117,11 @@ fn batch_with_all_commands() -> CommandBatch {
         synced: LogIndex(7),
     });
     commands.push(Command::Maintenance { enabled: true });
+    commands.push(Command::ObservePool(crate::command::ObservedPool {
+        name: "db".to_owned(),
+        size: Some(4),
+        used_elsewhere: 1,
+    }));
     commands.push(Command::AtBarrier {
         worker: WorkerId(7),
         notice: BarrierNotice {

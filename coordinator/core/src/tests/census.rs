@@ -95,6 +95,7 @@ fn a_long_queue_does_not_hide_other_steps_of_its_pool_from_autoscalers() {
         namespace: Namespace::DEFAULT,
         name: "db".to_owned(),
         size: Some(3),
+        rate: None,
     }]);
     let huge = ["a", "b", "c"].map(|name| task(name).cpus(900_000).pool("db"));
     harness.submit(&graph(&huge), &[]);

@@ -45,7 +45,7 @@ mod retry;
 mod retry_step;
 mod scale;
 mod shared_processes;
-mod streams;
+pub mod streams;
 mod upgrade;
 mod values;
 mod waiting_steps;

@@ -32,6 +32,8 @@ struct Job {
     name: String,
     run: u32,
     shape: Shape,
+    /// It runs, but has released its CPUs.
+    is_waiting: bool,
 }
 
 struct Machine {
@@ -51,8 +53,18 @@ struct NaiveScheduler {
 
 impl Machine {
     fn free(&self, resource: usize) -> u64 {
-        let used = self.jobs.iter().map(|job| job.shape.amounts[resource]);
-        self.amounts[resource] - used.sum::<u64>()
+        self.left_by(resource, |job| resource > 0 || !job.is_waiting)
+    }
+
+    fn left_by(&self, resource: usize, counts: impl Fn(&Job) -> bool) -> u64 {
+        let jobs = self.jobs.iter().filter(|job| counts(job));
+        let used: u64 = jobs.map(|job| job.shape.amounts[resource]).sum();
+        self.amounts[resource].saturating_sub(used)
+    }
+
+    fn fits_beside_waiting(&self, shape: Shape) -> bool {
+        (1..4)
+            .all(|resource| shape.amounts[resource] <= self.left_by(resource, |job| job.is_waiting))
     }
 
     fn suits(&self, shape: Shape) -> bool {
@@ -71,11 +83,25 @@ impl NaiveScheduler {
         loop {
             self.end_surplus_reservations();
             let mut queue = self.waiting.clone();
-            queue.sort_by_cached_key(|job| (Reverse(job.shape.priority), self.running(job.run)));
+            queue.sort_by_cached_key(|job| {
+                (
+                    Reverse(job.shape.priority),
+                    self.running(job.run),
+                    job.run,
+                    self.has_waiting_like(job),
+                )
+            });
             let first = queue
                 .iter()
                 .find_map(|job| Some((job, self.machine_for(job.shape)?)));
             let Some((job, machine)) = first else {
+                // Futile reservations end after a round, and another round offers their room.
+                let count = self.reserved.len();
+                self.reserved
+                    .retain(|machine, shape| self.machines[*machine].fits_beside_waiting(*shape));
+                if self.reserved.len() < count {
+                    continue;
+                }
                 return started;
             };
 
@@ -99,6 +125,11 @@ impl NaiveScheduler {
     fn running(&self, run: u32) -> usize {
         let jobs = self.machines.iter().flat_map(|machine| &machine.jobs);
         jobs.filter(|job| job.run == run).count()
+    }
+
+    fn has_waiting_like(&self, job: &Job) -> bool {
+        let mut jobs = self.machines.iter().flat_map(|machine| &machine.jobs);
+        jobs.any(|other| other.is_waiting && other.run == job.run && other.shape == job.shape)
     }
 
     fn kept_from(&self, shape: Shape, machine: usize) -> Option<Amounts> {
@@ -137,6 +168,7 @@ impl NaiveScheduler {
     fn may_take(&self, shape: Shape, machine: usize) -> bool {
         let holder = self.reserved.get(&machine);
         self.machines[machine].suits(shape)
+            && self.machines[machine].fits_beside_waiting(shape)
             && holder.is_none_or(|other| other.priority < shape.priority)
     }
 
@@ -222,6 +254,7 @@ impl Comparison {
             let job = Job {
                 name: format!("r{run}s{index}"),
                 run,
+                is_waiting: false,
                 shape: shapes[self.rng.below(shapes.len() as u64) as usize],
             };
             steps.push(step_of(&job));
@@ -237,6 +270,23 @@ impl Comparison {
             machine.jobs.retain(|job| *job.name != *start.name.path);
         }
         self.harness.finish(*fence, TrialStatus::Succeeded, &[]);
+    }
+
+    /// Lets a job wait or resume. No command can do that for a step that is not a function.
+    fn toggle_waiting(&mut self) {
+        let position = self.rng.below(self.harness.running.len() as u64) as usize;
+        let mut jobs = self
+            .naive
+            .machines
+            .iter_mut()
+            .flat_map(|machine| &mut machine.jobs);
+        let job = jobs.nth(position).unwrap();
+        job.is_waiting = !job.is_waiting;
+
+        let fence = self.harness.fence(&job.name);
+        self.harness.state.set_waiting(fence, job.is_waiting);
+        self.harness.replica.set_waiting(fence, job.is_waiting);
+        self.harness.apply(vec![Command::Continue]);
     }
 
     fn started_after(&self, last_fence: u64) -> Vec<(String, usize)> {
@@ -299,9 +349,10 @@ fn the_scheduler_grants_what_a_naive_one_does() {
 
         for event in 0..80 {
             let last_fence = both.harness.state.leases.last_fence;
-            match both.rng.below(16) {
+            match both.rng.below(20) {
                 0 => both.add_worker(),
                 1 => both.toggle_drain(),
+                16.. if !both.harness.running.is_empty() => both.toggle_waiting(),
                 6.. if !both.harness.running.is_empty() => both.finish_one(),
                 _ => both.submit(event, &shapes),
             }

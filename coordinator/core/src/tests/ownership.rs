@@ -217,6 +217,7 @@ fn pools_and_mutexes_are_not_shared() {
             namespace: ml.clone(),
             name: "db".into(),
             size: Some(2),
+            rate: None,
         },
     );
     submit(
@@ -358,6 +359,7 @@ fn a_namespace_is_removed_after_its_pipelines_and_then_accepts_nothing() {
             namespace: ml.clone(),
             name: "db".into(),
             size: Some(2),
+            rate: None,
         },
     );
     deploy(&mut harness, &ml, "p", &[]);

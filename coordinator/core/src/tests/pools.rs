@@ -1,5 +1,7 @@
 //! Pools and mutexes: no more trials are leased than there are slots.
 
+use dagmar_common::ids::{Fence, RunNo};
+use dagmar_common::lease::{Barrier, BarrierNotice};
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
@@ -7,17 +9,29 @@ use dagmar_common::time::Span;
 
 use super::builder::{graph, task};
 use super::exclusive::{advance, next_incarnation};
-use super::harness::Harness;
+use super::harness::{Harness, WORKER};
+use super::quotas::many;
 use super::reacquire::{lose_worker, reconnect};
 use crate::command::Command;
-use crate::effect::{Refusal, Reply};
+use crate::effect::{Effect, Refusal, Reply};
 use crate::query::WaitReason;
+
+pub fn set_rate(harness: &mut Harness, size: u32, rate: &str) {
+    harness.apply(vec![Command::SetPool {
+        namespace: Namespace::DEFAULT,
+        name: "db".into(),
+        size: Some(size),
+        rate: Some(rate.parse().unwrap()),
+    }]);
+    harness.settle();
+}
 
 fn set_pool(harness: &mut Harness, size: Option<u32>) {
     harness.apply(vec![Command::SetPool {
         namespace: Namespace::DEFAULT,
         name: "db".into(),
         size,
+        rate: None,
     }]);
     harness.settle();
 }
@@ -30,6 +44,7 @@ fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
         attempt: 1,
         occupancy: Some(PoolOccupancy {
             size,
+            rate: None,
             used,
             holders,
         }),
@@ -44,6 +59,7 @@ fn only_one_of_two_removals_succeeds() {
         namespace: Namespace::DEFAULT,
         name: "db".into(),
         size: None,
+        rate: None,
     };
     let refused = Reply::Refused(Refusal::NoSuchPool { name: "db".into() });
     assert_eq!(
@@ -154,4 +170,93 @@ fn a_lease_is_reacquired_only_with_a_free_slot() {
         harness.state.within_default().pools()[0].occupancy.holders,
         ["run-1/a"]
     );
+}
+
+#[test]
+fn a_rate_spaces_the_starts_of_all_runs_and_saves_none_up() {
+    let mut harness = Harness::new(8);
+    set_rate(&mut harness, 8, "60/m");
+    harness.submit(&graph(&many(4, |step| step.pool("db"))), &[]);
+    let second = harness.submit(&graph(&[task("b").pool("db")]), &[]);
+    let reasons = harness.wait_reasons(second, Some("b"));
+    assert!(
+        matches!(reasons[..], [WaitReason::PoolRate { .. }]),
+        "{reasons:?}"
+    );
+    assert_eq!(harness.state.demand(), [], "no worker would help");
+
+    harness.time = harness.state.next_deadline().unwrap().0 - 2;
+    advance(&mut harness, Span(1));
+    assert_eq!(harness.running_paths(), ["s0"]);
+    advance(&mut harness, Span(1));
+    assert_eq!(harness.running_paths(), ["s0", "b"]);
+    let spacing = harness.running[&harness.fence("b")].start_spacing;
+    assert_eq!(spacing, Some(Span::from_secs(1)));
+
+    advance(&mut harness, Span::from_secs(3_600));
+    assert_eq!(harness.running.len(), 3);
+    set_pool(&mut harness, Some(9));
+    assert_eq!(harness.running.len(), 3, "a new size keeps the rate");
+    set_rate(&mut harness, 8, "none");
+    assert_eq!(harness.running.len(), 5);
+}
+
+#[test]
+fn a_high_rate_is_reached_with_few_entries() {
+    let mut harness = Harness::new(200);
+    set_rate(&mut harness, 200, "100/s");
+    harness.submit(&graph(&many(200, |step| step.pool("db"))), &[]);
+    for _ in 0..25 {
+        advance(&mut harness, Span::from_millis(40));
+    }
+    assert_eq!(harness.running.len(), 101);
+}
+
+#[test]
+fn leases_that_have_piled_up_on_workers_start_one_by_one() {
+    let mut harness = Harness::new(8);
+    set_rate(&mut harness, 8, "1/s");
+    harness.submit(&graph(&many(4, |step| step.pool("db"))), &[]);
+    for _ in 0..4 {
+        advance(&mut harness, Span::from_secs(1));
+    }
+    let passed = |harness: &Harness| -> Vec<u64> {
+        let fence_of = |effect: &Effect| match effect {
+            Effect::PassBarrier { notice, .. } => Some(notice.fence.0),
+            _ => None,
+        };
+        harness
+            .applied
+            .effects
+            .iter()
+            .filter_map(fence_of)
+            .collect()
+    };
+
+    let prepared = (1..=4).map(|fence| Command::AtBarrier {
+        worker: WORKER,
+        notice: BarrierNotice {
+            fence: Fence(fence),
+            barrier: Barrier::Start,
+            address: None,
+        },
+    });
+    harness.apply(prepared.collect());
+    assert_eq!(passed(&harness), [1]);
+    let reasons = harness.wait_reasons(RunNo(1), Some("s1"));
+    assert!(
+        matches!(reasons[..], [WaitReason::PoolRate { .. }]),
+        "{reasons:?}"
+    );
+
+    harness.fail("s1");
+    harness.time = harness.state.next_deadline().unwrap().0;
+    harness.apply(vec![Command::Continue]);
+    assert_eq!(
+        passed(&harness),
+        [3],
+        "a lease that has ended takes no turn"
+    );
+    set_rate(&mut harness, 8, "none");
+    assert_eq!(passed(&harness), [4]);
 }

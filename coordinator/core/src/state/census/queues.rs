@@ -96,7 +96,7 @@ impl QueueCensus {
     /// Counts a lease that may have changed. One that has ended has no row.
     pub fn recount_lease(&mut self, fence: Fence, lease: Option<&LeaseRow>) {
         let prefetched_class = lease
-            .filter(|lease| lease.is_live && !lease.is_charged)
+            .filter(|lease| lease.is_live && !lease.is_charged && lease.needs_cpus())
             .map(|lease| lease.class);
         let counted_class = match prefetched_class {
             Some(class) => self.counted_prefetches.insert(fence, class),

@@ -1,6 +1,6 @@
 //! The invariants of quotas and fair share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::holds;
 use crate::placement::quota::Allocation;
@@ -10,6 +10,7 @@ use crate::state::run_quota::RunQuotaStatus;
 impl State {
     pub(super) fn check_accounts(&self) -> Result<(), String> {
         let mut held: BTreeMap<_, (Allocation, u64)> = BTreeMap::new();
+        let mut processes = BTreeSet::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class];
             let namespace = &self.runs.get(lease.slot).namespace;
@@ -18,7 +19,12 @@ impl State {
                 "fence {fence} counts for another namespace"
             );
             let (used, leases) = held.entry(namespace).or_default();
-            *used = used.plus(class.allocation());
+            let is_first_in_process = processes.insert(lease.process.unwrap_or(fence));
+            if lease.is_waiting {
+                *used = used.plus(class.allocation().without_cpus());
+            } else if is_first_in_process {
+                *used = used.plus(class.allocation());
+            }
             *leases += 1;
 
             // Quotas and workers may have changed since older leases were granted.
@@ -35,7 +41,10 @@ impl State {
                 let exceeded = self
                     .quotas_of(lease.class)
                     .find(|quota| quota.used > quota.limit);
-                holds!(exceeded.is_none(), "fence {fence} exceeds {exceeded:?}");
+                holds!(
+                    exceeded.is_none() || !is_first_in_process,
+                    "fence {fence} exceeds {exceeded:?}"
+                );
             }
         }
 

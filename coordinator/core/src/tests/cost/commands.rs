@@ -4,7 +4,7 @@ use dagmar_common::context::RunContext;
 use dagmar_common::delivery::DeliveryChange;
 use dagmar_common::graph::{self, Partitioning};
 use dagmar_common::ids::{ClusterId, Digest, Fence, LogIndex, RunId, WorkerId};
-use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::lease::{ExitReason, StepRequest, TrialStatus};
 use dagmar_common::member::{Grants, Role, TokenId};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::partition::{PartitionNo, Period};
@@ -24,10 +24,11 @@ use crate::namespaces::{NamespaceChange, NamespaceSetting};
 use crate::retry::RetryPlanner;
 use crate::status::Reconciler;
 use crate::tests::authorization::{invitation, member_command, revocation, root};
-use crate::tests::builder::{graph, task};
+use crate::tests::builder::{graph, map, task};
 use crate::tests::calls::{calls_of, command, function_graph};
 use crate::tests::harness::hello;
 use crate::tests::quotas::named;
+use crate::tests::streams::{with_stream, yield_request};
 use dagmar_common::record::retry::RetrySelection;
 
 pub const BOUNDED: &[Case] = &[
@@ -35,6 +36,7 @@ pub const BOUNDED: &[Case] = &[
     staged_submission,
     decisions,
     calls,
+    streams,
     control_of_a_run,
     retries,
     control_of_workers,
@@ -140,6 +142,26 @@ fn calls(cluster: &mut Cluster) {
         "a further call",
         command(worker, fence, 2, calls_of("one", &[2])),
     );
+}
+
+fn streams(cluster: &mut Cluster) {
+    let producer = task_in(IDLE, "p").returns("items");
+    let each = map("each", "items", &[task_in(BUSY, "t")]).needs(&["p"]);
+    let submit = Command::Submit(cluster.submission(&[producer, with_stream(each, true)]));
+    cluster.apply(submit);
+    let fence = Fence(cluster.state.leases.last_fence);
+    let holder = cluster.state.lease(fence).unwrap().worker;
+    let worker = cluster.state.workers.id(holder);
+
+    for (name, number, request) in [
+        ("a first yielded item", 0, yield_request(7)),
+        ("a further yielded item", 1, yield_request(8)),
+        ("the end of the items", 2, StepRequest::EndOfItems),
+    ] {
+        cluster.measure_command(name, command(worker, fence, number, vec![request]));
+    }
+    let progress = cluster.state.step_progress(holder, fence, 0, 0).unwrap();
+    assert_eq!(progress.accepted, 3);
 }
 
 fn control_of_a_run(cluster: &mut Cluster) {

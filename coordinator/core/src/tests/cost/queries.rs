@@ -129,6 +129,7 @@ fn one_lease(cluster: &mut Cluster) {
         state.lease(fence);
         state.leases_of(worker).count();
         state.start_message(worker, fence);
+        state.step_progress(worker, fence, 0, usize::MAX);
         state.run_leased_to(worker, fence);
         state.run_of_lease(fence);
         state.step_of_lease(fence);
@@ -185,6 +186,7 @@ fn namespace(cluster: &mut Cluster) {
         view.launches();
         view.input_work();
         view.pools();
+        cluster.state.pools_to_observe();
         view.pool_occupancy(&pool);
         view.undefined_pools(graph);
     }

@@ -1,0 +1,323 @@
+//! Finds and ends the deadlocks of steps that wait for other steps (decision 0162).
+//!
+//! A function that awaits its calls, or a producer that waits for its consumers, releases its CPUs.
+//! But it keeps its memory, its GPUs and its slot in a pool, and the steps for which it waits may
+//! need just those. A producer then continues without waiting. A function cannot, so its call fails.
+//!
+//! It is not enough that the holder of a resource is waiting, since its own calls may be running.
+//! So we start with all waiting steps, and strike out each one that can still progress. Those that
+//! remain block each other.
+//!
+//! This looks at all waiting steps, so it runs a moment after a change, and not in every entry.
+//! Changing the constants below needs a new rule level.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::NodeKind;
+use dagmar_common::ids::Fence;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::pool::PoolId;
+use dagmar_common::record::NodeStatus;
+use dagmar_common::time::{LogTime, Span};
+
+use super::ClassNo;
+use super::blockages::Blockage;
+use crate::effect::ApplyOutput;
+use crate::rules::EntryContext;
+use crate::state::State;
+use crate::state::lease::LeaseRow;
+use crate::state::node::NodeFlags;
+use crate::state::run::RunRow;
+
+const CHECK_DELAY: Span = Span::from_millis(250);
+/// Each step that a check visits delays the next check, which bounds their share of the time.
+const DELAY_PER_STEP: Span = Span(20);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DeadlockCheck {
+    pub due_at: Option<LogTime>,
+    /// The number of steps that the last check has visited.
+    pub visited: u64,
+}
+
+/// A waiting step, and the steps in progress among its calls or consumers, at any depth.
+#[derive(Default)]
+struct Waiter {
+    /// The slot of its run.
+    slot: u32,
+    is_producer: bool,
+    /// The rows of the steps that wait for a lease.
+    ready: BTreeMap<ClassNo, Vec<u32>>,
+    /// The steps that wait for other steps in turn.
+    waiting: Vec<Fence>,
+    /// Whether any step runs, or waits for something else, such as a time or an approval.
+    has_active_step: bool,
+    visited: u64,
+}
+
+type Waiters = BTreeMap<Fence, Waiter>;
+
+impl State {
+    /// Runs the check if it is due, and otherwise plans one if this entry may have caused a deadlock.
+    pub(super) fn watch_for_deadlocks(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
+        let scheduler = &mut self.scheduler;
+        let check = &mut scheduler.deadlock_check;
+        if scheduler.waiting_leases.is_empty() {
+            *check = DeadlockCheck::default();
+        } else if check.due_at.is_some_and(|at| at <= entry.now) {
+            check.due_at = None;
+            self.end_deadlocks(entry, out);
+            self.catch_up();
+        } else {
+            let delay = Span(CHECK_DELAY.0 + DELAY_PER_STEP.0 * check.visited);
+            check.due_at.get_or_insert(entry.now + delay);
+        }
+    }
+
+    fn end_deadlocks(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
+        let mut waiters = self.list_waiters();
+        self.scheduler.deadlock_check.visited = waiters.values().map(|waiter| waiter.visited).sum();
+
+        // A step that blocks its own work by itself need not wait until its other work has ended.
+        let mut relieved = BTreeSet::new();
+        for (fence, waiter) in &waiters {
+            if self.holds_more_than_cpus(*fence)
+                && self.unblock(*fence, waiter, &BTreeSet::from([*fence]), entry, out)
+            {
+                relieved.insert(*fence);
+            }
+        }
+        waiters.retain(|fence, _| !relieved.contains(fence));
+
+        // Letting producers continue harms nobody, so calls fail only if that is not enough.
+        let stuck = self.stuck_among(&waiters);
+        for fence in &stuck {
+            if waiters[fence].is_producer {
+                self.let_producer_continue(*fence, entry, out);
+            }
+        }
+        waiters.retain(|fence, waiter| stuck.contains(fence) && !waiter.is_producer);
+
+        // The youngest function has the least work to lose. Its end may free all the others.
+        let stuck = self.stuck_among(&waiters);
+        let mut helped: BTreeSet<Namespace> = BTreeSet::new();
+        let mut youngest_first: Vec<Fence> = stuck.iter().rev().copied().collect();
+        youngest_first.sort_by_key(|fence| !self.holds_more_than_cpus(*fence));
+        for fence in youngest_first {
+            let waiter = &waiters[&fence];
+            let namespace = self.runs.get(waiter.slot).namespace.clone();
+            if !helped.contains(&namespace) && self.unblock(fence, waiter, &stuck, entry, out) {
+                helped.insert(namespace);
+            }
+        }
+    }
+
+    fn holds_more_than_cpus(&self, fence: Fence) -> bool {
+        self.leases.get(fence).is_some_and(|lease| {
+            let class = &self.scheduler.classes[lease.class];
+            class.pool.is_some() || !class.placement.amounts.is_empty()
+        })
+    }
+
+    /// Helps a step whose work the `holders` block. Returns false if they block none of it.
+    fn unblock(
+        &mut self,
+        fence: Fence,
+        waiter: &Waiter,
+        holders: &BTreeSet<Fence>,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) -> bool {
+        let mut is_blocked = false;
+        for (class, rows) in &waiter.ready {
+            let Some(blockage) = self.blockage(*class, holders) else {
+                continue;
+            };
+            is_blocked = true;
+            if waiter.is_producer {
+                self.let_producer_continue(fence, entry, out);
+            } else {
+                self.fail_blocked(waiter.slot, rows, &blockage, entry, out);
+            }
+        }
+        is_blocked
+    }
+
+    fn let_producer_continue(&mut self, fence: Fence, entry: EntryContext, out: &mut ApplyOutput) {
+        let Some(lease) = self.leases.get_mut(fence) else {
+            return;
+        };
+        lease.has_blocked_consumers = true;
+        let LeaseRow { slot, node, .. } = *lease;
+        self.turn(slot, entry, out).report_progress(node);
+    }
+
+    fn fail_blocked(
+        &mut self,
+        slot: u32,
+        rows: &[u32],
+        blockage: &Blockage,
+        entry: EntryContext,
+        out: &mut ApplyOutput,
+    ) {
+        let reason = self.describe_blockage(blockage, self.runs.get(slot));
+        let mut turn = self.turn(slot, entry, out);
+        // The next check finds the rest.
+        for row in rows.iter().take(turn.ruleset.entry_units as usize) {
+            turn.fail_deadlocked(*row, reason.clone());
+        }
+        self.enqueue_run(slot);
+    }
+
+    /// The largest set of waiters in which each waits only for what the set itself blocks.
+    fn stuck_among(&self, waiters: &Waiters) -> BTreeSet<Fence> {
+        let idle = waiters.iter().filter(|(_, waiter)| waiter.is_idle());
+        let mut stuck: BTreeSet<Fence> = idle.map(|(fence, _)| *fence).collect();
+        loop {
+            let remaining = self.blocked_by(&stuck, waiters);
+            if remaining.len() == stuck.len() {
+                return stuck;
+            }
+            stuck = remaining;
+        }
+    }
+
+    /// The `holders` whose work cannot progress as long as all of them wait.
+    fn blocked_by(&self, holders: &BTreeSet<Fence>, waiters: &Waiters) -> BTreeSet<Fence> {
+        let mut holders_by_queue: BTreeMap<(u32, ClassNo), u32> = BTreeMap::new();
+        for lease in holders.iter().filter_map(|fence| self.leases.get(*fence)) {
+            *holders_by_queue
+                .entry((lease.slot, lease.class))
+                .or_default() += 1;
+        }
+        // The run starts no such steps, because too many wait, and all of those are holders.
+        let stays_held = |slot: u32, class: ClassNo| {
+            let queue = &self.runs.get(slot).queues[self.scheduler.classes[class].queue_in(slot)];
+            queue.is_held && holders_by_queue.get(&(slot, class)) == Some(&queue.waiting_leases)
+        };
+
+        let mut blocked_classes: BTreeMap<ClassNo, bool> = BTreeMap::new();
+        let mut blocked = holders.clone();
+        blocked.retain(|fence| {
+            let waiter = &waiters[fence];
+            let cannot_start = |class: ClassNo| {
+                let is_blocked = blocked_classes
+                    .entry(class)
+                    .or_insert_with(|| self.blockage(class, holders).is_some());
+                *is_blocked
+                    || stays_held(waiter.slot, class)
+                    || (waiter.is_producer && self.cannot_start_at_all(class))
+            };
+            waiter.waiting.iter().all(|other| holders.contains(other))
+                && waiter.ready.keys().copied().all(cannot_start)
+        });
+        blocked
+    }
+
+    /// The slots of a local pool whose holders can only continue once a call gets another slot.
+    pub(super) fn stalled_slots(&self, pool: &PoolId) -> u32 {
+        let is_in_pool = |class: ClassNo| self.scheduler.classes[class].pool.as_ref() == Some(pool);
+        let mut waiters = self.list_waiters();
+        waiters.retain(|fence, waiter| {
+            self.leases
+                .get(*fence)
+                .is_some_and(|lease| is_in_pool(lease.class))
+                && !waiter.has_active_step
+                && waiter.ready.keys().any(|class| is_in_pool(*class))
+        });
+        waiters.len() as u32
+    }
+
+    fn list_waiters(&self) -> Waiters {
+        let fences = self.scheduler.waiting_leases.iter();
+        fences
+            .filter_map(|fence| Some((*fence, self.waiter(*fence)?)))
+            .collect()
+    }
+
+    /// None if the step may be about to stop waiting, or if a pause is what holds it up.
+    fn waiter(&self, fence: Fence) -> Option<Waiter> {
+        let lease = self.leases.live(fence)?;
+        let run = self.runs.get(lease.slot);
+        let is_settled = run.may_start()
+            && !lease.has_blocked_consumers
+            && !run.nodes.get(lease.node).flags.has(NodeFlags::CANCELLING)
+            && self.workers.get(lease.worker).is_ready(self.leader_epoch);
+        if !is_settled {
+            return None;
+        }
+
+        let mut waiter = Waiter {
+            slot: lease.slot,
+            is_producer: run.produces_items(lease.node),
+            // The agenda may be about to start a step.
+            has_active_step: !run.agenda.is_empty(),
+            ..Waiter::default()
+        };
+        let mut groups = run.groups_fed_by(lease.node);
+        while let Some(group) = groups.pop() {
+            for row in run.open_rows(group) {
+                self.visit_step(run, row, &mut waiter, &mut groups);
+            }
+        }
+        Some(waiter)
+    }
+
+    /// Adds a step to the work of a waiter, or to the `groups` if it is a running composite.
+    fn visit_step(&self, run: &RunRow, row: u32, waiter: &mut Waiter, groups: &mut Vec<u32>) {
+        waiter.visited += 1;
+        let node = run.nodes.get(row);
+        let fence = Fence(node.fence);
+        match (node.status, run.kind(row)) {
+            (NodeStatus::Ready, NodeKind::Task(task)) => {
+                let class = run.queues[run.queue_index(row, task)].class;
+                waiter.ready.entry(class).or_default().push(row);
+            }
+            (NodeStatus::Leased, NodeKind::Composite(_)) => groups.extend(node.group()),
+            (NodeStatus::Leased, _) if self.scheduler.waiting_leases.contains(&fence) => {
+                waiter.waiting.push(fence);
+            }
+            _ => waiter.has_active_step |= node.is_in_progress() || run.waits.contains_key(&row),
+        }
+    }
+}
+
+impl Waiter {
+    /// Whether it has work, and none of that progresses at the moment.
+    fn is_idle(&self) -> bool {
+        let has_work = !self.ready.is_empty() || !self.waiting.is_empty();
+        has_work && !self.has_active_step
+    }
+}
+
+impl RunRow {
+    /// The groups that run the calls or the streams of the step at `row`, directly or in a chain.
+    /// No other composite starts before one of its predecessors has ended.
+    fn groups_fed_by(&self, row: u32) -> Vec<u32> {
+        let frame = self.frames.get(self.nodes.get(row).frame);
+        let section = self.graph.graph.section(frame.section);
+        let mut groups = BTreeSet::new();
+        let mut sources = vec![frame.node(row)];
+        while let Some(source) = sources.pop() {
+            for (_, target) in section.edges(source).iter() {
+                if let Some(group) = self.nodes.get(frame.row(target)).group()
+                    && groups.insert(group)
+                {
+                    sources.push(target);
+                }
+            }
+        }
+        groups.into_iter().collect()
+    }
+
+    /// The rows of all nodes in the open frames of a group.
+    fn open_rows(&self, group: u32) -> impl Iterator<Item = u32> {
+        self.open_frames
+            .iter_from(&(group, 0))
+            .take_while(move |((owner, _), _)| *owner == group)
+            .flat_map(|(_, frame)| {
+                let first = self.frames.get(*frame).first_row;
+                first..first + self.section(*frame).len()
+            })
+    }
+}

@@ -1,0 +1,193 @@
+//! Steps whose process waits for other steps: a function that awaits its calls, and the producer of
+//! a stream that is ahead of its consumers (decision 0162).
+//!
+//! Such a step releases its CPUs, and keeps everything else. It takes the CPUs back without asking,
+//! so its worker and its quota can be overcommitted until other steps end.
+//!
+//! Its process still needs memory. So a run starts no more such steps while too many of them wait.
+//! That limit applies to each depth of nesting separately. A function only waits for deeper ones,
+//! so the deepest can always finish. Changing the constant below needs a new rule level.
+
+use dagmar_common::graph::{GPUS, Graph, NodeKind, amount_of};
+use dagmar_common::ids::{Fence, SectionNo, WorkerNo};
+
+use super::ClassNo;
+use super::anti_affinity::ReadyTrial;
+use super::quota::Allocation;
+use super::worker_index::WorkerLoad;
+use crate::state::State;
+use crate::state::lease::LeaseRow;
+
+/// How many steps at the top of a pipeline may wait for each one that the cluster could run at
+/// once. The number halves with each level of nesting, so that a recursion stays small.
+const WAITING_PER_RUNNING: u64 = 16;
+
+/// For each task of a graph that can wait for other steps, the number of composites around it.
+/// `root_depth` is that number for the steps at the top of this graph.
+pub(super) fn waiting_depths(graph: &Graph, root_depth: u32) -> Vec<Option<u32>> {
+    let mut depths: Vec<Option<u32>> = vec![None; graph.tasks.len()];
+    // Calls and consumers run in composites. This saves a scan of a large graph without any.
+    if graph.composites.is_empty() {
+        return depths;
+    }
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        let functions = section
+            .nodes()
+            .filter(|node| graph.calls_section(number, *node).is_some());
+        let producers = graph.streams(number).into_iter().map(|stream| stream.owner);
+        for owner in functions.chain(producers) {
+            let NodeKind::Task(task) = section.kind(owner) else {
+                continue;
+            };
+            let parents = std::iter::successors(section.parent(), |(parent, _)| {
+                graph.section(*parent).parent()
+            });
+            let depth = root_depth + parents.count() as u32;
+            // Equal steps share a task. Its depth must be lower than that of all their calls.
+            let known = &mut depths[task.0 as usize];
+            *known = Some(known.map_or(depth, |other| other.min(depth)));
+        }
+    }
+    depths
+}
+
+impl State {
+    /// Records that the process of a lease has begun to wait for other steps, or computes again.
+    pub(crate) fn set_waiting(&mut self, fence: Fence, is_waiting: bool) {
+        let Some(lease) = self.leases.get_mut(fence) else {
+            return;
+        };
+        // The CPUs of a shared process also serve its other leases.
+        if lease.is_waiting == is_waiting || lease.process.is_some() {
+            return;
+        }
+        lease.is_waiting = is_waiting;
+        // An expired lease occupies nothing. It needs the flag only if it is reacquired.
+        if !lease.is_live {
+            return;
+        }
+
+        let lease = lease.clone();
+        let worker = self.workers.get_mut(lease.worker);
+        worker.on_waiting_changed(&mut self.leases, fence, &self.scheduler.classes);
+
+        let class = &self.scheduler.classes[lease.class];
+        let namespace = class.namespace.clone();
+        let cpus = Allocation {
+            cpu_millis: class.cpu_millis().into(),
+            ..Allocation::default()
+        };
+        let account = self.scheduler.account_mut(&namespace);
+        if is_waiting {
+            account.used = account.used.minus(cpus);
+            self.scheduler.candidates.insert(lease.worker);
+        } else {
+            account.used = account.used.plus(cpus);
+        }
+        self.count_waiting(fence, &lease, is_waiting);
+    }
+
+    /// Adds a lease to the waiting ones of the scheduler, its namespace and its run, or removes it.
+    pub(super) fn count_waiting(&mut self, fence: Fence, lease: &LeaseRow, is_added: bool) {
+        let limit = self.waiting_limit(lease.class);
+        let class = &self.scheduler.classes[lease.class];
+        let kept = class.allocation().without_cpus();
+        let index = class.queue_in(lease.slot);
+
+        let run = self.runs.get_mut(lease.slot);
+        let account = self.scheduler.account_mut(&run.namespace);
+        let queue = &mut run.queues[index];
+        if is_added {
+            queue.waiting_leases += 1;
+            account.kept_by_waiting = account.kept_by_waiting.plus(kept);
+            self.scheduler.waiting_leases.insert(fence);
+        } else {
+            queue.waiting_leases -= 1;
+            account.kept_by_waiting = account.kept_by_waiting.minus(kept);
+            self.scheduler.waiting_leases.remove(&fence);
+        }
+
+        queue.is_held = limit.is_some_and(|limit| u64::from(queue.waiting_leases) >= limit);
+        run.queues.note_change(index);
+        self.requeue_run_later(lease.slot);
+    }
+
+    fn requeue_run_later(&mut self, slot: u32) {
+        let run = self.runs.get_mut(slot);
+        if !run.is_touched {
+            run.is_touched = true;
+            self.touched.push(slot);
+        }
+    }
+
+    /// The number of waiting steps of a class at which their run starts no more of them.
+    fn waiting_limit(&self, class: ClassNo) -> Option<u64> {
+        let class = &self.scheduler.classes[class];
+        let factor = WAITING_PER_RUNNING.unbounded_shr(class.waiting_depth?);
+        let running = self.workers.capacity / u64::from(class.cpu_millis());
+        Some(factor.max(1) * running.max(1))
+    }
+
+    /// For a trial that can wait, the worker with capacity on which the fewest steps wait. Waiting
+    /// steps leave the CPUs free, so the first worker would otherwise get all of their processes.
+    pub(super) fn best_for_waiting(&self, trial: ReadyTrial, class: ClassNo) -> Option<WorkerNo> {
+        self.scheduler.classes[class].waiting_depth?;
+        let need = self.need_of(class);
+        let run = self.runs.get(trial.slot);
+        let rank = |load: &WorkerLoad| load.free.covers(&need).then_some(load.waiting);
+        self.scheduler.workers.by_load.best(rank, |worker| {
+            self.can_start_now(class, worker)
+                && self.avoided_until(run, trial.row, class, worker).is_none()
+        })
+    }
+
+    /// Whether a trial of the class would fit on the worker if only waiting steps were left there.
+    ///
+    /// If not, no room may be kept for it, because those steps may need that room for their calls.
+    pub(crate) fn fits_beside_waiting(&self, class: ClassNo, worker: WorkerNo) -> bool {
+        self.resource_kept_by(class, worker, |_| true).is_none()
+    }
+
+    /// A resource of which the selected waiting leases of a worker leave too little for the class.
+    pub(super) fn resource_kept_by(
+        &self,
+        class: ClassNo,
+        worker: WorkerNo,
+        is_selected: impl Fn(Fence) -> bool,
+    ) -> Option<&str> {
+        let class = &self.scheduler.classes[class];
+        let worker = self.workers.get(worker);
+        if worker.waiting.is_empty() {
+            return None;
+        }
+
+        for (name, needed) in class.placement.whole_amounts() {
+            let mut left = amount_of(&worker.resources, name);
+            for fence in &worker.waiting {
+                if is_selected(*fence)
+                    && let Some(lease) = self.leases.get(*fence)
+                {
+                    let held = &self.scheduler.classes[lease.class].placement.amounts;
+                    left = left.saturating_sub(amount_of(held, name));
+                }
+            }
+
+            let fits = if name == GPUS {
+                let shares = worker
+                    .gpu_shares
+                    .filtered(|fence| worker.waiting.contains(&fence) && is_selected(fence));
+                let unused = left.saturating_sub(shares.device_count());
+                match class.placement.gpu_share() {
+                    Some(share) => shares.slots(&class.namespace, share, unused) > 0,
+                    None => unused >= needed,
+                }
+            } else {
+                left >= needed
+            };
+            if !fits && !worker.fails_request(name, needed) {
+                return Some(name);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,294 @@
+//! Steps that wait for other steps: their CPUs, their number, and the deadlocks that they can cause.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{Fence, RunNo, WorkerId, WorkerNo};
+use dagmar_common::lease::{CallOutcome, StepProgress, StepRequest, TrialStatus};
+use dagmar_common::limits::RESERVE_AFTER;
+use dagmar_common::time::Span;
+use dagmar_common::value::Value;
+
+use super::builder::{Step, StepKind, graph, map, task};
+use super::calls::{calls_of, command, function_graph};
+use super::exclusive::advance;
+use super::harness::{Harness, WORKER, hello};
+use super::pools::set_rate;
+use super::random::{Rng, seeds};
+use crate::command::{Command, WorkerHello};
+use crate::namespaces::NamespaceSetting::{CpuMillis, Gpus};
+use crate::query::WaitReason;
+
+/// The first lease, which is that of the first run's function.
+const FIRST: Fence = Fence(1);
+
+/// One worker, and the definitions `plain` and `gpu`.
+fn cluster(cpus: u32, gpus: u64) -> Harness {
+    let mut harness = Harness::new(cpus);
+    add_worker(&mut harness, WORKER, cpus, gpus);
+    define(&mut harness, "plain", graph(&[task("t")]));
+    define(&mut harness, "gpu", graph(&[with_gpu("t")]));
+    harness
+}
+
+fn add_worker(harness: &mut Harness, worker: WorkerId, cpus: u32, gpus: u64) {
+    harness.apply(vec![Command::Hello(WorkerHello {
+        resources: vec![("gpus".to_owned(), gpus)],
+        ..hello(worker, 1, cpus)
+    })]);
+}
+
+fn define(harness: &mut Harness, name: &str, definition: Graph) {
+    harness.sections.insert(name.to_owned(), definition);
+}
+
+fn with_gpu(name: &str) -> Step {
+    task(name).resource("gpus", 1)
+}
+
+fn progress(harness: &Harness, fence: Fence) -> StepProgress {
+    harness
+        .state
+        .step_progress(WorkerNo(0), fence, 0, usize::MAX)
+        .unwrap()
+}
+
+fn send(harness: &mut Harness, fence: Fence, requests: Vec<StepRequest>) {
+    let first = progress(harness, fence).accepted;
+    harness.apply(vec![command(WORKER, fence, first, requests)]);
+    harness.settle();
+}
+
+fn await_calls(harness: &mut Harness, fence: Fence, definition: &str, numbers: &[u8]) {
+    send(harness, fence, calls_of(definition, numbers));
+    send(harness, fence, vec![StepRequest::Wait]);
+}
+
+fn return_from(harness: &mut Harness, fence: Fence) {
+    send(harness, fence, vec![StepRequest::Resume]);
+    harness.finish(fence, TrialStatus::Succeeded, &[("document", "null")]);
+}
+
+/// Lets time pass until the next deadline, which the state must have asked for.
+fn reach_deadline(harness: &mut Harness) {
+    let deadline = harness
+        .state
+        .next_deadline()
+        .expect("nothing would ever happen again");
+    harness.time = harness.time.max(deadline.0);
+    harness.apply(vec![Command::Continue]);
+    harness.settle();
+}
+
+/// The reasons of the failed calls of a function.
+fn failures(harness: &Harness, fence: Fence) -> String {
+    let mut reasons = String::new();
+    for delivery in progress(harness, fence).deliveries {
+        if let CallOutcome::Failed(failure) = delivery.outcome {
+            reasons.push_str(&failure.reason);
+        }
+    }
+    reasons
+}
+
+#[test]
+fn a_waiting_function_releases_its_cpu_and_its_quota_and_resumes_at_once() {
+    let mut harness = cluster(1, 0);
+    harness.configure("default", &[CpuMillis(Some(1_000))]);
+    let run = harness.submit(&function_graph(task("f")), &[]);
+    await_calls(&mut harness, FIRST, "plain", &[1, 2]);
+    assert_eq!(harness.running_paths(), ["f", "s.0.t"]);
+    let waiting = WaitReason::WaitingForSteps { is_producer: false };
+    assert!(harness.wait_reasons(run, Some("f")).contains(&waiting));
+
+    send(&mut harness, FIRST, vec![StepRequest::Resume]);
+    harness.succeed("s.0.t", &[]);
+    assert_eq!(harness.running_paths(), ["f"]);
+    send(&mut harness, FIRST, vec![StepRequest::Wait]);
+    assert_eq!(harness.running_paths(), ["f", "s.1.t"]);
+}
+
+#[test]
+fn a_call_fails_if_its_own_function_holds_what_it_needs() {
+    let check = |mut harness: Harness, adjust: fn(Step) -> Step, needed: &str| {
+        define(&mut harness, "same", graph(&[adjust(task("t"))]));
+        harness.submit(&function_graph(adjust(task("f"))), &[]);
+        await_calls(&mut harness, FIRST, "plain", &[1]);
+        await_calls(&mut harness, FIRST, "same", &[2]);
+        reach_deadline(&mut harness);
+        let reason = failures(&harness, FIRST);
+        assert!(
+            reason.contains(needed) && reason.contains("(f)"),
+            "{reason}"
+        );
+    };
+    check(cluster(2, 1), |step| step.resource("gpus", 1), "GPUs");
+    check(cluster(2, 1), |step| step.mutex("db"), "the mutex `db`");
+
+    let mut limited = cluster(2, 8);
+    limited.configure("default", &[Gpus(Some(1))]);
+    check(limited, |step| step.resource("gpus", 1), "the GPU quota");
+}
+
+#[test]
+fn a_call_waits_while_the_holder_of_its_gpu_can_finish() {
+    let mut harness = cluster(2, 2);
+    let second = Fence(2);
+    for _ in 0..2 {
+        harness.submit(&function_graph(with_gpu("f")), &[]);
+    }
+    await_calls(&mut harness, FIRST, "plain", &[1]);
+    await_calls(&mut harness, second, "gpu", &[1]);
+    reach_deadline(&mut harness);
+    assert_eq!(failures(&harness, second), "");
+    assert_eq!(
+        harness.state.next_deadline(),
+        None,
+        "an idle run needs no checks"
+    );
+
+    // Now they block each other, and only the younger one gives way.
+    harness.succeed("s.0.t", &[]);
+    await_calls(&mut harness, FIRST, "gpu", &[2]);
+    reach_deadline(&mut harness);
+    assert!(failures(&harness, second).contains("(run-1/f, f)"));
+    return_from(&mut harness, second);
+    assert!(harness.running_paths().contains(&"s.1.t"));
+}
+
+#[test]
+fn a_call_does_not_fail_while_another_worker_may_take_it_later() {
+    let mut harness = cluster(1, 1);
+    let worker = WorkerId(99);
+    add_worker(&mut harness, worker, 1, 1);
+    harness.apply(vec![Command::Drain {
+        worker,
+        enabled: true,
+    }]);
+    harness.submit(&function_graph(with_gpu("f")), &[]);
+    await_calls(&mut harness, FIRST, "gpu", &[1]);
+    reach_deadline(&mut harness);
+    assert_eq!(failures(&harness, FIRST), "");
+}
+
+#[test]
+fn nothing_is_reserved_for_a_step_that_needs_the_gpu_of_a_waiting_function() {
+    let mut limited = cluster(8, 8);
+    limited.configure("default", &[CpuMillis(Some(1_000)), Gpus(Some(1))]);
+    for mut harness in [cluster(1, 1), limited] {
+        harness.submit(&function_graph(with_gpu("f")), &[]);
+        harness.submit(&graph(&[with_gpu("other")]), &[]);
+        advance(&mut harness, RESERVE_AFTER);
+        await_calls(&mut harness, FIRST, "plain", &[1]);
+        assert_eq!(harness.running_paths(), ["f", "s.0.t"]);
+    }
+}
+
+#[test]
+fn a_producer_continues_only_if_its_consumers_cannot_start() {
+    let no_worker = task("s").requires("zone", "none");
+    for (consumer, continues) in [(task("s"), false), (with_gpu("s"), true), (no_worker, true)] {
+        let mut stream = map("each", "p", &[consumer]).needs(&["p"]);
+        if let StepKind::Map { items, .. } = &mut stream.kind {
+            items.stream = true;
+        }
+        let mut harness = cluster(1, 1);
+        harness.submit(&graph(&[with_gpu("p").returns("p"), stream]), &[]);
+        send(
+            &mut harness,
+            FIRST,
+            vec![StepRequest::Yield(Value::infer("1")), StepRequest::Wait],
+        );
+        reach_deadline(&mut harness);
+        assert_eq!(progress(&harness, FIRST).yield_limit == u64::MAX, continues);
+    }
+}
+
+#[test]
+fn a_run_starts_only_a_few_of_many_waiting_functions() {
+    let mut harness = cluster(1, 0);
+    define(&mut harness, "nested", function_graph(task("f")));
+    define(&mut harness, "slow", graph(&[task("t").pool("db")]));
+    harness.submit(&function_graph(task("f")), &[]);
+    await_calls(&mut harness, FIRST, "nested", &Vec::from_iter(0..30));
+    for item in 0..8 {
+        let fence = harness.fence(&format!("s.{item}.f"));
+        await_calls(&mut harness, fence, "slow", &[1]);
+    }
+    assert_eq!(harness.running.len(), 1 + 8);
+    let reasons = harness.wait_reasons(RunNo(1), Some("s.8.f"));
+    assert_eq!(reasons, [WaitReason::TooManyWaiting { count: 8 }]);
+}
+
+/// Recursive functions compete for CPUs, GPUs, a pool and a quota, also with another namespace.
+#[test]
+fn every_random_recursion_ends() {
+    for seed in 0..seeds().div_ceil(4) {
+        let mut rng = Rng(seed << 32);
+        let mut harness = cluster(1 + rng.below(3) as u32, 1 + rng.below(3));
+        harness.change_ruleset(|ruleset| ruleset.run_open_steps = 20);
+        set_rate(&mut harness, 1 + rng.below(3) as u32, "10/s");
+        if rng.chance(30) {
+            harness.configure("default", &[CpuMillis(Some(1_000)), Gpus(Some(2))]);
+        }
+
+        let holds_resources = seed % 3 > 0;
+        let mut random_step = |name| match rng.below(5) {
+            0 if holds_resources => with_gpu(name),
+            1 if holds_resources => task(name).pool("db"),
+            2 => task(name).priority(1),
+            _ => task(name),
+        };
+        define(&mut harness, "nested", function_graph(random_step("f")));
+        define(&mut harness, "leaf", graph(&[random_step("t")]));
+        harness.submit(&function_graph(random_step("f")), &[]);
+        harness.submit(&function_graph(random_step("f")), &[]);
+        harness.submit_to("other", &[with_gpu("a"), with_gpu("b"), task("c")]);
+
+        let failures = play_functions(&mut harness, &mut rng, 3);
+        assert!(
+            holds_resources || failures.is_empty(),
+            "seed {seed}: {failures}"
+        );
+    }
+}
+
+/// Plays all processes in a random order until the runs have ended. Returns the failures of calls.
+fn play_functions(harness: &mut Harness, rng: &mut Rng, runs: usize) -> String {
+    let mut awaited: BTreeMap<Fence, u8> = BTreeMap::new();
+    let mut all_failures = String::new();
+    for _ in 0..2_000 {
+        if harness.ended.len() == runs {
+            return all_failures;
+        }
+        let mut able: Vec<Fence> = harness.running.keys().copied().collect();
+        able.retain(|fence| {
+            let has_all =
+                |count: &u8| progress(harness, *fence).deliveries.len() == usize::from(*count);
+            awaited.get(fence).is_none_or(has_all)
+        });
+        if able.is_empty() {
+            reach_deadline(harness);
+            continue;
+        }
+        if rng.chance(10) {
+            advance(harness, Span(rng.below(2 * RESERVE_AFTER.0)));
+        }
+
+        let fence = able[rng.below(able.len() as u64) as usize];
+        let path = harness.running[&fence].name.path.clone();
+        if awaited.contains_key(&fence) {
+            all_failures.push_str(&failures(harness, fence));
+            return_from(harness, fence);
+        } else if path.ends_with('f') {
+            let count = 1 + rng.below(3) as u8;
+            let recurses = path.matches('s').count() < 3 && rng.chance(60);
+            let definition = if recurses { "nested" } else { "leaf" };
+            await_calls(harness, fence, definition, &Vec::from_iter(0..count));
+            awaited.insert(fence, count);
+        } else {
+            harness.finish(fence, TrialStatus::Succeeded, &[]);
+        }
+    }
+    panic!("the runs never end: {:?}", harness.running_paths());
+}
