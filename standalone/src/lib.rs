@@ -29,6 +29,7 @@ mod live_directory;
 mod logs;
 pub mod nested_runs;
 mod overwrite_checks;
+mod pool_observer;
 mod pools;
 mod power_loss;
 mod private_files;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use dagmar_api::PoolService;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
-use dagmar_common::pool::{self, PoolId, PoolOccupancy};
+use dagmar_common::pool::{self, PoolId, PoolOccupancy, RateSetting};
 use dagmar_proto::v1;
 use dagmar_storage::files;
 use dagmar_worker::pool_locks;
@@ -17,12 +17,22 @@ use dagmar_worker::pool_locks;
 use crate::{Project, StandaloneBackend};
 
 impl PoolService for StandaloneBackend {
-    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
+    fn set_pool(&self, name: &str, size: u32, rate: Option<RateSetting>) -> Result<(), Error> {
         pool::check_name(name)?;
         self.project.prepare()?;
         let locks = self.project.mutexes();
         let directory = pool_locks::create(&locks, &PoolId::pool(name))
             .map_err(|error| Error::storage("create", &locks, &error))?;
+
+        // The rate comes first, so that no step takes a new slot without it.
+        let rate_file = pool_locks::rate_file(&directory);
+        match rate {
+            Some(RateSetting::Limited(rate)) => {
+                files::replace_durably(&rate_file, pool_locks::rate_text(rate).as_bytes())?;
+            }
+            Some(RateSetting::Unlimited) => files::remove_if_exists(&rate_file)?,
+            None => {}
+        }
         files::replace_durably(
             &pool_locks::size_file(&directory),
             format!("{size}\n").as_bytes(),
@@ -40,12 +50,14 @@ impl PoolService for StandaloneBackend {
         let pools = names.into_iter().map(|name| {
             let PoolOccupancy {
                 size,
+                rate,
                 used,
                 holders,
             } = pool_locks::occupancy(&locks, &PoolId::pool(&name));
             v1::Pool {
                 name,
                 size,
+                rate: rate.map(|rate| rate.to_string()),
                 used_count: used,
                 waiting_count: None,
                 holders,
@@ -56,7 +68,7 @@ impl PoolService for StandaloneBackend {
             .collect())
     }
 
-    /// Removes only the size. The lock files of the slots stay, since running steps may hold them.
+    /// The lock files of the slots stay, since running steps may hold them.
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         pool::check_name(name)?;
         let directory = pool_locks::path(&self.project.mutexes(), &PoolId::pool(name));
@@ -64,6 +76,7 @@ impl PoolService for StandaloneBackend {
         if !size.exists() {
             return Err(pool::not_found(name));
         }
+        files::remove_if_exists(&pool_locks::rate_file(&directory))?;
         files::remove_if_exists(&size)
     }
 }

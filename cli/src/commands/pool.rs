@@ -3,6 +3,7 @@
 //! A pool is a named semaphore: a step with `pool: warehouse` holds one of its slots while it runs.
 
 use clap::{Args, Subcommand};
+use dagmar_common::pool::RateSetting;
 use dagmar_common::record::display::format_count;
 
 use crate::exit::Exit;
@@ -19,12 +20,16 @@ pub struct PoolArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum PoolAction {
-    /// Define a pool, or change its size. Running steps continue
+    /// Define a pool, or change its size and rate. Running steps continue
     Set {
         /// Pool name, as in the `pool` key of steps
         name: String,
         /// Number of steps that may run at once. 0 holds all steps of the pool
         size: u32,
+        /// Steps that may start in a period, such as 150/s or 100/15m; `none` for no limit
+        /// [default: unchanged]
+        #[arg(long)]
+        rate: Option<String>,
     },
     /// List pools with the steps that hold their slots
     #[command(visible_alias = "list")]
@@ -44,12 +49,17 @@ pub enum PoolAction {
 
 pub fn execute(session: &Session, action: &PoolAction) -> CommandResult {
     match action {
-        PoolAction::Set { name, size } => {
-            session.pools.set_pool(name, *size)?;
-            print_line(format!(
-                "pool {name} has {}",
-                format_count(u64::from(*size), "slot")
-            ))?;
+        PoolAction::Set { name, size, rate } => {
+            let rate = rate.as_deref().map(str::parse::<RateSetting>).transpose()?;
+            session.pools.set_pool(name, *size, rate)?;
+
+            let slots = format_count(u64::from(*size), "slot");
+            let new_rate = match rate {
+                Some(RateSetting::Limited(rate)) => format!(" and a rate of {rate}"),
+                Some(RateSetting::Unlimited) => " and no rate".to_owned(),
+                None => String::new(),
+            };
+            print_line(format!("pool {name} has {slots}{new_rate}"))?;
         }
         PoolAction::Ls { output } => {
             let pools = session.pools.pools()?;

@@ -8,7 +8,7 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["POOL", "SIZE", "USED", "WAITING", "HOLDERS"], &[]);
+    let mut table = Table::new(&["POOL", "SIZE", "USED", "WAITING", "RATE", "HOLDERS"], &[]);
     for pool in pools {
         let cells = [
             escaped(&pool.name),
@@ -17,6 +17,7 @@ pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
             pool.used_count.to_string(),
             pool.waiting_count
                 .map_or_else(|| "-".to_owned(), |count| count.to_string()),
+            escaped(pool.rate.as_deref().unwrap_or("-")),
             escaped(&pool.holders.join(", ")),
         ];
         table.row(cells.iter().map(|text| Cell::plain(text)).collect());
@@ -27,6 +28,6 @@ pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
 pub fn json(pool: &v1::Pool) -> Json {
     json!({
         "name": pool.name, "size": pool.size, "used": pool.used_count,
-        "waiting": pool.waiting_count, "holders": pool.holders,
+        "waiting": pool.waiting_count, "rate": pool.rate, "holders": pool.holders,
     })
 }

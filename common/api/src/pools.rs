@@ -1,12 +1,14 @@
 //! The API for pools.
 
 use dagmar_common::error::Error;
+use dagmar_common::pool::RateSetting;
 use dagmar_proto::v1;
 
 /// The pools of a directory or a cluster.
 pub trait PoolService: Send + Sync {
-    /// Defines a pool, or changes its size. Steps that are already running continue.
-    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error>;
+    /// Defines a pool, or changes its size. Steps that are already running continue. Without a
+    /// `rate`, the pool keeps the one that it has.
+    fn set_pool(&self, name: &str, size: u32, rate: Option<RateSetting>) -> Result<(), Error>;
 
     /// The pools that are defined or in use, by name.
     fn pools(&self) -> Result<Vec<v1::Pool>, Error>;

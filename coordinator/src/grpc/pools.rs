@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::pool::{self, PoolOccupancy};
+use dagmar_common::pool::{self, PoolOccupancy, RateSetting};
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::PoolView;
 use dagmar_proto::convert::to_status;
@@ -31,9 +31,14 @@ impl PoolService for PoolGrpc {
         &self,
         request: Request<v1::SetPoolRequest>,
     ) -> Result<Response<v1::SetPoolResponse>, Status> {
-        let v1::SetPoolRequest { name, size } = request.into_inner();
+        let v1::SetPoolRequest { name, size, rate } = request.into_inner();
         let size = size.ok_or_else(|| to_status(&Error::new(Code::Usage, "`size` is required")))?;
-        blocking(&self.pools, move |pools| pools.set_pool(&name, size)).await?;
+        let rate = rate
+            .as_deref()
+            .map(str::parse::<RateSetting>)
+            .transpose()
+            .map_err(|error| to_status(&error))?;
+        blocking(&self.pools, move |pools| pools.set_pool(&name, size, rate)).await?;
         Ok(Response::new(v1::SetPoolResponse {}))
     }
 
@@ -56,12 +61,13 @@ impl PoolService for PoolGrpc {
 }
 
 impl dagmar_api::PoolService for LiveRuns {
-    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
+    fn set_pool(&self, name: &str, size: u32, rate: Option<RateSetting>) -> Result<(), Error> {
         pool::check_name(name)?;
         check_reply(self.propose_once(Command::SetPool {
             namespace: self.namespace.clone(),
             name: name.to_owned(),
             size: Some(size),
+            rate,
         })?)
     }
 
@@ -80,6 +86,7 @@ impl dagmar_api::PoolService for LiveRuns {
             namespace: self.namespace.clone(),
             name: name.to_owned(),
             size: None,
+            rate: None,
         })?)
     }
 }
@@ -93,12 +100,14 @@ fn pool_to_wire(
 ) -> v1::Pool {
     let PoolOccupancy {
         size,
+        rate,
         used,
         holders,
     } = occupancy;
     v1::Pool {
         name,
         size,
+        rate: rate.map(|rate| rate.to_string()),
         used_count: used,
         waiting_count: Some(waiting),
         holders,

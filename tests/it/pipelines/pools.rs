@@ -117,7 +117,9 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
     succeeded(dagmar(&["pool", "set", "db", "1"]));
     wait_for_reason(&dagmar, "two/load", "held by one/load");
     let pools: Json = serde_json::from_str(&dagmar(&["pool", "ls", "-o", "json"]).out).unwrap();
-    let db = json!({ "name": "db", "size": 1, "used": 1, "waiting": 1, "holders": ["one/load"] });
+    let db = json!({
+        "name": "db", "size": 1, "rate": null, "used": 1, "waiting": 1, "holders": ["one/load"],
+    });
     assert_eq!(pools, json!([db]));
 
     cluster.project.write("go-two", "");
@@ -130,4 +132,77 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
 
     succeeded(dagmar(&["pool", "rm", "db"]));
     assert_eq!(dagmar(&["pool", "ls", "-o", "json"]).out.trim(), "[]");
+}
+
+const ONE_REQUEST: &str = "steps: {ask: {command: 'true', pool: api}}";
+
+/// The second run gets no turn until the rate is removed.
+fn check_rate_across_runs(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    let refused = dagmar(&["pool", "set", "api", "4", "--rate", "150"]);
+    assert!(refused.err.contains("invalid rate `150`"), "{refused:?}");
+    succeeded(dagmar(&["pool", "set", "api", "4", "--rate", "1/h"]));
+    succeeded(dagmar(&["pool", "set", "api", "8"]));
+    let pools: Json = serde_json::from_str(&dagmar(&["pool", "ls", "-o", "json"]).out).unwrap();
+    assert_eq!(pools[0]["rate"], "1/h", "a new size keeps the rate");
+
+    succeeded(dagmar(&["run", "--run-id", "one"]));
+    for run in ["two", "three"] {
+        succeeded(dagmar(&["run", "--run-id", run, "--detach"]));
+        wait_for_reason(dagmar, &format!("{run}/ask"), "1/h");
+    }
+    succeeded(dagmar(&["cancel", "three"]));
+    wait_for_reason(dagmar, "two/ask", "1/h");
+
+    succeeded(dagmar(&["pool", "set", "api", "8", "--rate", "none"]));
+    succeeded(dagmar(&["wait", "two"]));
+}
+
+#[test]
+fn a_rate_limits_all_runs_of_a_directory() {
+    let project = TestProject::with(ONE_REQUEST);
+    check_rate_across_runs(&|arguments| project.dagmar(arguments));
+}
+
+#[test]
+fn a_rate_limits_all_runs_of_a_cluster() {
+    let cluster = Cluster::with(ONE_REQUEST);
+    check_rate_across_runs(&|arguments| cluster.dagmar(arguments));
+}
+
+/// Three functions in the pool `db`, each of which awaits one call with these options.
+fn run_pooled_functions(call_options: &str) -> CommandOutput {
+    let program = format!(
+        "
+import dagmar as dg
+
+@dg.task({call_options})
+def double(x: int) -> int:
+    return 2 * x
+
+@dg.dynamic(pool='db')
+async def outer(x: int) -> int:
+    return await double(x)
+
+@dg.pipeline
+def flow():
+    return outer.map([1, 2, 3])
+"
+    );
+    let project = TestProject::with(ONE_REQUEST);
+    project.write("flow.py", &program);
+    succeeded(project.dagmar(&["pool", "set", "db", "1"]));
+    project.dagmar(&["run", "flow.py", "--jobs", "1"])
+}
+
+#[test]
+fn steps_without_a_slot_leave_the_cpu_to_the_calls_of_its_holder() {
+    succeeded(run_pooled_functions(""));
+}
+
+#[test]
+fn a_call_fails_if_its_function_holds_the_only_slot_of_a_local_pool() {
+    let run = run_pooled_functions("pool='db'");
+    assert_eq!(run.code, Some(1), "{run:?}");
+    let text = format!("{}{}", run.out, run.err);
+    assert!(text.contains("it needs the pool `db`"), "{run:?}");
 }

@@ -127,6 +127,15 @@ export interface components {
             replicaId?: number;
         };
         AddLearnerResponse: Record<string, never>;
+        /** @description A frame that a running step has added to its run. */
+        AddedFrame: {
+            /** @description A hash that identifies the frame in all attempts and retries of that step. */
+            key?: string;
+            /** @description Whether the step has succeeded without this frame, which only an earlier attempt added. */
+            isDropped?: boolean;
+            call?: components["schemas"]["CallRecord"];
+            item?: components["schemas"]["ItemRecord"];
+        };
         /** @description One version of an alias. */
         Alias: {
             /** @description The alias, such as `churn@prod`. */
@@ -292,6 +301,8 @@ export interface components {
             recordIndex?: number;
             /** @description Absent until the attempt has ended, and if nothing was measured, as for a cache hit. */
             usage?: components["schemas"]["ResourceUsage"];
+            /** @description The processes of a step with `nodes`, in order. ReadLogs names their logs STEP[RANK]. */
+            ranks?: components["schemas"]["RankRecord"][];
         };
         /**
          * @description Status of an attempt.
@@ -454,6 +465,18 @@ export interface components {
             reasons?: string[];
             /** @description For a step that was up to date: some of the files that it would have updated, such as a log. */
             upToDateFiles?: string[];
+        };
+        /** @description A call that a dynamic function has made. */
+        CallRecord: {
+            /** @description The hash of the section that it runs. */
+            definition?: string;
+            arguments?: components["schemas"]["NamedValue"][];
+            /** @description The keys of the calls whose results are among its arguments. */
+            producers?: string[];
+            /** @description Whether `key=` stands for its arguments. */
+            hasExplicitKey?: boolean;
+            /** @description Its place in the order in which the calls of the function have ended. */
+            endOrder?: number;
         };
         CancelRunRequest: {
             /** @description An idempotency key: 16 random bytes, unchanged if the request is repeated. */
@@ -985,6 +1008,8 @@ export interface components {
             /** @description The label of the item. */
             label?: string;
             status?: components["schemas"]["NodeStatus"];
+            /** @description Present for a call of a dynamic function, and for an item of a stream. */
+            added?: components["schemas"]["AddedFrame"];
         };
         /** @description What a directory contains before the first step runs in it. */
         FreshDirectory: {
@@ -1481,6 +1506,15 @@ export interface components {
             error?: string;
             /** @description Whether all of its tasks were cache hits. */
             isCached?: boolean;
+            /** @description Whether it is no part of the result, because only an earlier attempt of a step has added it. */
+            isDropped?: boolean;
+        };
+        /** @description An item of a stream. */
+        ItemRecord: {
+            /** @description The item, without a name. */
+            value?: components["schemas"]["NamedValue"];
+            /** @description Its index in the producer's list. After a retry, this can differ from the number in its path. */
+            position?: number;
         };
         JoinRequest: {
             /** @description A join token from CreateToken. */
@@ -2230,6 +2264,8 @@ export interface components {
             waitingCount?: number;
             /** @description At most 100 of the steps that hold a slot, as `RUN/STEP`. */
             holders?: string[];
+            /** @description How many steps may start in a period, such as `150/s`. Absent if that is unlimited. */
+            rate?: string;
         };
         /** @description How the steps before a failure handler or a finalizer ended. */
         PrecedingSteps: {
@@ -2332,11 +2368,23 @@ export interface components {
             unhealthyWorkerCount?: number;
             /** @description The namespace of these steps; empty for `default`. */
             namespace?: string;
+            /** @description For steps with `nodes`: the number of such workers that each step needs at once. */
+            nodes?: number;
         };
         /** @description The new value of one quota. */
         QuotaLimit: {
             /** @description Absent for no limit. */
             limit?: number;
+        };
+        /** @description One process of an attempt of a step with `nodes`. */
+        RankRecord: {
+            /** @description The name of the worker that ran the process. */
+            worker?: string;
+            status?: components["schemas"]["AttemptStatus"];
+            /** @description Set if the process failed. */
+            exitReason?: components["schemas"]["ExitReason"];
+            /** @description Once the attempt has ended, absent for rank 0, whose log is that of the attempt. */
+            log?: components["schemas"]["LogRange"];
         };
         ReadArtifactRequest: {
             selector?: components["schemas"]["ArtifactSelector"];
@@ -3182,6 +3230,8 @@ export interface components {
             name?: string;
             /** @description Required. The number of slots; with 0, no further step starts. */
             size?: number;
+            /** @description How many steps may start in a period, such as `150/s` or `100/15m`. `none` removes the rate. If this is absent, the pool keeps its rate. */
+            rate?: string;
         };
         SetPoolResponse: Record<string, never>;
         SetRoleRequest: {
@@ -3533,6 +3583,8 @@ export interface components {
             /** @description The generation in which the run continues; 0 for a new run. */
             generation?: number;
             steps?: components["schemas"]["NodeRecord"][];
+            /** @description The calls and streamed items that those steps are in. */
+            addedFrames?: components["schemas"]["FrameRecord"][];
         };
         /**
          * @description The event that started a run. Of several conditions, it is the last that came to hold.
@@ -3649,6 +3701,7 @@ export interface components {
 }
 export type AddLearnerRequest = components['schemas']['AddLearnerRequest'];
 export type AddLearnerResponse = components['schemas']['AddLearnerResponse'];
+export type AddedFrame = components['schemas']['AddedFrame'];
 export type Alias = components['schemas']['Alias'];
 export type AllowedLabels = components['schemas']['AllowedLabels'];
 export type AppendAuditRecordsRequest = components['schemas']['AppendAuditRecordsRequest'];
@@ -3678,6 +3731,7 @@ export type BlobRange = components['schemas']['BlobRange'];
 export type BuildInput = components['schemas']['BuildInput'];
 export type BuildPlan = components['schemas']['BuildPlan'];
 export type CacheLookup = components['schemas']['CacheLookup'];
+export type CallRecord = components['schemas']['CallRecord'];
 export type CancelRunRequest = components['schemas']['CancelRunRequest'];
 export type CancelRunResponse = components['schemas']['CancelRunResponse'];
 export type Cause = components['schemas']['Cause'];
@@ -3798,6 +3852,7 @@ export type ImageDigests = components['schemas']['ImageDigests'];
 export type InvalidateRunRequest = components['schemas']['InvalidateRunRequest'];
 export type InvalidateRunResponse = components['schemas']['InvalidateRunResponse'];
 export type Item = components['schemas']['Item'];
+export type ItemRecord = components['schemas']['ItemRecord'];
 export type JoinRequest = components['schemas']['JoinRequest'];
 export type JoinResponse = components['schemas']['JoinResponse'];
 export type KeyedCacheEntry = components['schemas']['KeyedCacheEntry'];
@@ -3900,6 +3955,7 @@ export type PutCheckpointResponse = components['schemas']['PutCheckpointResponse
 export type PythonPipeline = components['schemas']['PythonPipeline'];
 export type QueuedSteps = components['schemas']['QueuedSteps'];
 export type QuotaLimit = components['schemas']['QuotaLimit'];
+export type RankRecord = components['schemas']['RankRecord'];
 export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
 export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
 export type ReadBlobRequest = components['schemas']['ReadBlobRequest'];

@@ -2,17 +2,19 @@
 
 use dagmar_api::PoolService;
 use dagmar_common::error::Error;
+use dagmar_common::pool::RateSetting;
 use dagmar_proto::v1;
 use dagmar_proto::v1::pool_service_client::PoolServiceClient;
 
 use crate::Client;
 
 impl PoolService for Client {
-    fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
+    fn set_pool(&self, name: &str, size: u32, rate: Option<RateSetting>) -> Result<(), Error> {
         let mut service = PoolServiceClient::new(self.connection());
         let request = v1::SetPoolRequest {
             name: name.to_owned(),
             size: Some(size),
+            rate: rate.map(|rate| rate.to_string()),
         };
         self.wait_for(service.set_pool(request)).map(|_| ())
     }

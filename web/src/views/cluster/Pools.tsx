@@ -36,11 +36,13 @@ export function Pools() {
   );
 }
 
-function PoolItem({ pool: { name, size, usedCount = 0, waitingCount, holders } }: { pool: Pool }) {
+function PoolItem({ pool }: { pool: Pool }) {
+  const { name, size, rate, usedCount = 0, waitingCount, holders } = pool;
   return (
     <li>
       <p>
         <strong>{name}</strong>
+        {rate && <span class="muted"> · starts at most {rate}</span>}
         {waitingCount ? <span class="muted"> · {plural(waitingCount, "step")} waiting</span> : null}
       </p>
       {size === undefined ? (
