@@ -25,17 +25,19 @@ pub struct Items {
 struct OpenFrame {
     path: Arc<str>,
     label: Arc<str>,
+    is_dropped: bool,
 }
 
 impl Items {
     /// Must be called with every entry of the run log, in order.
     pub fn push(&mut self, entry: &RunLogEntry) {
-        if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
+        if let RunLogEntry::Frame(frame @ FrameRecord { path, label, .. }) = entry {
             // No entry marks the end of a frame. Drop those that do not enclose the new one.
             self.frames.retain(|outer| is_below(path, &outer.path));
             self.frames.push(OpenFrame {
                 path: path.clone(),
                 label: label.clone(),
+                is_dropped: frame.is_dropped(),
             });
         }
     }
@@ -49,6 +51,9 @@ impl Items {
             // A label that equals the item's index adds nothing.
             if is_below(path, &frame.path) && !label.is_empty() && index != Some(label) {
                 texts.push(item_text(label));
+            }
+            if frame.is_dropped && is_below(path, &frame.path) {
+                texts.push("dropped".to_owned());
             }
         }
         let name = escaped(&format_step_path(path));
@@ -115,6 +120,7 @@ mod tests {
                 path,
                 label,
                 status,
+                added: None,
             }));
         };
 

@@ -489,6 +489,7 @@ fn mode_label(composite: &Composite) -> String {
             ..
         } => format!("until {parameter}"),
         CompositeMode::Loop { max_iterations, .. } => format!("{max_iterations} times"),
+        CompositeMode::Dynamic { .. } if composite.has_definitions() => "calls".to_owned(),
         CompositeMode::Dynamic { parameter, .. } => format!("from {parameter}"),
         CompositeMode::Nested { .. } => String::new(),
     }

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
-use dagmar_common::graph::Graph;
+use dagmar_common::graph::{Graph, is_inside};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::display::exit_reason;
 use dagmar_common::record::timeline::TimeRange;
@@ -77,6 +77,8 @@ pub struct StepStates {
     shapes: HashMap<String, ShapeState>,
     /// Frames that have a shape of their own, such as branches.
     drawn_frames: HashSet<String>,
+    /// The path of the last dropped frame. Its steps say nothing about the state of their shapes.
+    dropped_frame: Option<String>,
 }
 
 impl StepStates {
@@ -171,7 +173,18 @@ impl StepStates {
 
     /// Times are collected only with `run`.
     fn add_entry(&mut self, entry: &RunLogEntry, run: Option<&RunRecord>) {
+        if let Some(dropped) = &self.dropped_frame
+            && is_inside(entry.path(), dropped)
+        {
+            return;
+        }
         match entry {
+            RunLogEntry::Frame(frame) if frame.is_dropped() => {
+                self.dropped_frame = Some(frame.path.to_string());
+                self.shape_state_mut(frame.composite())
+                    .frames
+                    .add(NodeStatus::Skipped, 1);
+            }
             RunLogEntry::Node(node) => {
                 let state = self.add_node(&node.path, node, 1, run);
                 if state.failure.is_none() {

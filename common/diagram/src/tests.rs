@@ -225,6 +225,7 @@ fn all_items_of_a_map_share_one_step() {
             path,
             label,
             status: NodeStatus::Failed,
+            added: None,
         }),
         node("<both>.a.each.0.step-1", NodeStatus::Succeeded),
         node("<both>.a.each.7.step-1", NodeStatus::Failed),

@@ -197,8 +197,10 @@ impl MapItems {
         if self.stream && (self.streamed_list().is_none() || self.glob.is_some()) {
             return Err("a stream does not iterate over a list");
         }
-        if self.fill.is_some() && !self.stream {
-            return Err("only a stream can have a fill");
+        // An export runs a stream as an ordinary map, which keeps the fill.
+        let is_list = matches!(self.source, ItemSource::Parameter(_)) && self.glob.is_none();
+        if self.fill.is_some() && !is_list {
+            return Err("only a map over a list can have a fill");
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ mod attached_streams;
 mod backoff;
 mod builder;
 mod cache;
+mod calls;
 mod codec;
 mod composite;
 mod condition;
@@ -29,6 +30,7 @@ mod path;
 mod placement;
 mod project_defaults;
 mod rank;
+mod recorded_definitions;
 mod replay;
 mod required_level;
 mod secret_masking;
@@ -36,6 +38,7 @@ mod secrets;
 mod section;
 mod settings;
 mod step_kind;
+mod stream;
 mod task;
 mod task_fields;
 mod verifier;
@@ -52,11 +55,11 @@ pub use codec::{
     DecodeError, decode, decode_kinds, decode_parameters, decode_result, decode_settings,
     decode_task, encode, encode_kinds, encode_task,
 };
-pub use composite::{Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME};
+pub use composite::{Branch, Composite, CompositeMode, DynamicSection, REDUCER_FRAME, SectionRole};
 pub use condition::{Condition, FinalizerKind};
 pub use description::StepDescription;
 pub use invariants::{NodeViolation, VerifyError};
-pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
+pub use map::{Dimension, DimensionValues, FailureAllowance, ItemFill, ItemSource, MapItems};
 pub use merge::DynamicSectionError;
 pub use name_rules::{
     POOL_NAME_RULE, PYTHON_PATH_VARIABLE, StepNameError, check_step_name, is_env_name, is_image,
@@ -81,6 +84,7 @@ pub use settings::{
     is_pipeline_name,
 };
 pub use step_kind::StepKind;
+pub use stream::{NestedStep, STREAMS_PER_PRODUCER_MAX, Stream};
 pub use task::{
     Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, PythonPin,
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,

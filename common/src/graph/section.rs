@@ -115,7 +115,7 @@ impl Section {
     }
 
     /// Replaces the kind of every node, when the section moves to another graph.
-    pub fn map_kinds(&mut self, map: impl Fn(NodeKind) -> NodeKind) {
+    pub fn map_kinds(&mut self, mut map: impl FnMut(NodeKind) -> NodeKind) {
         for kind in self.kinds.iter_mut() {
             *kind = map(*kind);
         }

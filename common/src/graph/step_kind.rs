@@ -22,6 +22,7 @@ pub enum StepKind {
     /// Starts a run of a deployed pipeline.
     Run,
     Stub,
+    /// A map, or the calls of a dynamic function.
     Map,
     Loop,
     /// Any other composite.
@@ -42,7 +43,7 @@ impl Graph {
                 | Function::Noop => StepKind::Command,
             },
             NodeKind::Composite(composite) => match self.composite(composite) {
-                composite if composite.is_map() => StepKind::Map,
+                composite if composite.is_map() || composite.has_definitions() => StepKind::Map,
                 composite if composite.is_loop() => StepKind::Loop,
                 _ => StepKind::Group,
             },

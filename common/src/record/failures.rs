@@ -32,11 +32,11 @@ pub struct EnclosingFrame {
 }
 
 impl FailedStep {
-    /// Whether a composite around it has succeeded nevertheless.
+    /// Whether a composite around it has succeeded nevertheless, or does not need its frame.
     pub fn is_tolerated(&self) -> bool {
-        self.frames
-            .iter()
-            .any(|outer| outer.composite_status == NodeStatus::Succeeded)
+        self.frames.iter().any(|outer| {
+            outer.composite_status == NodeStatus::Succeeded || outer.frame.is_dropped()
+        })
     }
 
     /// Whether the failure does not fail the run, as far as is known yet.
@@ -45,6 +45,10 @@ impl FailedStep {
             return true;
         }
         for outer in &self.frames {
+            // A function that is still running may catch the failure of its call.
+            if outer.frame.is_call() && !outer.composite_status.has_ended() {
+                return true;
+            }
             let composite = outer.frame.composite();
             if handles_failure(graph, index, composite, outer.composite_status) {
                 return true;

@@ -351,6 +351,12 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             if let Some(size) = items.batch {
                 add("batch", size.to_string());
             }
+            if items.stream {
+                add("stream", "true".to_owned());
+            }
+            if let Some(fill) = &items.fill {
+                add("fill", fill.to_string());
+            }
             if let Some(allowance) = allowance {
                 add("allow_failures", allowance.to_string());
                 add("failures_as", allowance.failures_as.clone());

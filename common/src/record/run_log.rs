@@ -6,16 +6,19 @@
 
 use std::sync::Arc;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 
-use super::{NodeCounts, NodeRecord, NodeStatus};
+use super::{AddedFrame, NodeCounts, NodeRecord, NodeStatus};
 use crate::limits::FOLDED_FRAMES_MAX;
 
 /// An entry in the stream of a run's nodes.
 ///
 /// The order is depth first: a composite's node, then each of its frames followed by the nodes in
 /// it. Readers need to remember only the path to the current entry.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunLogEntry {
     Node(NodeRecord),
     Frame(FrameRecord),
@@ -34,17 +37,93 @@ impl RunLogEntry {
     }
 }
 
-/// An instance of a section: an item of a map, a branch, an iteration.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+/// The tag of a stored entry. Added frames have their own, because the stored form of other frames
+/// was released without [`FrameRecord::added`].
+#[derive(PartialEq, Eq, Encode, Decode)]
+enum EntryTag {
+    Node,
+    Frame,
+    Repeated,
+    AddedFrame,
+}
+
+impl Encode for RunLogEntry {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        match self {
+            RunLogEntry::Node(node) => (EntryTag::Node, node).encode(encoder),
+            RunLogEntry::Repeated(repeated) => (EntryTag::Repeated, repeated).encode(encoder),
+            RunLogEntry::Frame(frame) => {
+                let fields = (&frame.path, &frame.label, frame.status);
+                match &frame.added {
+                    None => (EntryTag::Frame, fields).encode(encoder),
+                    Some(added) => (EntryTag::AddedFrame, fields, added).encode(encoder),
+                }
+            }
+        }
+    }
+}
+
+impl<Context> Decode<Context> for RunLogEntry {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let tag = EntryTag::decode(decoder)?;
+        Ok(match tag {
+            EntryTag::Node => RunLogEntry::Node(Decode::decode(decoder)?),
+            EntryTag::Repeated => RunLogEntry::Repeated(Decode::decode(decoder)?),
+            EntryTag::Frame | EntryTag::AddedFrame => {
+                let mut frame = FrameRecord {
+                    path: Decode::decode(decoder)?,
+                    label: Decode::decode(decoder)?,
+                    status: Decode::decode(decoder)?,
+                    added: None,
+                };
+                if tag == EntryTag::AddedFrame {
+                    frame.added = Some(Decode::decode(decoder)?);
+                }
+                RunLogEntry::Frame(frame)
+            }
+        })
+    }
+}
+
+bincode::impl_borrow_decode!(RunLogEntry);
+
+/// An instance of a section: an item of a map, a branch, an iteration, a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameRecord {
     /// The path of the composite and the key of the frame: `map.3`.
     pub path: Arc<str>,
     /// The text of the item.
     pub label: Arc<str>,
     pub status: NodeStatus,
+    /// Present for a call, and for an item of a stream.
+    pub added: Option<Box<AddedFrame>>,
 }
 
 impl FrameRecord {
+    /// None for a frame that has a name, such as a branch.
+    pub fn number(&self) -> Option<u32> {
+        composite_and_index(self).map(|(_, index)| index)
+    }
+
+    pub fn is_call(&self) -> bool {
+        self.added.as_deref().and_then(AddedFrame::call).is_some()
+    }
+
+    /// See [`AddedFrame::is_dropped`].
+    pub fn is_dropped(&self) -> bool {
+        self.added.as_ref().is_some_and(|added| added.is_dropped)
+    }
+
+    /// This added frame as a run imports it if it must not start before a step adds it again. It
+    /// then only reserves its number for its key.
+    #[must_use]
+    pub fn reserved(self) -> FrameRecord {
+        FrameRecord {
+            status: NodeStatus::Waiting,
+            ..self
+        }
+    }
+
     /// The path of its composite.
     pub fn composite(&self) -> &str {
         self.path
@@ -143,6 +222,7 @@ impl RepeatedFrames {
                 path,
                 label,
                 status: self.status,
+                added: None,
             };
             (frame, nodes)
         })
@@ -236,6 +316,10 @@ impl FrameFolder {
         let Some(open) = self.open_frame.take() else {
             return;
         };
+        // A folded entry has no place for the keys of its frames.
+        if open.frame.added.is_some() {
+            return self.emit_unfolded(open, out);
+        }
         // A shortcut for most frames of a large map. `fold` and `append` below would give the same
         // result, but copy every node.
         if let Some(repeated) = &mut self.repeated

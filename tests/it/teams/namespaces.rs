@@ -192,6 +192,7 @@ fn a_submission_reaches_neither_another_namespace_nor_its_logs() {
         _ => None,
     });
     let forged = TransferredSteps {
+        added_frames: Vec::new(),
         generation: 0,
         steps: steps.collect(),
     };

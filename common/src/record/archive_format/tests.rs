@@ -114,6 +114,7 @@ fn equal_frames_are_folded_and_unfolded() {
             path: format!("m.{item}").into(),
             label: format!("label {item}").into(),
             status,
+            added: None,
         }));
         for step in ["a", "b"] {
             let node = fixture::plain_node(&format!("m.{item}.{step}"));
@@ -146,6 +147,7 @@ fn frames_with_composites_inside_are_not_folded() {
             path: path.into(),
             label: "".into(),
             status,
+            added: None,
         })
     };
 

@@ -22,7 +22,8 @@ pub use writer::JsonWriter;
 pub use self::step_index::StepIndex;
 use super::artifacts::ArtifactLister;
 use super::{
-    CodeIdentity, FrameRecord, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold,
+    AddedFrame, CodeIdentity, FrameContent, FrameRecord, NodeCounts, NodeRecord, RunLogEntry,
+    RunRecord, display, unfold,
 };
 use crate::graph::Graph;
 use crate::host_environment::HostEnvironment;
@@ -199,6 +200,9 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json
             .text_field("status", display::node_status(frame.status))?;
         self.json.text_field("label", &frame.label)?;
+        if let Some(added) = &frame.added {
+            write_added_frame(&mut self.json, added)?;
+        }
         self.json.object_field("steps")?;
         self.open.push(OpenObject::Frame { path: frame.path });
         Ok(())
@@ -233,6 +237,20 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
                 self.json.end_object()?;
                 self.json.end_object()
             }
+        }
+    }
+}
+
+fn write_added_frame<W: Write>(json: &mut JsonWriter<W>, added: &AddedFrame) -> io::Result<()> {
+    json.text_field("key", &added.key.to_string())?;
+    json.field("dropped", added.is_dropped)?;
+    match &added.content {
+        FrameContent::Call(call) => {
+            json.text_field("definition", &call.definition.to_string())?;
+            run_config::write_field(json, "end_order", &call.delivery.into())
+        }
+        FrameContent::Item(item) => {
+            run_config::write_field(json, "position", &item.position.into())
         }
     }
 }

@@ -586,6 +586,12 @@ fn write_mode<W: Write>(
             ..
         } => {
             write_items(json, items)?;
+            if items.stream {
+                json.field("stream", true)?;
+            }
+            if let Some(fill) = &items.fill {
+                json.text_field("fill", &fill.to_string())?;
+            }
             if let Some(allowance) = allowance {
                 write_allowance(json, allowance)?;
             }
@@ -608,6 +614,9 @@ fn write_mode<W: Write>(
             ..
         } => {
             json.text_field("from", parameter)?;
+            if composite.has_calls() {
+                json.field("calls", true)?;
+            }
             write_arguments_if_any(json, arguments)?;
             write_dynamic_sections(json, graph, sections, internal_name)
         }

@@ -64,6 +64,7 @@ impl<'a> StepIndex<'a> {
             CompositeMode::Map { .. } => Some("item"),
             CompositeMode::Parallel { .. } => Some("branch"),
             CompositeMode::Loop { .. } => Some("iteration"),
+            _ if self.graph.composite(composite).has_definitions() => Some("call"),
             _ => None,
         }
     }

@@ -1,0 +1,179 @@
+//! Copies the definitions of calls from the graph of an earlier run into a newly compiled one.
+//!
+//! A *definition* is a section that a dynamic function has added in order to call a task. A call can
+//! keep its result in a retry only if the new graph has its definition from the start.
+
+use std::collections::BTreeMap;
+
+use super::{Composite, CompositeMode, Graph, NodeKind, SectionRole, propagate_between_tasks};
+use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
+
+impl Composite {
+    /// Whether this is the section of a dynamic function that has waited for a call.
+    pub fn has_definitions(&self) -> bool {
+        let CompositeMode::Dynamic { sections, .. } = &self.mode else {
+            return false;
+        };
+        sections
+            .iter()
+            .any(|section| section.role == SectionRole::Definition)
+    }
+
+    /// What the generated sections of this composite inherit when they are compiled.
+    fn inherited_settings(&self) -> CompositeMode {
+        let mut mode = self.mode.clone();
+        if let CompositeMode::Dynamic {
+            sections,
+            value_defaults,
+            ..
+        } = &mut mode
+        {
+            sections.clear();
+            // This list changes with any new step, and a call gets only its own arguments.
+            value_defaults.python_values.clear();
+        }
+        mode
+    }
+}
+
+impl Graph {
+    /// Gives each function the sections that it has in `recorded`, if it has waited there and they
+    /// would be compiled in the same way now. Returns whether anything was added.
+    pub fn adopt_definitions(&mut self, recorded: &Graph) -> bool {
+        if !recorded.composites.iter().any(Composite::has_definitions) {
+            return false;
+        }
+        let section_count = self.sections.len();
+        for number in (0..section_count as u32).map(SectionNo) {
+            for node in (0..self.section(number).len()).map(NodeNo) {
+                let Some(CompositeMode::Dynamic { sections, .. }) =
+                    self.counterpart(recorded, number, node)
+                else {
+                    continue;
+                };
+                for section in sections {
+                    let mut copy = Graph::default();
+                    copy.copy_section(recorded, section.body);
+                    // After an error, the retry finds that a section is missing, and repeats the calls.
+                    let _ = self.add_dynamic_section(
+                        (number, node),
+                        section.source_digest,
+                        section.role,
+                        copy.finish(),
+                    );
+                }
+            }
+        }
+
+        let has_grown = self.sections.len() > section_count;
+        if has_grown {
+            propagate_between_tasks(&mut self.tasks);
+        }
+        has_grown
+    }
+
+    /// The composite of `recorded` whose sections the one at `node` can take.
+    fn counterpart<'r>(
+        &self,
+        recorded: &'r Graph,
+        section: SectionNo,
+        node: NodeNo,
+    ) -> Option<&'r CompositeMode> {
+        let NodeKind::Composite(own) = self.section(section).kind(node) else {
+            return None;
+        };
+        let own = self.composite(own);
+        if !own.has_calls() || !own.sections().is_empty() {
+            return None;
+        }
+
+        let path = self.path(section, node, &[]).replace(".*.", ".0.");
+        let step = recorded.resolve_path(&path)?.pop()?;
+        let NodeKind::Composite(other) = recorded.section(step.section).kind(step.node) else {
+            return None;
+        };
+        let other = recorded.composite(other);
+        let is_same = other.inherited_settings() == own.inherited_settings();
+        (is_same && other.has_definitions()).then_some(&other.mode)
+    }
+
+    /// Appends a section of `source` with everything in it, and returns its new number.
+    fn copy_section(&mut self, source: &Graph, original: SectionNo) -> SectionNo {
+        let number = SectionNo(self.sections.len() as u32);
+        let mut section = source.section(original).clone();
+        // The section takes its number before those that are nested in it.
+        self.sections.push(section.clone());
+        if source.fail_fast.contains(&original) {
+            self.fail_fast.push(number);
+        }
+        for condition in source
+            .conditions
+            .iter()
+            .filter(|condition| condition.section == original)
+        {
+            let mut condition = condition.clone();
+            condition.section = number;
+            self.conditions.push(condition);
+        }
+        for description in source
+            .step_descriptions
+            .iter()
+            .filter(|description| description.section == original)
+        {
+            let mut description = description.clone();
+            description.section = number;
+            self.step_descriptions.push(description);
+        }
+
+        // Nodes that share a task must still share it, or the copy could be far larger.
+        let mut tasks = BTreeMap::new();
+        section.map_kinds(|kind| match kind {
+            NodeKind::Task(task) => *tasks
+                .entry(task)
+                .or_insert_with(|| self.copy_node(source, kind)),
+            _ => self.copy_node(source, kind),
+        });
+        self.sections[number.0 as usize] = section;
+        number
+    }
+
+    fn copy_node(&mut self, source: &Graph, kind: NodeKind) -> NodeKind {
+        match kind {
+            NodeKind::Task(task) => {
+                self.tasks.push(source.task(task).clone());
+                NodeKind::Task(TaskNo(self.tasks.len() as u32 - 1))
+            }
+            NodeKind::Wait(wait) => {
+                self.waits.push(source.wait(wait).clone());
+                NodeKind::Wait(WaitNo(self.waits.len() as u32 - 1))
+            }
+            NodeKind::Composite(composite) => {
+                let mut copy = source.composite(composite).clone();
+                copy.for_each_section_mut(|body| *body = self.copy_section(source, *body));
+                self.composites.push(copy);
+                NodeKind::Composite(CompositeNo(self.composites.len() as u32 - 1))
+            }
+            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => kind,
+        }
+    }
+
+    /// The dot path of the dynamic function that has made the innermost call around a step.
+    pub fn caller_of(&self, path: &str) -> Option<String> {
+        let components = self.resolve_path(path)?;
+        let parts: Vec<&str> = path.split('.').collect();
+        for (depth, outer) in components.iter().enumerate().rev().skip(1) {
+            // A section that was generated as a whole has a name instead of a number.
+            let is_numbered = parts[2 * depth + 1].parse::<u32>().is_ok();
+            let has_calls = self.composite_at(outer).is_some_and(Composite::has_calls);
+            if is_numbered
+                && has_calls
+                && let Some(function) = self.function_of(outer.section, outer.node)
+            {
+                let mut caller = parts[..2 * depth].to_vec();
+                caller.push(self.section(outer.section).name(function));
+                return Some(caller.join("."));
+            }
+        }
+        None
+    }
+}
