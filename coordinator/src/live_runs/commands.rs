@@ -442,7 +442,7 @@ impl RunAccess for LiveRuns {
             let request = RequestId(request.0.wrapping_add(index));
             let help = format!(
                 "dagmar retry {run} --step {}    after the run has ended",
-                shell_quote(&path)
+                shell_quote(&format_step_path(&path))
             );
             self.propose(&Command::RetryStep(RetryStep {
                 namespace: self.namespace.clone(),

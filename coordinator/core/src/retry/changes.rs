@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Graph, MapItems, NodeKind, Task, Wait,
+    Composite, CompositeMode, Condition, DynamicSection, EdgeKind, Graph, MapItems, NodeKind,
+    SectionRole, Task, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
@@ -18,6 +19,7 @@ use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::scope::Rank;
 
 use super::PlanReason;
+use super::owner_edges::OwnerEdges;
 
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
@@ -95,6 +97,9 @@ pub struct GraphChanges {
     pub(super) instances: BTreeMap<Arc<str>, Vec<PlanReason>>,
     /// Composites of which only some nested steps have changed.
     partly_changed: BTreeSet<String>,
+    /// Streams and sections with calls whose owners run again. Only the search of the run log can
+    /// tell which of their frames keep their results. These paths have no `*`.
+    pub(super) continued: BTreeSet<String>,
     /// Maps whose unchanged items keep their results. Only top-level maps qualify.
     lists: BTreeMap<String, EditedList>,
     /// The paths of all tasks, in order of declaration.
@@ -210,6 +215,11 @@ impl GraphChanges {
             .filter(|reason| !reason.is_inherited())
             .cloned()
             .collect()
+    }
+
+    /// Whether something may run again in a frame although `reasons` does not say so.
+    pub(super) fn needs_search(&self) -> bool {
+        !self.instances.is_empty() || !self.continued.is_empty()
     }
 
     /// Whether the changed graph has such a step.
@@ -331,6 +341,8 @@ impl Comparison<'_> {
             reasons.insert(node, step_reasons);
         }
 
+        let mut owner_edges = self.connect_owners(prefix, number, &earlier_steps, &mut reasons);
+
         // Then invalidate what follows. A step without a reason of its own can still end
         // differently, if a nested step has changed or its condition reads a changed parameter.
         let may_end_differently = |node: &NodeNo| {
@@ -349,7 +361,12 @@ impl Comparison<'_> {
         let has_removed_steps = earlier_steps.keys().any(|name| !current.contains_key(name));
         let differs = has_removed_steps || !sources.is_empty();
         if differs {
-            propagate_downstream(changed, number, sources, &mut reasons);
+            propagate_downstream(changed, number, sources, &mut owner_edges, &mut reasons);
+        }
+        for node in owner_edges.followed() {
+            self.changes
+                .continued
+                .insert(format!("{prefix}{}", section.name(node)));
         }
 
         for (node, step_reasons) in reasons {
@@ -362,6 +379,50 @@ impl Comparison<'_> {
                 .extend(step_reasons);
         }
         differs
+    }
+
+    /// Makes each function run again whose calls have changed, and returns the edges that a change
+    /// of an owner follows without invalidating its calls or items.
+    fn connect_owners(
+        &self,
+        prefix: &str,
+        number: SectionNo,
+        earlier_steps: &BTreeMap<&str, StepInfo<'_>>,
+        reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
+    ) -> OwnerEdges {
+        let section = self.changed.section(number);
+        let mut edges = OwnerEdges::default();
+        for node in section.nodes() {
+            let name = section.name(node);
+            if let Some(NodeKind::Composite(earlier)) =
+                earlier_steps.get(name).map(|step| step.kind)
+                && self.earlier.composite(earlier).has_definitions()
+                && let Some(function) = self.changed.function_of(number, node)
+            {
+                edges.add(function, node);
+                let has_changed = reasons.get(&node).is_some_and(|own| !own.is_empty())
+                    || self
+                        .changes
+                        .partly_changed
+                        .contains(&format!("{prefix}{name}"));
+                if has_changed {
+                    reasons
+                        .entry(function)
+                        .or_default()
+                        .push(PlanReason::CallRunsAgain);
+                }
+            }
+        }
+        // The search of the run log does not enter every item of a map, so a change that concerns
+        // all items must invalidate their calls and streams here.
+        if prefix.contains(".*.") {
+            return OwnerEdges::default();
+        }
+
+        for stream in self.changed.streams(number) {
+            edges.add(stream.owner, stream.map);
+        }
+        edges
     }
 
     /// Compares a step with the earlier one of its name. The `deciding` parameters also apply to
@@ -616,9 +677,19 @@ impl Comparison<'_> {
             let key = composite.frame_key(frame, *body);
             let previous = match (&composite.mode, earlier) {
                 // Generated sections share one key, and differ in their source.
-                (CompositeMode::Dynamic { sections, .. }, Some(earlier)) => earlier
-                    .dynamic_frame(sections[frame as usize].source_digest)
-                    .map(|frame| earlier.body(frame)),
+                (CompositeMode::Dynamic { sections, .. }, Some(earlier)) => {
+                    let DynamicSection {
+                        source_digest,
+                        role,
+                        ..
+                    } = sections[frame as usize];
+                    match role {
+                        SectionRole::Definition => earlier.definition(source_digest),
+                        SectionRole::Generated => earlier
+                            .dynamic_frame(source_digest)
+                            .map(|frame| earlier.body(frame)),
+                    }
+                }
                 _ => earlier_sections.get(&key).copied(),
             };
             differs |= previous.is_none();
@@ -678,6 +749,7 @@ fn propagate_downstream(
     graph: &Graph,
     number: SectionNo,
     mut sources: Vec<NodeNo>,
+    owner_edges: &mut OwnerEdges,
     reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
 ) {
     let section = graph.section(number);
@@ -694,12 +766,19 @@ fn propagate_downstream(
         }
     }
 
+    let mut downstream = BTreeSet::new();
     while let Some(node) = sources.pop() {
         for target in section.edges(node).targets {
-            if let Some(step_reasons) = reasons.get_mut(target)
-                && step_reasons.is_empty()
+            if owner_edges.contains(node, *target) && !downstream.contains(&node) {
+                if owner_edges.follow(*target) {
+                    sources.push(*target);
+                }
+            } else if let Some(step_reasons) = reasons.get_mut(target)
+                && downstream.insert(*target)
             {
-                step_reasons.push(PlanReason::DependsOn(section.name(node).to_owned()));
+                if step_reasons.is_empty() {
+                    step_reasons.push(PlanReason::DependsOn(section.name(node).to_owned()));
+                }
                 sources.push(*target);
             }
         }

@@ -8,11 +8,12 @@ use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
 
-use super::{encode, without_result};
+use super::{encode, encode_frame, without_result};
 use crate::state::imported::ImportedSteps;
 
 impl ImportedSteps {
-    /// Keeps only the attempts of the steps, so that their numbering continues.
+    /// Keeps only the attempts of the steps, so that their numbering continues, and the numbers of
+    /// calls and streamed items.
     pub fn without_results(&self) -> ImportedSteps {
         let mut attempts = ImportedSteps::default();
         self.for_each_step(|step| {
@@ -23,6 +24,13 @@ impl ImportedSteps {
                     .insert(path, encode(without_result(step)).into());
             }
         });
+        for (key, record) in &self.records {
+            if let Ok((RunLogEntry::Frame(frame), _)) = decode_entry(record) {
+                attempts
+                    .records
+                    .insert(key.clone(), encode_frame(frame.reserved()).into());
+            }
+        }
         attempts
     }
 

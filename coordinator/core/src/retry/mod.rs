@@ -5,10 +5,12 @@
 //! runs again; `RetryPlan` then collects the records to import. Steps are named by *dot path*, in
 //! which step names alternate with the keys of frames: `each.3.fit` is `fit` in item 3 of `each`.
 
+mod added_frames;
 mod changes;
 mod discard;
 mod marks;
 mod outcomes;
+mod owner_edges;
 mod plan;
 mod reason;
 mod summary;
@@ -20,12 +22,14 @@ use std::sync::Arc;
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
 use dagmar_common::artifact;
 use dagmar_common::graph::{EdgeKind, Graph};
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
-use dagmar_common::record::{NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
+use dagmar_common::record::{
+    FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold,
+};
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value};
 pub use marks::{MarkError, MarkedSteps};
@@ -36,7 +40,7 @@ pub use summary::{TaskAction, TaskPlan};
 pub(crate) use unsynced::KeptResults;
 pub use unsynced::UnsyncedResults;
 
-use crate::state::imported::range_key;
+use crate::state::imported::{added_frame_key, range_key};
 use crate::stored::encode_steps;
 
 /// The reason why a run cannot be retried.
@@ -67,6 +71,15 @@ pub struct RetryPlanner<'a> {
     changes: Option<GraphChanges>,
     /// The run whose results a new run reuses.
     source: Option<RunId>,
+    start: StartFrame,
+}
+
+/// The frame within which steps may run again. Usually that is the whole run.
+#[derive(Debug)]
+struct StartFrame {
+    section: SectionNo,
+    /// The number of the frame in each enclosing composite.
+    indices: Vec<u32>,
 }
 
 /// The steps that run again.
@@ -86,6 +99,8 @@ struct RerunSet {
     loops: BTreeMap<Arc<str>, u32>,
     /// A composite runs again as a whole, perhaps with another list.
     reopens_composites: bool,
+    /// The dynamic functions that run again because one of their calls does.
+    functions: BTreeSet<Arc<str>>,
     /// Steps that rerun because the graph has changed.
     changes: Option<GraphChanges>,
     /// Non-idempotent steps that keep their results, although they or steps before them changed.
@@ -100,6 +115,8 @@ pub struct RetryPlan {
     /// The encoded records to import, by path. Items that ended identically and keep their results
     /// share one record.
     steps: BTreeMap<Arc<str>, Vec<u8>>,
+    /// The calls and streamed items around the current entry of the run log, outermost first.
+    added_frames: Vec<FrameRecord>,
     marks: MarkedSteps,
     reused_count: u64,
     source: Option<RunId>,
@@ -109,6 +126,9 @@ pub struct RetryPlan {
     summary: PlanSummary,
     stored_results: Vec<StoredResult>,
     traces: Vec<StoredResult>,
+    frame_values: Vec<Value>,
+    /// The keys of the imported calls, by the path of their section.
+    call_keys: BTreeMap<String, BTreeSet<Digest>>,
     outdated: Option<OutdatedStep>,
 }
 
@@ -147,19 +167,38 @@ impl StoredResult {
 /// Encodes the records of steps that ended in other processes of the same run, for
 /// [`Import::encode_steps`](crate::command::Import).
 pub fn encode_step_records(nodes: impl Iterator<Item = NodeRecord>) -> Vec<u8> {
-    encode_steps(
-        &nodes
-            .map(|node| (node.path.clone(), encode(node)))
-            .collect(),
-    )
+    encode_import(nodes, Vec::new())
 }
 
-/// The steps of an import that have records of their own. `apply` refuses what cannot be decoded.
-pub fn decode_step_records(bytes: &[u8]) -> Vec<NodeRecord> {
+/// Like [`encode_step_records`], with the records of calls and streamed items.
+pub fn encode_import(
+    nodes: impl Iterator<Item = NodeRecord>,
+    added_frames: Vec<FrameRecord>,
+) -> Vec<u8> {
+    let mut records = BTreeMap::new();
+    for frame in added_frames {
+        records.insert(added_frame_key(&frame), encode_frame(frame));
+    }
+    for node in nodes {
+        records.insert(node.path.clone(), encode(node));
+    }
+    encode_steps(&records)
+}
+
+/// The records of an import. `apply` refuses what cannot be decoded.
+pub fn decode_import(bytes: &[u8]) -> impl Iterator<Item = RunLogEntry> {
     let steps: Vec<(&str, &[u8])> = dagmar_common::encoding::decode(bytes).unwrap_or_default();
+    steps
+        .into_iter()
+        .filter_map(|(_, record)| decode_entry(record).ok())
+        .map(|(entry, _)| entry)
+}
+
+/// The steps of an import that have records of their own.
+pub fn decode_step_records(bytes: &[u8]) -> Vec<NodeRecord> {
     let mut nodes = Vec::new();
-    for (_, record) in steps {
-        if let Ok((RunLogEntry::Node(node), _)) = decode_entry(record) {
+    for entry in decode_import(bytes) {
+        if let RunLogEntry::Node(node) = entry {
             nodes.push(node);
         }
     }
@@ -184,6 +223,17 @@ fn encode(node: NodeRecord) -> Vec<u8> {
     record
 }
 
+fn encode_frame(frame: FrameRecord) -> Vec<u8> {
+    // The label can be derived from the item or the arguments.
+    let frame = FrameRecord {
+        label: Arc::default(),
+        ..frame
+    };
+    let mut record = Vec::new();
+    encode_entry(&RunLogEntry::Frame(frame), &mut record);
+    record
+}
+
 impl<'a> RetryPlanner<'a> {
     pub fn new(graph: &'a Graph, selection: RetrySelection) -> Self {
         let none = BTreeSet::new();
@@ -195,6 +245,18 @@ impl<'a> RetryPlanner<'a> {
             outcomes,
             changes: None,
             source: None,
+            start: StartFrame {
+                section: SectionNo(0),
+                indices: Vec::new(),
+            },
+        }
+    }
+
+    /// Plans only one frame, for a call that its function makes again.
+    pub(crate) fn within(self, section: SectionNo, indices: Vec<u32>) -> Self {
+        RetryPlanner {
+            start: StartFrame { section, indices },
+            ..self
         }
     }
 
@@ -208,6 +270,9 @@ impl<'a> RetryPlanner<'a> {
         planner
             .outcomes
             .add_non_idempotent(&changes.regenerated_non_idempotent);
+        for path in &changes.continued {
+            planner.outcomes.list_frames_along(path);
+        }
         for path in changes.instances.keys() {
             planner.outcomes.list_frames_along(path);
         }
@@ -249,13 +314,16 @@ impl<'a> RetryPlanner<'a> {
 
         let rerun = plan::rerun_set(
             self.graph,
+            &self.start,
             &self.selection,
             &self.marks,
             &self.outcomes,
             self.changes.as_ref(),
         );
         let is_empty = rerun.is_none();
-        if is_empty && self.changes.is_none() {
+        // A call that was cancelled between two steps repeats neither, but still has to continue.
+        let is_whole_run = self.start.indices.is_empty();
+        if is_empty && is_whole_run && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
         }
 
@@ -479,6 +547,7 @@ impl RetryPlan {
             }
             entry => entry,
         };
+        self.track_added_frames(&entry);
         unfold(entry, &mut |entry| match entry {
             RunLogEntry::Node(node) if self.marks.contains(&node.path) => {
                 self.summary.push_marked(&node.path);
@@ -487,8 +556,10 @@ impl RetryPlan {
                 Ok(())
             }
             RunLogEntry::Node(node) => {
-                self.summary
-                    .push(&node, &self.rerun, self.selection.covers(&node.path));
+                if !self.added_frames.iter().any(FrameRecord::is_dropped) {
+                    self.summary
+                        .push(&node, &self.rerun, self.selection.covers(&node.path));
+                }
                 self.import(node)
             }
             RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
@@ -533,6 +604,7 @@ impl RetryPlan {
     /// and branches that later generations did not have. The first record for a path wins, so the
     /// caller must pass the generations from newest to oldest.
     pub fn push_earlier(&mut self, entry: RunLogEntry) -> Result<(), ArchiveDecodeError> {
+        self.track_earlier_added_frames(&entry);
         unfold(entry, &mut |entry| match entry {
             // Only nested steps can be missing from a generation.
             RunLogEntry::Node(node) if node.path.contains('.') => {
@@ -543,10 +615,13 @@ impl RetryPlan {
                     self.rerun.contains(&node.path) || self.non_idempotent.has_executed(&node);
                 let is_missing = is_needed && !self.steps.contains_key(&node.path);
                 if is_missing {
-                    self.import(node)
-                } else {
-                    Ok(())
+                    return self.import(node);
                 }
+                // Nothing has checked this result against the changes since its generation.
+                if !self.added_frames.is_empty() && !self.steps.contains_key(&node.path) {
+                    self.import_attempts(node);
+                }
+                Ok(())
             }
             RunLogEntry::Node(_) | RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
         })
@@ -569,6 +644,15 @@ impl RetryPlan {
             .as_ref()
             .is_some_and(|changes| !changes.has_step(&node.path))
         {
+            return Ok(());
+        }
+
+        // A cancelled call or item runs again if it is ever added again, whatever was selected.
+        if node.status == NodeStatus::Cancelled
+            && !self.added_frames.is_empty()
+            && !self.non_idempotent.has_executed(&node)
+        {
+            self.import_attempts(node);
             return Ok(());
         }
 
@@ -681,6 +765,11 @@ impl RetryPlan {
         &self.traces
     }
 
+    /// The arguments of the imported calls, and the imported items of streams.
+    pub fn frame_values(&self) -> &[Value] {
+        &self.frame_values
+    }
+
     /// The reused results that refer to the catalog.
     pub fn stored_results(&self) -> &[StoredResult] {
         &self.stored_results
@@ -701,9 +790,13 @@ impl RetryPlan {
         encode_steps(&self.steps)
     }
 
-    /// The records of all steps, also of items that share one.
-    fn nodes(&self) -> Result<Vec<NodeRecord>, ArchiveDecodeError> {
+    /// The same steps for another coordinator, which has none of their logs.
+    pub fn to_transferred_steps(
+        &self,
+        generation: u32,
+    ) -> Result<TransferredSteps, ArchiveDecodeError> {
         let mut nodes = Vec::new();
+        let mut frames = Vec::new();
         for record in self.steps.values() {
             match decode_entry(record)?.0 {
                 RunLogEntry::Node(node) => nodes.push(node),
@@ -711,17 +804,9 @@ impl RetryPlan {
                     let expanded = repeated.unfold().flat_map(|(_, nodes)| nodes);
                     nodes.extend(expanded.filter(|node| !node.attempts.is_empty()));
                 }
-                RunLogEntry::Frame(_) => {}
+                RunLogEntry::Frame(frame) => frames.push(frame),
             }
         }
-        Ok(nodes)
-    }
-
-    /// The same steps for another coordinator, which has none of their logs.
-    pub fn to_transferred_steps(
-        &self,
-        generation: u32,
-    ) -> Result<TransferredSteps, ArchiveDecodeError> {
-        Ok(TransferredSteps::new(generation, self.nodes()?))
+        Ok(TransferredSteps::new(generation, nodes, frames))
     }
 }

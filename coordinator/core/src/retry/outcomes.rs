@@ -8,9 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::SectionNo;
+use dagmar_common::ids::{Digest, SectionNo};
+use dagmar_common::lease::CallKey;
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, SuccessMark};
+use dagmar_common::record::{
+    AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, SuccessMark,
+};
 
 /// The end of one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,6 +35,7 @@ impl StepOutcome {
         match node.status {
             NodeStatus::Failed => match node.attempts.last() {
                 Some(last) if last.status == AttemptStatus::Unknown => StepOutcome::Unknown,
+                _ if &*node.reason == super::MAY_HAVE_RUN => StepOutcome::Unknown,
                 _ => StepOutcome::Failed,
             },
             NodeStatus::Skipped => StepOutcome::Skipped,
@@ -77,12 +81,29 @@ impl NonIdempotentSteps {
     }
 }
 
+/// A call of a dynamic function, without its values.
+#[derive(Debug)]
+pub(super) struct RecordedCall {
+    pub number: u32,
+    pub key: CallKey,
+    pub definition: Digest,
+    pub producers: Vec<CallKey>,
+    pub has_explicit_key: bool,
+    /// Its place in the order in which the function's calls have ended.
+    pub delivery: Option<u64>,
+    pub status: NodeStatus,
+}
+
 /// Steps that did not succeed; succeeded items of a large map cost nothing.
 #[derive(Debug, Default)]
 pub(super) struct StepOutcomes {
     steps: BTreeMap<Arc<str>, StepOutcome>,
     /// By the path of a composite: the keys of frames to look into.
     frames: BTreeMap<String, BTreeSet<Box<str>>>,
+    /// The calls of each function, by the path of the section that runs them.
+    calls: BTreeMap<String, Vec<RecordedCall>>,
+    /// The paths of the calls and streamed items that are no part of any result.
+    dropped: BTreeSet<Arc<str>>,
     /// Selected paths that have not appeared yet.
     unmatched: BTreeSet<String>,
     /// Selected steps that were marked as succeeded before.
@@ -131,6 +152,7 @@ impl StepOutcomes {
         match entry {
             RunLogEntry::Frame(frame) => {
                 self.unmatched.remove(&*frame.path);
+                self.push_added_frame(frame);
                 if frame.status != NodeStatus::Succeeded {
                     self.list_frames_along(&frame.path);
                 }
@@ -150,6 +172,36 @@ impl StepOutcomes {
                 }
             }
         }
+    }
+
+    fn push_added_frame(&mut self, frame: &FrameRecord) {
+        let (Some(added), Some(number)) = (&frame.added, frame.number()) else {
+            return;
+        };
+        if added.is_dropped {
+            self.dropped.insert(frame.path.clone());
+        }
+        if let Some(call) = added.call() {
+            let calls = self.calls.entry(frame.composite().to_owned()).or_default();
+            calls.push(RecordedCall {
+                number,
+                key: CallKey(added.key),
+                definition: call.definition,
+                producers: call.producers.clone(),
+                has_explicit_key: call.has_explicit_key,
+                delivery: call.delivery,
+                status: frame.status,
+            });
+        }
+    }
+
+    /// The calls in the section at a dot path; none if its function has never waited.
+    pub fn calls(&self, section: &str) -> &[RecordedCall] {
+        self.calls.get(section).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn is_dropped(&self, frame: &str) -> bool {
+        self.dropped.contains(frame)
     }
 
     fn push_node(&mut self, node: &NodeRecord) {

@@ -4,6 +4,8 @@
 //! or a selected step. A *source* is a node whose result may change, so its successors run again. A
 //! map with one failed item is a source, although its other items keep their results.
 
+mod added_work;
+
 use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Graph, NodeKind};
@@ -13,7 +15,8 @@ use dagmar_common::record::retry::RetrySelection;
 
 use super::marks::MarkedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
-use super::{GraphChanges, RerunSet};
+use super::owner_edges::OwnerEdges;
+use super::{GraphChanges, RerunSet, StartFrame};
 use crate::rules::failure_causes;
 
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
@@ -36,6 +39,7 @@ struct RerunSearch<'a> {
 /// Returns what runs again; None if nothing is left to run, not even an unstarted item.
 pub(super) fn rerun_set(
     graph: &Graph,
+    start: &StartFrame,
     selection: &RetrySelection,
     marks: &MarkedSteps,
     outcomes: &StepOutcomes,
@@ -60,7 +64,7 @@ pub(super) fn rerun_set(
         rerun: RerunSet::default(),
     };
     search
-        .search_frame(SectionNo(0), &[], causes)
+        .search_frame(start.section, &start.indices, causes)
         .then_some(search.rerun)
 }
 
@@ -74,6 +78,7 @@ impl RerunSearch<'_> {
 
         let mut sources = Vec::new();
         let mut rerun_nodes = BTreeSet::new();
+        let mut sections_with_calls = Vec::new();
         for node in section.nodes() {
             let kind = section.kind(node);
             if kind.is_terminal() {
@@ -101,7 +106,13 @@ impl RerunSearch<'_> {
             }
 
             let reruns_whole = is_named || self.reruns_for_change(&path);
-            if !reruns_whole && let NodeKind::Composite(composite) = kind {
+            if let Some(calls) = self.section_with_calls(number, node, indices) {
+                // Its calls are searched below, when it is known whether its function runs again.
+                if reruns_whole {
+                    rerun_nodes.insert(node);
+                }
+                sections_with_calls.push(calls);
+            } else if !reruns_whole && let NodeKind::Composite(composite) = kind {
                 // The composite stays out of `rerun_nodes`, so that it keeps its successful items.
                 if self.search_composite(composite, &path, indices, is_cause, causes) {
                     sources.push(node);
@@ -112,10 +123,18 @@ impl RerunSearch<'_> {
             }
         }
 
+        for calls in &sections_with_calls {
+            if self.search_calls(calls, &rerun_nodes, causes) && rerun_nodes.insert(calls.function)
+            {
+                sources.push(calls.function);
+            }
+        }
+
         if sources.is_empty() {
             return false;
         }
-        self.add_with_downstream(number, indices, rerun_nodes, sources);
+        let owner_edges = self.owner_edges(number, indices, &sections_with_calls);
+        self.add_with_downstream(number, indices, rerun_nodes, sources, owner_edges);
         true
     }
 
@@ -132,6 +151,7 @@ impl RerunSearch<'_> {
         indices: &[u32],
         mut rerun_nodes: BTreeSet<NodeNo>,
         mut sources: Vec<NodeNo>,
+        mut owner_edges: OwnerEdges,
     ) {
         let graph = self.graph;
         let section = graph.section(number);
@@ -160,8 +180,14 @@ impl RerunSearch<'_> {
         }
         while let Some(node) = sources.pop() {
             for &target in section.edges(node).targets {
-                downstream.insert(target);
-                if reached.insert(target) {
+                if owner_edges.contains(node, target) && !downstream.contains(&node) {
+                    if owner_edges.follow(target) {
+                        self.rerun.reopens_composites = true;
+                        sources.push(target);
+                    }
+                } else if downstream.insert(target) {
+                    // A source is visited again here, because what it owns now starts from scratch.
+                    reached.insert(target);
                     sources.push(target);
                 }
             }
@@ -219,6 +245,11 @@ impl RerunSearch<'_> {
         for (key, frame, body) in frames {
             let indices: Vec<u32> = indices.iter().copied().chain([frame]).collect();
             let item = format!("{path}.{key}");
+            if outcomes.is_dropped(&item) {
+                // This item runs only if its producer yields it again, so it is no cause.
+                self.search_frame(body, &indices, Causes::UnhandledFailures);
+                continue;
+            }
             let runs_again = if self.selected.contains(&*item) {
                 self.rerun_named_frame(&item, body, &indices);
                 true
@@ -227,9 +258,7 @@ impl RerunSearch<'_> {
             } else {
                 // The failures in this composite are not retried, but it may contain a selected or
                 // changed step.
-                let has_changes = self
-                    .changes
-                    .is_some_and(|changes| !changes.instances.is_empty());
+                let has_changes = self.changes.is_some_and(GraphChanges::needs_search);
                 (has_changes || !self.selected.is_empty())
                     && self.search_frame(body, &indices, Causes::OnlyCancelled)
             };

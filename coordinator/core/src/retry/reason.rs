@@ -44,6 +44,8 @@ pub enum PlanReason {
     NewStep,
     NewItem,
     GeneratedSection,
+    /// The step is a function that has waited for a call whose result may change.
+    CallRunsAgain,
     DependsOn(String),
     DependsOnRerun,
     FollowsAllSteps,
@@ -72,6 +74,18 @@ impl PlanReason {
             self,
             Self::DependsOn(_) | Self::DependsOnRerun | Self::FollowsAllSteps
         )
+    }
+
+    /// Whether the step may be given other data than before, as opposed to having other code.
+    pub(super) fn concerns_inputs(&self) -> bool {
+        match self {
+            Self::ParameterChanged(_)
+            | Self::VariableChanged(_)
+            | Self::FieldChanged(_)
+            | Self::DefinitionChanged(_) => true,
+            Self::FileChanged { path, .. } => path.strip_suffix(".py").is_none(),
+            _ => false,
+        }
     }
 
     pub fn join(reasons: &[PlanReason]) -> String {
@@ -113,6 +127,7 @@ impl fmt::Display for PlanReason {
             Self::NewStep => f.write_str("new step"),
             Self::NewItem => f.write_str("new item"),
             Self::GeneratedSection => f.write_str("section is generated at run time"),
+            Self::CallRunsAgain => f.write_str("one of its calls runs again"),
             Self::DependsOn(step) => write!(f, "depends on {step}"),
             Self::DependsOnRerun => f.write_str("depends on a step that runs again"),
             Self::FollowsAllSteps => f.write_str("follows all other steps"),

@@ -83,6 +83,9 @@ impl PlanSummary {
             NodeStatus::Skipped if !runs_again => instances.skipped += 1,
             NodeStatus::Failed if !runs_again => instances.failed += 1,
             NodeStatus::Succeeded if is_selected => instances.add_rerun(PlanReason::Selected),
+            NodeStatus::Succeeded if rerun_set.functions.contains(&node.path) => {
+                instances.add_rerun(PlanReason::CallRunsAgain)
+            }
             NodeStatus::Succeeded | NodeStatus::Skipped => {
                 instances.add_rerun(PlanReason::DependsOnRerun)
             }

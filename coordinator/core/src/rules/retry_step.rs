@@ -50,6 +50,12 @@ pub(crate) enum RestartError {
     LaterIteration,
     #[error("the results of the items are already being combined")]
     Combining,
+    #[error(
+        "its function decides what a failed call means; retry that function once it has failed"
+    )]
+    InCall,
+    #[error("the step that feeds this stream has failed; retry that step instead")]
+    OwnerFailed,
     #[error("no step of this item has run")]
     ItemNotRun,
     #[error("a nested map, branch or section has results that would be discarded")]
@@ -70,6 +76,14 @@ impl RunRow {
         while let Some(name) = segments.next() {
             let section = self.graph.graph.section(frame.section);
             let row = frame.row(section.find(name).ok_or(RestartError::NotFound)?);
+            if self.group_with_calls(row).is_some() {
+                return Err(RestartError::InCall);
+            }
+            if let Some(owner) = self.stream_owner(row)
+                && self.nodes.get(owner).status == NodeStatus::Failed
+            {
+                return Err(RestartError::OwnerFailed);
+            }
             let key = match segments.next() {
                 Some(key) if !self.nodes.get(row).status.has_ended() => key,
                 _ => return Ok(RestartTarget::Step(row)),
@@ -135,11 +149,39 @@ impl RunRow {
             return Err(RestartError::NestedResults);
         }
 
-        let steps = counts.total();
+        let owned_groups = self
+            .ended_with(target)
+            .into_iter()
+            .filter_map(|row| self.started_group(row));
+        let owned_steps: u64 = owned_groups
+            .map(|group| self.groups.get(group).counts.total())
+            .sum();
+        let steps = counts.total() + owned_steps;
         if steps > u64::from(max_steps) {
             return Err(RestartError::TooManySteps { steps, max_steps });
         }
         Ok(())
+    }
+
+    /// The rows of the section with the calls of a failed step, and of the streams that follow from
+    /// it. They have ended because of that failure, and restart together with the step.
+    pub fn ended_with(&self, target: RestartTarget) -> Vec<u32> {
+        let RestartTarget::Step(row) = target else {
+            return Vec::new();
+        };
+        let mut rows = Vec::from_iter(self.calls_section(row));
+        let mut pending = self.stream_consumers(row);
+        while let Some(stream) = pending.pop() {
+            pending.extend(self.stream_consumers(stream));
+            rows.push(stream);
+        }
+        rows.retain(|row| {
+            matches!(
+                self.nodes.get(*row).status,
+                NodeStatus::Failed | NodeStatus::Skipped
+            )
+        });
+        rows
     }
 
     /// Whether there are composites in the part.
@@ -169,10 +211,11 @@ impl RunRow {
         if frame.remaining_steps == 0 && self.graph.finalizers.contains_key(&frame.section) {
             return Err(RestartError::FinalizersStarted);
         }
+        let owned = self.ended_with(RestartTarget::Step(row));
         let started = self
             .downstream(row)
             .into_iter()
-            .find(|other| *other != row && self.has_started(*other));
+            .find(|other| *other != row && !owned.contains(other) && self.has_started(*other));
         if let Some(started) = started {
             let path = self
                 .graph
@@ -198,7 +241,7 @@ impl RunRow {
             Err(RestartError::LaterIteration)
         } else if row.is_reducing || row.phase != Phase::Running {
             Err(RestartError::Combining)
-        } else if !has_own_record {
+        } else if !has_own_record || row.is_dropped(item) {
             Err(RestartError::ItemNotRun)
         } else {
             Ok(self.counts_in(group, item))
@@ -234,7 +277,7 @@ impl RunRow {
     }
 
     /// Counts the steps of an ended frame, including nested ones.
-    fn counts_in(&self, group: u32, item: u32) -> NodeCounts {
+    pub(super) fn counts_in(&self, group: u32, item: u32) -> NodeCounts {
         let group = self.groups.get(group);
         let mut counts = NodeCounts::default();
         let Some(range) = group.range_starting_at(item) else {

@@ -1,0 +1,94 @@
+//! Imports the records of calls and streamed items into the next generation (decision 0161).
+//!
+//! Steps are imported by path, and a path has the number of its call or item. So every such frame
+//! is imported, if only to reserve its number for its key. It also keeps its end if none of its
+//! steps runs again.
+
+use dagmar_common::graph::is_inside;
+use dagmar_common::record::{FrameRecord, NodeStatus, RunLogEntry};
+
+use super::{RetryPlan, encode_frame};
+use crate::state::imported::added_frame_key;
+
+impl RetryPlan {
+    /// Must be called with the entries of the newest generation, in order.
+    pub(super) fn track_added_frames(&mut self, entry: &RunLogEntry) {
+        self.leave_added_frames_before(entry);
+        let runs_again = match entry {
+            RunLogEntry::Frame(frame) if frame.added.is_some() => return self.import_frame(frame),
+            RunLogEntry::Frame(_) => false,
+            RunLogEntry::Node(node) => {
+                !self.added_frames.is_empty() && self.rerun.contains(&node.path)
+            }
+            RunLogEntry::Repeated(repeated) => self.rerun.intersects(repeated),
+        };
+        if !runs_again {
+            return;
+        }
+        for frame in self.added_frames.iter_mut().rev() {
+            if frame.status.has_ended() {
+                *frame = frame.clone().reserved();
+                self.steps
+                    .insert(added_frame_key(frame), encode_frame(frame.clone()));
+            }
+            // The frames further out have ended without this one.
+            if frame.is_dropped() {
+                break;
+            }
+        }
+    }
+
+    /// Reserves the numbers of the frames that only an older generation has.
+    pub(super) fn track_earlier_added_frames(&mut self, entry: &RunLogEntry) {
+        self.leave_added_frames_before(entry);
+        if let RunLogEntry::Frame(frame) = entry
+            && frame.added.is_some()
+        {
+            let frame = frame.clone().reserved();
+            // A call gets a new number if a retry has lost its definition. The newest one counts.
+            if self.claim_key(&frame) {
+                let record = self.steps.entry(added_frame_key(&frame));
+                record.or_insert_with(|| encode_frame(frame.clone()));
+            }
+            self.added_frames.push(frame);
+        }
+    }
+
+    /// Returns false for a call whose key has been imported already. Equal items do share a key.
+    fn claim_key(&mut self, frame: &FrameRecord) -> bool {
+        match &frame.added {
+            Some(added) if frame.is_call() => {
+                let keys = self
+                    .call_keys
+                    .entry(frame.composite().to_owned())
+                    .or_default();
+                keys.insert(added.key)
+            }
+            _ => true,
+        }
+    }
+
+    fn leave_added_frames_before(&mut self, entry: &RunLogEntry) {
+        self.added_frames
+            .retain(|outer| is_inside(entry.path(), &outer.path));
+    }
+
+    fn import_frame(&mut self, frame: &FrameRecord) {
+        if let Some(added) = &frame.added {
+            self.frame_values
+                .extend(added.values().into_iter().cloned());
+        }
+        self.claim_key(frame);
+        let is_kept = matches!(frame.status, NodeStatus::Succeeded | NodeStatus::Failed)
+            && !self.rerun.contains(frame.composite())
+            && !self.rerun.is_in_rerun_path(&frame.path);
+        let frame = if is_kept {
+            frame.clone()
+        } else {
+            frame.clone().reserved()
+        };
+        self.steps
+            .insert(added_frame_key(&frame), encode_frame(frame.clone()));
+        self.added_frames.push(frame);
+    }
+}
