@@ -275,6 +275,9 @@ fn needed_blobs(
         }
         plan::follow_results(references, plan.stored_results())?;
         plan::follow_results(references, plan.traces())?;
+        for value in plan.frame_values() {
+            references.value("", value)?;
+        }
         for root in checkpoints.values() {
             references.tree(*root)?;
         }

@@ -64,14 +64,24 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
     references.values(&record.final_parameters)?;
     follow_snapshots(references, &record.context)?;
     for entry in run_log.entries {
-        match entry? {
-            RunLogEntry::Node(node) => follow_step(references, &node)?,
-            RunLogEntry::Repeated(folded) => {
-                for node in &folded.nodes {
-                    follow_step(references, node)?;
-                }
+        follow_entry(references, &entry?)?;
+    }
+    Ok(())
+}
+
+/// Follows what one entry of a run log references.
+pub fn follow_entry(references: &mut References<'_>, entry: &RunLogEntry) -> Result<(), Error> {
+    match entry {
+        RunLogEntry::Node(node) => follow_step(references, node)?,
+        RunLogEntry::Repeated(folded) => {
+            for node in &folded.nodes {
+                follow_step(references, node)?;
             }
-            RunLogEntry::Frame(_) => {}
+        }
+        RunLogEntry::Frame(frame) => {
+            for value in frame.added.iter().flat_map(|added| added.values()) {
+                references.value("", value)?;
+            }
         }
     }
     Ok(())
@@ -99,7 +109,7 @@ pub fn follow_snapshots(
 
 /// Follows the outputs and the inputs of a step. If a retry has kept this step but run its producer
 /// again, the old inputs are in no other record.
-pub fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
+fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
     for attempt in &node.attempts {
         references.values(&attempt.parameters)?;

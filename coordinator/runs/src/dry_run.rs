@@ -95,8 +95,12 @@ pub(crate) fn plan(
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
         Some(source) => {
-            let (_, plan) =
-                use_cached::plan(backend, submission, source, SecretLookups::Forbidden)?;
+            let (_, plan) = use_cached::plan(
+                backend,
+                &mut submission.clone(),
+                source,
+                SecretLookups::Forbidden,
+            )?;
             describe(&plan, Listing::All)
         }
         None => plan_from_cache(backend, submission, &graph),

@@ -13,6 +13,9 @@ use dagmar_common::record::{
 /// Failed steps explained for a whole run.
 const REASONS_MAX: usize = 10;
 
+const DROPPED: &str =
+    "dropped from the result: only an earlier attempt of the function or producer asked for it";
+
 /// Explains the end of the run, or that of the step at `path`, and every failed step inside.
 pub fn why(
     record: &RunRecord,
@@ -47,21 +50,25 @@ pub fn why(
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
 
+            // In the run log, a frame precedes the steps in it.
+            frames.retain(|outer| is_inside(&node.path, &outer.path));
+            let is_dropped = frames.iter().any(FrameRecord::is_dropped);
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || (has_failed && is_inside(&node.path, path)),
-                None => has_failed || is_marked_successful(&node),
+                None => (has_failed && !is_dropped) || is_marked_successful(&node),
             };
             if !is_selected {
                 return Ok(());
             }
 
             if reasons.len() < REASONS_MAX {
-                // In the run log, a frame precedes the steps in it.
-                let item = frames
-                    .iter()
-                    .rfind(|frame| !frame.label.is_empty() && is_inside(&node.path, &frame.path));
-                reasons.push(explain_node(&node, item));
+                let item = frames.iter().rfind(|frame| !frame.label.is_empty());
+                let mut explanation = explain_node(&node, item);
+                if is_dropped {
+                    explanation.details.push(DROPPED.to_owned());
+                }
+                reasons.push(explanation);
             } else if has_failed {
                 omitted_failures += 1;
             } else if is_marked_successful(&node) {
@@ -116,7 +123,12 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     if let Some(item) = item
         && node.status == NodeStatus::Failed
     {
-        details.push(format!("item value: {}", item.label));
+        let subject = if item.is_call() {
+            "arguments"
+        } else {
+            "item value"
+        };
+        details.push(format!("{subject}: {}", item.label));
     }
     details.extend(node.attempts.iter().map(describe_attempt));
     if let Some(cache) = CacheStatus::find(&node.outputs) {

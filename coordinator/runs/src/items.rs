@@ -265,6 +265,7 @@ impl Item {
             step: format_step_path(&step),
             error,
             is_cached: self.is_cached == Some(true),
+            is_dropped: self.frame.is_dropped(),
         }
     }
 }

@@ -10,7 +10,7 @@ use dagmar_common::ids::{RequestId, RunId, check_run_id};
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::watch::RunChange;
 use dagmar_common::record::{NodeRecord, RunState, RunStatus};
-use dagmar_coordinator_core::retry::encode_step_records;
+use dagmar_coordinator_core::retry::encode_import;
 use dagmar_integrations::mlflow;
 
 use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, references, use_cached};
@@ -37,18 +37,21 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
 
     let import = match reuse {
         None => None,
-        Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {
+        Some(ResultReuse::Transferred(TransferredSteps {
+            generation,
+            steps,
+            added_frames,
+        })) => {
             if generation > TRANSFERRED_GENERATION_MAX {
                 let message =
                     format!("cannot continue a run with over {TRANSFERRED_GENERATION_MAX} retries");
                 return Err(Error::new(Code::Usage, message).with_help("start a new run"));
             }
             let graph = submission.decode_graph()?;
-            let steps = encode_step_records(
-                steps
-                    .into_iter()
-                    .filter(|step| is_transferable(&graph, step)),
-            );
+            let steps = steps
+                .into_iter()
+                .filter(|step| is_transferable(&graph, step));
+            let steps = encode_import(steps, added_frames);
             Some(ImportedSteps { generation, steps })
         }
         Some(ResultReuse::ValidResults(source)) => {

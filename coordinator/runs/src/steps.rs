@@ -4,12 +4,14 @@
 //! stored *folded* into one `Repeated` entry; `for_each_step` and `find_step` unfold them.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunLogEntries, no_such_step};
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Graph, Task};
+use dagmar_common::graph::{Graph, NodeKind, Task};
+use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
+use dagmar_common::record::{AddedFrame, FrameRecord, NodeRecord, RunLogEntry, RunRecord, unfold};
 
 /// A run for one pass over its entries, which come from a run log or directly from the state.
 pub struct RunScan<'a> {
@@ -65,6 +67,8 @@ pub(crate) struct TaskIndex<'g> {
     /// The tasks by their paths with `*` for each index, such as `each.*.fit`. Branches named `1`
     /// and `2` get the same pattern. Its entry is then None, and `get` searches the graph.
     by_pattern: HashMap<String, Option<&'g Task>>,
+    /// The definition that each call has run, by the path of the call.
+    definitions: HashMap<Arc<str>, Digest>,
 }
 
 impl<'g> TaskIndex<'g> {
@@ -76,12 +80,45 @@ impl<'g> TaskIndex<'g> {
                 .and_modify(|task| *task = None)
                 .or_insert(Some(task));
         }
-        TaskIndex { graph, by_pattern }
+        TaskIndex {
+            graph,
+            by_pattern,
+            definitions: HashMap::new(),
+        }
+    }
+
+    /// Two calls can run different tasks of the same name. Their records tell them apart.
+    pub fn add_frame(&mut self, frame: &FrameRecord) {
+        if let Some(call) = frame.added.as_deref().and_then(AddedFrame::call) {
+            self.definitions.insert(frame.path.clone(), call.definition);
+        }
     }
 
     pub fn get(&self, path: &str) -> Option<&'g Task> {
         self.by_pattern
             .get(&wildcard_path(path))?
+            .or_else(|| self.find_by_definitions(path))
             .or_else(|| self.graph.task_at(path))
+    }
+
+    fn find_by_definitions(&self, path: &str) -> Option<&'g Task> {
+        let parts: Vec<&str> = path.split('.').collect();
+        let mut section = self.graph.root();
+        // Names of steps alternate with keys of frames.
+        for index in (0..parts.len()).step_by(2) {
+            let composite = match section.kind(section.find(parts[index])?) {
+                NodeKind::Task(task) => return Some(self.graph.task(task)),
+                NodeKind::Composite(composite) => self.graph.composite(composite),
+                _ => return None,
+            };
+            let key = parts.get(index + 1)?;
+            let frame = parts[..=index + 1].join(".");
+            let body = match self.definitions.get(&*frame) {
+                Some(definition) => composite.definition(*definition)?,
+                None => composite.frames_with_key(key).pop().map(|(_, body)| body)?,
+            };
+            section = self.graph.section(body);
+        }
+        None
     }
 }

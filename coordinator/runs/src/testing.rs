@@ -96,6 +96,7 @@ pub fn entries() -> Vec<RunLogEntry> {
             path,
             label,
             status: NodeStatus::Failed,
+            added: None,
         }),
         RunLogEntry::Node(node("square.0.work", NodeStatus::Failed)),
     ]

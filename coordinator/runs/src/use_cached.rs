@@ -12,8 +12,8 @@ use dagmar_coordinator_core::retry::{PlanReason, RetryPlanner};
 
 use crate::recorded_run::RecordedRun;
 use crate::retry::changes::{self, InvalidationScope};
-use crate::retry::not_ended_error;
 use crate::retry::plan::{self, Listing, ReusePlan};
+use crate::retry::{keep_definitions, not_ended_error};
 use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, references};
 
 pub(crate) fn submit(
@@ -23,7 +23,7 @@ pub(crate) fn submit(
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
     submission.context.original_run_id = Some(source.to_string());
-    let (recorded, plan) = plan(backend, &submission, source, SecretLookups::Allowed)?;
+    let (recorded, plan) = plan(backend, &mut submission, source, SecretLookups::Allowed)?;
     if let Some(tree) = backend.working_tree() {
         tree.restore(&recorded, &mut submission, &plan.steps)?;
     }
@@ -47,7 +47,7 @@ pub(crate) fn submit(
 
 pub(crate) fn plan<'a>(
     backend: &'a impl RunBackend,
-    submission: &Submission,
+    submission: &mut Submission,
     source: &RunId,
     secrets: SecretLookups,
 ) -> Result<(RecordedRun<'a>, ReusePlan), Error> {
@@ -61,7 +61,14 @@ pub(crate) fn plan<'a>(
         return Err(invalidation.error());
     }
     let recorded = RecordedRun::open(backend, &archive)?;
-    let graph = submission.decode_graph()?;
+    let mut graph = submission.decode_graph()?;
+    // A definition has commands, so those in somebody else's record must not enter this run.
+    if backend
+        .working_tree()
+        .is_none_or(|tree| tree.is_own(source))
+    {
+        graph = keep_definitions(submission, graph, &recorded.graph);
+    }
     let (mut changes, findings) = changes::find(
         backend,
         &recorded,

@@ -1,5 +1,6 @@
 //! The conformance suite of `RunService`: every test runs against a directory and a cluster.
 
+mod added_work;
 mod data_parameters;
 mod descriptions;
 mod environments;

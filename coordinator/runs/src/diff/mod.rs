@@ -37,8 +37,9 @@ pub(crate) fn diff(
     runs: &Runs<impl RunBackend>,
     request: &v1::DiffRunsRequest,
 ) -> Result<v1::DiffRunsResponse, Error> {
-    let left = load_unpinned(runs, &request.left_run_id)?;
-    let right = load_unpinned(runs, &request.right_run_id)?;
+    let left = runs.run_log(&check_run_id(&request.left_run_id)?)?;
+    let right = runs.run_log(&check_run_id(&request.right_run_id)?)?;
+    let [left, right] = RecordedRun::load_pair(&runs.0, left, right)?.map(without_pins);
     let max_steps = match request.max_steps {
         0 => DEFAULT_STEPS,
         requested => ITEMS_MAX.min(requested as usize),
@@ -87,12 +88,11 @@ pub(crate) fn outputs(
     compare_outputs(&sides[0].graph, pairs, &StoreLister::new(&listings))
 }
 
-/// Loads a run without the image and package pins of a reproduction, which would otherwise show up
-/// as changes of its pipeline.
-fn load_unpinned<'a>(runs: &'a Runs<impl RunBackend>, run: &str) -> Result<RecordedRun<'a>, Error> {
-    let mut run = RecordedRun::load(&runs.0, runs.run_log(&check_run_id(run)?)?)?;
+/// Removes the image and package pins of a reproduction, which would otherwise show up as changes
+/// of its pipeline.
+fn without_pins(mut run: RecordedRun<'_>) -> RecordedRun<'_> {
     run.graph = images::unpinned(run.graph);
-    Ok(run)
+    run
 }
 
 /// The steps of two runs in causal order: each after those that can have affected it.

@@ -13,6 +13,7 @@
 //!
 //! A blob that is unavailable, as after an import without files, counts as not recorded.
 
+mod alignment;
 mod steps;
 mod tasks;
 #[cfg(test)]
@@ -23,13 +24,15 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
+use alignment::{FrameIdentities, Renumbering};
 use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, Task};
+use dagmar_common::graph::{Composite, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::artifacts::artifacts_in;
-use dagmar_common::record::{FrameRecord, NodeRecord, RunRecord};
+use dagmar_common::record::{FrameRecord, NodeRecord, RunLogEntry, RunRecord};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Entry, Tree};
@@ -40,12 +43,15 @@ pub use writes::{FileWrite, WriteIndex, WriteOrigin, state_of};
 
 use crate::archive::Archive;
 use crate::recorded_inputs::{self, CredentialPaths, if_available};
+use crate::steps::TaskIndex;
 
 pub struct RecordedRun<'a> {
     pub record: RunRecord,
     pub graph: Graph,
     blobs: &'a dyn BlobSource,
     source: StepSource,
+    /// The paths in the run log of the steps that [`Self::load_pair`] has renumbered.
+    recorded_paths: HashMap<Arc<str>, Arc<str>>,
     tasks: OnceCell<Vec<RecordedTask>>,
     writes: OnceCell<WriteIndex>,
     credentials: OnceCell<CredentialPaths>,
@@ -72,13 +78,50 @@ impl<'a> RecordedRun<'a> {
         Ok(Self::new(blobs, run_log.record, graph, source))
     }
 
-    /// Reads all steps of a run, which may be live.
-    pub(crate) fn load(blobs: &'a dyn BlobSource, run_log: RunLog) -> Result<Self, Error> {
-        let run = run_log.record.run_id.clone();
-        Self::load_if_small(blobs, run_log, &mut |_frame| {})?.ok_or_else(|| too_large_error(&run))
+    /// Reads two runs for a comparison. Dropped calls and items are left out, and the others of the
+    /// left run get the paths of their counterparts in the right one.
+    pub(crate) fn load_pair(
+        blobs: &'a dyn BlobSource,
+        left: RunLog,
+        right: RunLog,
+    ) -> Result<[Self; 2], Error> {
+        let (mut left, left_frames) = Self::load_without_dropped(blobs, left)?;
+        let (right, right_frames) = Self::load_without_dropped(blobs, right)?;
+        let mut renumbering = Renumbering::new(&left_frames, &right_frames);
+        if let StepSource::Loaded(steps) = &mut left.source {
+            for step in steps.edit() {
+                let path = renumbering.translate(&step.path);
+                if *step.path != *path {
+                    let recorded = std::mem::replace(&mut step.path, path.into());
+                    left.recorded_paths.insert(step.path.clone(), recorded);
+                }
+            }
+        }
+        Ok([left, right])
     }
 
-    /// Like [`Self::load`], but returns None if the run has too many steps. Frames are passed to
+    fn load_without_dropped(
+        blobs: &'a dyn BlobSource,
+        run_log: RunLog,
+    ) -> Result<(Self, FrameIdentities), Error> {
+        let id = run_log.record.run_id.clone();
+        let mut frames = FrameIdentities::default();
+        let loaded = Self::load_if_small(blobs, run_log, &mut |frame| frames.push(&frame))?;
+        let mut run = loaded.ok_or_else(|| too_large_error(&id))?;
+        if let StepSource::Loaded(steps) = &mut run.source {
+            steps.edit().retain(|step| !frames.is_dropped(&step.path));
+        }
+        Ok((run, frames))
+    }
+
+    /// The path under which the run log and the logs have a step.
+    pub(crate) fn recorded_path<'p>(&'p self, path: &'p str) -> &'p str {
+        self.recorded_paths
+            .get(path)
+            .map_or(path, |recorded| recorded)
+    }
+
+    /// Reads all steps of a run, which may be live; None if there are too many. Frames are passed to
     /// `visit_frame` and not kept, because their labels can be as large as the items of a map.
     pub(crate) fn load_if_small(
         blobs: &'a dyn BlobSource,
@@ -99,6 +142,7 @@ impl<'a> RecordedRun<'a> {
             graph,
             blobs,
             source,
+            recorded_paths: HashMap::new(),
             tasks: OnceCell::new(),
             writes: OnceCell::new(),
             credentials: OnceCell::new(),
@@ -121,6 +165,21 @@ impl<'a> RecordedRun<'a> {
                 Ok(())
             }
         }
+    }
+
+    /// Finds the tasks that `graph` has for the steps of this run.
+    pub(crate) fn task_index<'g>(&self, graph: &'g Graph) -> Result<TaskIndex<'g>, Error> {
+        let mut tasks = TaskIndex::new(graph);
+        if let StepSource::Archive { archive, .. } = &self.source
+            && graph.composites.iter().any(Composite::has_definitions)
+        {
+            for entry in archive.entries() {
+                if let RunLogEntry::Frame(frame) = entry? {
+                    tasks.add_frame(&frame);
+                }
+            }
+        }
+        Ok(tasks)
     }
 
     /// All steps of the run. Fails if there are more than [`STEPS_IN_MEMORY_MAX`].

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
-use dagmar_common::graph::Graph;
+use dagmar_common::graph::{Composite, Graph};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{FrameRecord, NodeRecord, RunLogEntry, unfold};
 
@@ -21,6 +21,7 @@ pub(crate) struct Steps {
     all: Vec<NodeRecord>,
     by_path: OnceCell<HashMap<Arc<str>, usize>>,
     by_parameter: OnceCell<HashMap<Arc<str>, Vec<usize>>>,
+    by_caller: OnceCell<HashMap<String, Vec<usize>>>,
 }
 
 impl Steps {
@@ -56,16 +57,45 @@ impl Steps {
             all,
             by_path: OnceCell::new(),
             by_parameter: OnceCell::new(),
+            by_caller: OnceCell::new(),
         }))
+    }
+
+    /// Gives access to the records, and discards the lookup tables.
+    pub(super) fn edit(&mut self) -> &mut Vec<NodeRecord> {
+        self.by_path.take();
+        self.by_parameter.take();
+        self.by_caller.take();
+        &mut self.all
+    }
+
+    /// The indices of the steps that the dynamic function at a dot path has called, in order.
+    pub fn called_by(&self, graph: &Graph, function: &str) -> &[usize] {
+        let by_caller = self.by_caller.get_or_init(|| {
+            let mut by_caller = HashMap::<_, Vec<usize>>::new();
+            if graph.composites.iter().any(Composite::has_definitions) {
+                for (index, step) in self.all.iter().enumerate() {
+                    if let Some(caller) = graph.caller_of(&step.path) {
+                        by_caller.entry(caller).or_default().push(index);
+                    }
+                }
+            }
+            by_caller
+        });
+        by_caller.get(function).map_or(&[][..], Vec::as_slice)
     }
 
     /// The step at a dot path.
     pub fn at(&self, path: &str) -> Option<&NodeRecord> {
+        self.index_of(path).map(|index| &self.all[index])
+    }
+
+    pub fn index_of(&self, path: &str) -> Option<usize> {
         let by_path = self.by_path.get_or_init(|| {
             let paths = self.all.iter().map(|step| step.path.clone());
             paths.zip(0..).collect()
         });
-        by_path.get(path).map(|index| &self.all[*index])
+        by_path.get(path).copied()
     }
 
     /// The indices of the steps that have returned a parameter, in order.

@@ -53,7 +53,9 @@ fn run_log(graph: &Graph, entries: Vec<RunLogEntry>) -> RunLog {
 
 pub fn run_of(graph: &Graph, steps: Vec<NodeRecord>) -> RecordedRun<'static> {
     let entries = steps.into_iter().map(RunLogEntry::Node).collect();
-    RecordedRun::load(&NoBlobs, run_log(graph, entries)).unwrap()
+    RecordedRun::load_if_small(&NoBlobs, run_log(graph, entries), &mut drop)
+        .unwrap()
+        .unwrap()
 }
 
 fn archived(run_log: RunLog) -> RecordedRun<'static> {

@@ -126,7 +126,7 @@ pub(crate) fn reproduce(
     submission.graph = graph::encode(&graph).into();
     let launch = RunLaunch {
         submission,
-        import: None,
+        import: replayed_results::reserve_frames(&archive)?,
     };
     let started = backend.start(launch, mode)?;
     warnings.extend(started.warnings);

@@ -17,12 +17,13 @@ use dagmar_common::lease::{ExitReason, OutputValue};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
 use dagmar_common::value::Value;
+use dagmar_coordinator_core::retry::encode_import;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 
 use crate::archive::Archive;
-use crate::images;
 use crate::package_check::PackageCheck;
 use crate::recorded_run::RecordedRun;
+use crate::{ImportedSteps, images};
 
 /// Turns approvals, waits and child runs into tasks that repeat the recorded results. On a
 /// cluster, an approval with restricted approvers asks again, since the steps behind it run again.
@@ -134,6 +135,26 @@ pub(super) fn collect(
         results.known_values = values.map(|(key, value)| fingerprint(key, value)).collect();
     }
     Ok(results)
+}
+
+/// Recorded results are found by path, so each call and streamed item must get the number that it
+/// had in the original, in whatever order it is added now. None if the original has no such frames.
+pub(super) fn reserve_frames(archive: &Archive) -> Result<Option<ImportedSteps>, Error> {
+    let mut frames = Vec::new();
+    for entry in archive.entries() {
+        if let RunLogEntry::Frame(frame) = entry?
+            && frame.added.is_some()
+        {
+            frames.push(frame.reserved());
+        }
+    }
+    if frames.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(ImportedSteps {
+        generation: 0,
+        steps: encode_import(std::iter::empty(), frames),
+    }))
 }
 
 /// None for a step that has no result.

@@ -75,11 +75,9 @@ pub(crate) fn report(
     if run_log.record.status == RunStatus::Running {
         return Err(not_ended_error(run));
     }
-    let mut new = RecordedRun::load(&runs.0, run_log)?;
-    let mut old = RecordedRun::load(
-        &runs.0,
-        runs.run_log(&check_run_id(&settings.original_run_id)?)?,
-    )?;
+    let original = runs.run_log(&check_run_id(&settings.original_run_id)?)?;
+    let [mut old, mut new] = RecordedRun::load_pair(&runs.0, original, run_log)?;
+
     // The settings may come from a forged record.
     check_ignored(&settings.ignored)?;
     for task in old.graph.tasks.iter_mut().chain(&mut new.graph.tasks) {
@@ -201,6 +199,7 @@ impl<'a> Comparison<'a> {
                 outputs.retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
                 replayed.push(ReplayedStep { step, task, status });
                 audit.record_writes(step);
+                self.leave_out_calls_of(path, &positions)?;
                 continue;
             }
 
@@ -241,6 +240,32 @@ impl<'a> Comparison<'a> {
             self.check_nothing_is_hidden();
         }
         self.flag_replayed(replayed)
+    }
+
+    /// A dynamic function that has kept its result has made no calls, which is not a difference.
+    fn leave_out_calls_of(
+        &mut self,
+        function: &str,
+        positions: &HashMap<Arc<str>, usize>,
+    ) -> Result<(), Error> {
+        let old = self.old;
+        let steps = old.steps()?;
+        let mut pending = steps.called_by(&old.graph, function).to_vec();
+        if !pending.is_empty() {
+            self.add(
+                function,
+                NotRun.with("kept its result, so its calls did not run"),
+            );
+        }
+        while let Some(index) = pending.pop() {
+            let path = &steps[index].path;
+            pending.extend(steps.called_by(&old.graph, path));
+            if let Some(&position) = positions.get(path) {
+                let (_, outputs) = &mut self.outputs[position];
+                outputs.clear();
+            }
+        }
+        Ok(())
     }
 
     /// Any two executions of a step are equal once all of their results are ignored. So that

@@ -143,7 +143,7 @@ pub(crate) fn find(
         findings: Findings::default(),
     };
 
-    let tasks = TaskIndex::new(graph);
+    let tasks = run.task_index(graph)?;
     review.add_steps(&tasks)?;
     review.add_unsynced_steps(&tasks)?;
     // `--use-cached` recomputes a result whose blobs or output files are gone.

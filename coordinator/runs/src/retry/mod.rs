@@ -360,16 +360,27 @@ fn next_submission(
 /// Returns the graph that the submission then has.
 fn keep_generated_sections(submission: &mut Submission, recorded: &Graph) -> Result<Graph, Error> {
     let graph = submission.decode_graph()?;
-    if recorded.sections.len() <= graph.sections.len() {
-        return Ok(graph);
+    if recorded.sections.len() > graph.sections.len() {
+        let extended = recorded.with_descriptions_of(&graph);
+        if extended.extends_graph(&graph) {
+            submission.graph = dagmar_common::graph::encode(&extended).into();
+            return Ok(extended);
+        }
     }
+    Ok(keep_definitions(submission, graph, recorded))
+}
 
-    let extended = recorded.with_descriptions_of(&graph);
-    if !extended.extends_graph(&graph) {
-        return Ok(graph);
+/// Adds the definitions of recorded calls to a submission, whose decoded graph is `graph`, so that
+/// these calls can keep their results. Returns the graph that the submission then has.
+pub(crate) fn keep_definitions(
+    submission: &mut Submission,
+    mut graph: Graph,
+    recorded: &Graph,
+) -> Graph {
+    if graph.adopt_definitions(recorded) {
+        submission.graph = dagmar_common::graph::encode(&graph).into();
     }
-    submission.graph = dagmar_common::graph::encode(&extended).into();
-    Ok(extended)
+    graph
 }
 
 /// The deployment of the next generation. The plan and the backfill of the last generation are

@@ -367,6 +367,7 @@ impl TaskStep<'_> {
                     path,
                     label,
                     status,
+                    added: None,
                 }));
             }
         }

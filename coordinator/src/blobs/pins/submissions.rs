@@ -12,7 +12,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::decode_step_records;
+use dagmar_coordinator_core::retry::decode_import;
 use dagmar_runs::{ImportedSteps, blobs, data_parameters};
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::transfer::WHOLE_BYTES_MAX;
@@ -61,8 +61,8 @@ impl ClusterBlobs {
             references.defer_reads();
             blobs::follow_submission(references, submission)?;
             if let Some(import) = import {
-                for step in decode_step_records(&import.steps) {
-                    blobs::follow_step(references, &step)?;
+                for entry in decode_import(&import.steps) {
+                    blobs::follow_entry(references, &entry)?;
                 }
             }
             references.finish()

@@ -20,9 +20,10 @@ use dagmar_storage::tree::LayerContent;
 use super::references::ReferencedResult;
 use super::step_io::{
     Data, Inputs, Origin, Parameter, hash_of, is_empty, step_reference, tasks_behind, value_item,
+    with_their_calls,
 };
 use super::{STEPS_MAX, Search, add_producer};
-use crate::recorded_run::{RecordedRun, Steps};
+use crate::recorded_run::RecordedRun;
 
 const WANTED_MAX: usize = 500_000;
 
@@ -257,9 +258,18 @@ impl Backward<'_, '_> {
             self.link(input, &producer.reference);
             names.insert(name);
         }
+        // A call is wanted under the name of its function's result, to which all of its values
+        // may have contributed.
+        let is_call = !names.is_empty()
+            && step
+                .outputs
+                .iter()
+                .all(|(name, _)| !names.contains(&**name));
         step.outputs
             .iter()
-            .filter(|(name, _)| names.contains(&**name))
+            .filter(|(name, _)| {
+                names.contains(&**name) || (is_call && OutputKind::Parameter.matches(name))
+            })
             .map(|(name, value)| value_item(Kind::Value, name, Some(value)))
             .collect()
     }
@@ -332,7 +342,7 @@ impl Backward<'_, '_> {
                     name,
                     provider: Some(provider),
                     ..
-                }) => self.want_value(run.steps()?, provider, input, &name),
+                }) => self.want_value(run, provider, input, &name)?,
                 Origin::Parameter(parameter) => self.want_results(run, input, &parameter.name),
                 Origin::Outside => {}
             }
@@ -377,7 +387,7 @@ impl Backward<'_, '_> {
                     .filter_map(|(key, _)| OutputKind::Parameter.name_in(key))
                     .filter(|name| result.includes(&step.path, name, run.graph.result.as_ref()));
                 for name in names {
-                    self.want_value(steps, index, input, name);
+                    self.want_value(run, index, input, name)?;
                 }
             }
         }
@@ -385,17 +395,22 @@ impl Backward<'_, '_> {
     }
 
     /// `provider` is the index of the step that has returned the value. It may be a composite.
-    fn want_value(&mut self, steps: &Steps, provider: usize, input: InputIndex, name: &str) {
-        for task in tasks_behind(steps, provider, name)
-            .into_iter()
-            .take(STEPS_MAX)
-        {
+    fn want_value(
+        &mut self,
+        run: &RecordedRun<'_>,
+        provider: usize,
+        input: InputIndex,
+        name: &str,
+    ) -> Result<(), Error> {
+        let tasks = tasks_behind(run.steps()?, provider, name);
+        for task in with_their_calls(run, tasks, STEPS_MAX)? {
             let name = name.to_owned();
             self.wanted_values
                 .entry(task)
                 .or_default()
                 .push(WantedValue { input, name });
         }
+        Ok(())
     }
 
     fn want_file(&mut self, run: &RecordedRun<'_>, input: InputIndex, data: &Data) {

@@ -362,6 +362,14 @@ impl Forward<'_, '_> {
             self.cached_matches.clear();
         }
         self.add_derived_values(step, &producer);
+        // A dynamic function computes its result from those of its calls.
+        let mut called = step;
+        while let Some(path) = run.graph.caller_of(&called.path)
+            && let Some(function) = run.steps()?.at(&path)
+        {
+            self.add_derived_values(function, &producer);
+            called = function;
+        }
 
         let files = outputs.iter().map(|data| data.to_item(run.credentials()));
         Ok(returned_items(step).chain(files).collect())

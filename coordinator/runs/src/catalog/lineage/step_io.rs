@@ -215,6 +215,39 @@ pub(super) fn tasks_behind(steps: &Steps, provider: usize, name: &str) -> Vec<us
         .collect()
 }
 
+/// Adds the tasks that the dynamic functions among `tasks` have called, up to `limit` in all.
+pub(super) fn with_their_calls(
+    run: &RecordedRun<'_>,
+    mut tasks: Vec<usize>,
+    limit: usize,
+) -> Result<Vec<usize>, Error> {
+    let steps = run.steps()?;
+    let mut next = 0;
+    while next < tasks.len() && tasks.len() < limit {
+        let called = steps.called_by(&run.graph, &steps[tasks[next]].path).iter();
+        tasks.extend(
+            called
+                .filter(|step| steps[**step].frame_count == 0)
+                .take(limit),
+        );
+        next += 1;
+    }
+    tasks.truncate(limit);
+    Ok(tasks)
+}
+
+/// Connects a step in a call to the dynamic function that has computed its arguments. The name of
+/// the function's result stands for that function.
+fn caller_as_input(run: &RecordedRun<'_>, steps: &Steps, step: &NodeRecord) -> Option<Parameter> {
+    let function = run.graph.caller_of(&step.path)?;
+    let result = run.graph.task_at(&function)?.returns.last()?;
+    Some(Parameter {
+        name: result.name.as_str().into(),
+        value: None,
+        provider: Some(steps.index_of(&function)?),
+    })
+}
+
 /// The values that a step may have used, by the names that they had before `with` renamed them.
 fn used_values<'a>(
     given: &'a BTreeMap<Arc<str>, GivenValue>,
@@ -544,6 +577,7 @@ impl<'a> Reader<'a> {
         }
 
         let mut inputs = Inputs::default();
+        inputs.parameters.extend(caller_as_input(run, steps, step));
         for (name, value) in values {
             let provider = provider_of(steps, index, &name, value);
             let item_frame = item_frames.get(&*name).copied();

@@ -31,6 +31,10 @@ impl<'a> Search<'a> {
             if other.index != index && is_inside(other_path, path) {
                 return true;
             }
+            // A function starts before its calls, but its result depends on theirs.
+            if self.sides[1].graph.caller_of(other_path).as_deref() == Some(&**path) {
+                return true;
+            }
             other.index < index && (is_cancelled || self.sides[1].graph.precedes(other_path, path))
         };
         self.results.steps.iter().rev().filter(can_affect).collect()

@@ -1,0 +1,201 @@
+//! Calls and streamed items after their run has ended: retries, reuse and comparisons.
+
+use super::{Target, on_each_backend};
+use crate::support::project::{TestProject, wait_until};
+
+/// Tasks note their executions in a file outside the project, beside the files that make them fail.
+const PROGRAM: &str = r#"
+import os, time
+from collections.abc import Iterator
+import dagmar as dg
+
+def note(text):
+    with open("OUTSIDE.notes", "a") as notes:
+        notes.write(text + "\n")
+
+def is_broken():
+    return os.path.exists("OUTSIDE.broken")
+
+@dg.task
+def double(x: int) -> int:
+    note(f"double{x}")
+    return 2 * x
+
+@dg.task
+def check(x: int) -> int:
+    note(f"check{x}")
+    assert not is_broken()
+    return x + 1
+
+@dg.dynamic
+async def search(start: int) -> int:
+    first = await double(start)
+    second = await check(double(10))
+    return first + second
+
+@dg.pipeline
+def calls(start: int = 1):
+    return search(start)
+
+@dg.dynamic
+async def either_order() -> int:
+    return sum([await double(x) for x in ([1, 2] if is_broken() else [2, 1])])
+
+@dg.pipeline
+def unordered():
+    return either_order()
+
+@dg.dynamic
+async def billing(amount: int) -> int:
+    paid = await double.options(idempotent=False, key="invoice")(amount)
+    return await check(paid)
+
+@dg.pipeline
+def bill(amount: int = 5):
+    return billing(amount)
+
+@dg.task
+def numbers() -> Iterator[int]:
+    if is_broken():
+        yield from [1, 2]
+        while is_broken():
+            time.sleep(0.01)
+        raise ValueError("broken")
+    yield from [3, 2]
+
+@dg.pipeline
+def stream():
+    return double.map(numbers(), stream=True)
+"#;
+
+struct Scenario<'a> {
+    target: &'a Target<'a>,
+    outside: String,
+}
+
+fn with_broken_program(test: impl Fn(&Scenario<'_>)) {
+    on_each_backend("steps: {}", |target| {
+        let other_project = TestProject::new();
+        let outside = other_project.path("outside").display().to_string();
+        target
+            .project
+            .write("flow.py", &PROGRAM.replace("OUTSIDE", &outside));
+        std::fs::write(format!("{outside}.broken"), "").unwrap();
+        test(&Scenario { target, outside });
+    });
+}
+
+impl Scenario<'_> {
+    fn repair(&self) {
+        std::fs::remove_file(format!("{}.broken", self.outside)).unwrap();
+    }
+
+    fn edit(&self, old: &str, new: &str) {
+        let project = self.target.project;
+        project.write("flow.py", &project.read("flow.py").replace(old, new));
+    }
+
+    /// Returns the standard output, with single spaces between its words.
+    #[track_caller]
+    fn dagmar(&self, command: &str, code: i32) -> String {
+        let output = self.target.dagmar(&Vec::from_iter(command.split(' ')));
+        assert_eq!(output.code, Some(code), "{command}: {output:?}");
+        Vec::from_iter(output.out.split_whitespace()).join(" ")
+    }
+
+    /// The tasks that have run since the last call.
+    fn take_notes(&self) -> String {
+        let path = format!("{}.notes", self.outside);
+        let notes = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, "").unwrap();
+        Vec::from_iter(notes.lines()).join(" ")
+    }
+
+    #[track_caller]
+    fn assert_shows(&self, run: &str, text: &str) {
+        let shown = self.dagmar(&format!("show {run}"), 0);
+        assert!(shown.contains(text), "no {text:?} in {shown}");
+    }
+}
+
+#[test]
+fn a_retry_repeats_only_the_calls_whose_results_may_change() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:calls --run-id r", 1);
+        assert_eq!(scenario.take_notes(), "double1 double10 check20");
+
+        scenario.repair();
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "check20");
+        scenario.assert_shows("r", "result 23");
+
+        // The key of `check` names its producer, so it would not reveal a new value.
+        scenario.dagmar("retry r --step search_steps[1]", 0);
+        assert_eq!(scenario.take_notes(), "double10 check20");
+
+        scenario.edit("return x + 1", "return x + 2");
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "check20");
+        scenario.assert_shows("r", "result 24");
+
+        scenario.dagmar("run flow.py:calls --run-id s --use-cached r -p start=2", 0);
+        assert_eq!(scenario.take_notes(), "double2");
+        scenario.assert_shows("s", "result 26");
+
+        // The pipeline gets another graph, and the function keeps its result.
+        scenario.edit("return search(start)", "return double(search(start))");
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "double24");
+        scenario.assert_shows("r", "search_steps (3 calls)");
+    });
+}
+
+#[test]
+fn an_explicit_key_outlives_a_change_of_code_but_not_of_inputs() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:bill --run-id r", 1);
+        assert_eq!(scenario.take_notes(), "double5 check10");
+        scenario.repair();
+
+        let refused = scenario.target.dagmar(&["retry", "r", "-p", "amount=6"]);
+        assert!(refused.err.contains("must not run twice"), "{refused:?}");
+
+        scenario.edit("check(paid)", "check(paid + 1)");
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "check11");
+    });
+}
+
+#[test]
+fn calls_are_compared_whatever_their_order() {
+    with_broken_program(|scenario| {
+        scenario.dagmar("run flow.py:unordered --run-id a", 0);
+        scenario.repair();
+        scenario.dagmar("run flow.py:unordered --run-id b", 0);
+        let diff = scenario.target.dagmar(&["diff", "a", "b"]);
+        assert!(!diff.out.is_empty() && !diff.out.contains('→'), "{diff:?}");
+    });
+}
+
+#[test]
+fn a_retried_producer_keeps_the_items_that_it_yields_again() {
+    with_broken_program(|scenario| {
+        let target = scenario.target;
+        let run = target.start("r", &["flow.py:stream"]);
+        wait_until("both items have succeeded", || {
+            let summary = target.service.summary(&run).ok()?;
+            (summary.counts.succeeded == 2).then_some(())
+        });
+        scenario.repair();
+        scenario.dagmar("wait r", 1);
+        scenario.take_notes();
+
+        scenario.dagmar("retry r", 0);
+        assert_eq!(scenario.take_notes(), "double3");
+        scenario.assert_shows("r", "result [6, 4]");
+
+        scenario.dagmar("run flow.py:stream --run-id s", 0);
+        let diff = target.dagmar(&["diff", "r", "s"]);
+        assert!(!diff.out.is_empty() && !diff.out.contains('→'), "{diff:?}");
+    });
+}
