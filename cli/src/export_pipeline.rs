@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::{self, Graph, Parameter};
+use dagmar_common::graph::{self, CompositeMode, Graph, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::logical_time::skipped_period_warning;
 use dagmar_common::record::display;
@@ -49,6 +49,7 @@ pub fn export(
         .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let is_scheduled = graph.settings.triggers.schedule.is_some();
     set_defaults(&mut graph, compiled, is_scheduled)?;
+    run_streams_as_lists(&mut graph);
     if let Some(warning) = skipped_period_warning(&graph.settings, dagmar_daemon::clock::wall()) {
         session.notices().warn(warning);
     }
@@ -190,4 +191,13 @@ fn upload_plan(
         ..compiled.clone()
     })?;
     ExportPlan::upload(store, template, exporter(engine).inputs(graph))
+}
+
+/// Other engines start a map only when its list is complete, which gives the same result.
+fn run_streams_as_lists(graph: &mut Graph) {
+    for composite in &mut graph.composites {
+        if let CompositeMode::Map { items, .. } = &mut composite.mode {
+            items.stream = false;
+        }
+    }
 }

@@ -77,6 +77,32 @@ steps:
 }
 
 #[test]
+fn a_stream_runs_as_a_list() {
+    let pipeline = r#"
+parameters: {rates: [1, 2, 3]}
+steps:
+  sweep:
+    type: map
+    iterate_on: rates
+    iterate_as: rate
+    allow_failures: all
+    branch: {steps: {fit: {command: 'test $rate != 1; score=$rate', returns: [score]}}}
+  scale:
+    type: map
+    needs: [sweep]
+    stream: true
+    fill: 7
+    iterate_on: score
+    iterate_as: one
+    branch: {steps: {times: {with: {one: $one}, command: 'scaled=$((one * 10))', returns: [scaled]}}}
+  check:
+    needs: [scale]
+    command: test "$scaled" = '[70, 20, 30]'
+"#;
+    assert_eq!(assert_same_as_local(pipeline, &[]), Phase::Succeeded);
+}
+
+#[test]
 fn failures_lead_to_handlers_and_closing_steps() {
     assert_eq!(assert_same_as_local(HANDLED_FAILURE, &[]), Phase::Succeeded);
     assert_eq!(assert_same_as_local(UNHANDLED_FAILURE, &[]), Phase::Failed);
