@@ -87,6 +87,14 @@ function ItemRow({ item, composite, columns, label }: ItemRowProps) {
             {label && (
               <span class={classes("muted truncate", styles.text)}>{formatItemLabel(label)}</span>
             )}
+            {item.isDropped && (
+              <span
+                class="muted"
+                title="Only an earlier attempt added it. It is not in the result."
+              >
+                dropped
+              </span>
+            )}
           </span>
         </th>
         {columns.map((column) => (

@@ -1,1 +1,0 @@
-import{Br as e,F as t,Mr as n,Yt as r,dn as i,pn as a}from"./index-DlrWVsiY.js";function o({artifact:r,isTruncated:o,grows:c,children:l}){return n(e,{children:[n(i,{label:`Preview of ${r.path}`,class:a(t.viewport,c&&t.grows),children:l}),o&&n(s,{})]})}var s=()=>n(r,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};
