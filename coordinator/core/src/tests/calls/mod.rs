@@ -2,29 +2,25 @@
 //! run in the section `s`.
 
 mod random;
+mod rights;
 
-use dagmar_common::context::{RunContext, Submitter};
 use dagmar_common::graph::{CompositeMode, Graph};
 use dagmar_common::ids::{Digest, Fence, RunNo, WorkerId, WorkerNo};
 use dagmar_common::lease::{
     AddedWork, Call, CallKey, CallOutcome, NamedValue, StepProgress, StepRequest, StepRequests,
     TrialStatus,
 };
-use dagmar_common::member::Role;
-use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::value::Value;
 
-use super::authorization::{invitation, member_command, revocation};
 use super::builder::{Mode, Step, composite, graph, task};
 use super::harness::{Harness, WORKER, hello};
 use super::reacquire::{lose_worker, reconnect};
 use super::retry::retried_with;
-use crate::command::{Command, SubmitRun};
+use crate::command::Command;
 use crate::effect::Reply;
-use crate::members::MemberChange;
 
 const RUN: RunNo = RunNo(1);
 
@@ -280,6 +276,23 @@ fn a_function_that_takes_another_path_is_warned_and_its_old_calls_are_cancelled(
 }
 
 #[test]
+fn the_warning_about_another_path_outlasts_the_failure_of_the_function() {
+    let mut harness = start(task("f"));
+    call(&mut harness, "one", &[1]);
+    harness.lose_trial("f");
+    call(&mut harness, "one", &[2]);
+    harness.succeed("s.0.t", &[]);
+    harness.succeed("s.1.t", &[]);
+    harness.fail("f");
+
+    let reason = reason(&harness, "s");
+    assert!(
+        reason.starts_with("upstream failed: f; warning:"),
+        "{reason}"
+    );
+}
+
+#[test]
 fn a_failed_function_reruns_failed_steps_but_no_unknown_one() {
     let mut harness = start(task("f").attempts(2));
     let requests = [calls_of("two", &[1]), calls_of("once", &[2, 3])].concat();
@@ -381,35 +394,6 @@ fn a_refused_request_fails_the_function_even_if_its_process_succeeds() {
         assert_eq!(harness.run_result(RUN), "run ✗");
         assert!(reason(&harness, "f").contains(expected), "{expected}");
     }
-}
-
-#[test]
-fn the_run_of_a_revoked_member_adds_no_work() {
-    let mut harness = harness_with_definitions();
-    let anna = invitation(1, "anna", Role::Submitter, NamespaceSet::All);
-    let submitter = Submitter {
-        name: "anna".to_owned(),
-        role: "submitter".to_owned(),
-    };
-    let context = RunContext {
-        submitter: Some(submitter),
-        ..RunContext::default()
-    };
-    let submit = SubmitRun {
-        context: context.to_bytes().to_vec(),
-        ..harness.submission("run-1", &function_graph(task("f")), &[])
-    };
-    harness.apply(vec![
-        member_command(MemberChange::Invite(anna)),
-        Command::Submit(submit),
-    ]);
-    call(&mut harness, "one", &[1]);
-
-    harness.apply(vec![revocation("anna")]);
-    call(&mut harness, "one", &[2]);
-    assert_eq!(harness.running_paths(), ["f", "s.0.t"]);
-    harness.lose_trial("f");
-    assert!(reason(&harness, "f").contains("`anna` may no longer"));
 }
 
 #[test]

@@ -1,0 +1,103 @@
+//! A function makes calls only as long as the member behind its run may start runs.
+
+use dagmar_common::context::{RunContext, RunDeployment, Submitter};
+use dagmar_common::graph::{Graph, Wait};
+use dagmar_common::member::Role;
+use dagmar_common::namespace::NamespaceSet;
+
+use super::{RUN, call, function_graph, harness_with_definitions, reason};
+use crate::command::{Command, SubmitRun};
+use crate::effect::Reply;
+use crate::members::MemberChange;
+use crate::query::DecisionKind;
+use crate::tests::authorization::{invitation, member_command, revocation, root};
+use crate::tests::builder::{graph, task, wait};
+use crate::tests::harness::Harness;
+
+fn with_anna_and_bert() -> Harness {
+    let mut harness = harness_with_definitions();
+    for (id, name) in [(1, "anna"), (2, "bert")] {
+        let member = invitation(id, name, Role::Submitter, NamespaceSet::All);
+        harness.apply(vec![member_command(MemberChange::Invite(member))]);
+    }
+    harness
+}
+
+fn submit_as(harness: &mut Harness, name: &str, graph: &Graph, deployment: Option<RunDeployment>) {
+    let submitter = Submitter {
+        name: name.to_owned(),
+        role: "submitter".to_owned(),
+    };
+    let context = RunContext {
+        submitter: Some(submitter),
+        deployment,
+        ..RunContext::default()
+    };
+    let submit = SubmitRun {
+        context: context.to_bytes().to_vec(),
+        ..harness.submission(name, graph, &[])
+    };
+    harness.apply(vec![Command::Submit(submit)]);
+}
+
+#[test]
+fn the_run_of_a_revoked_member_adds_no_work() {
+    let mut harness = with_anna_and_bert();
+    submit_as(&mut harness, "anna", &function_graph(task("f")), None);
+    call(&mut harness, "one", &[1]);
+
+    harness.apply(vec![revocation("anna")]);
+    call(&mut harness, "one", &[2]);
+    assert_eq!(harness.running_paths(), ["f", "s.0.t"]);
+    harness.lose_trial("f");
+    assert!(reason(&harness, "f").contains("`anna` may no longer"));
+}
+
+#[test]
+fn removing_a_member_does_not_undo_the_revocation() {
+    let mut harness = with_anna_and_bert();
+    submit_as(&mut harness, "anna", &function_graph(task("f")), None);
+    let removal = member_command(MemberChange::Remove {
+        by: root(),
+        member: "anna".into(),
+    });
+    let replies = harness.apply(vec![revocation("anna"), removal]);
+    assert_eq!(replies, [Reply::Done, Reply::Done]);
+
+    call(&mut harness, "one", &[1]);
+    assert_eq!(harness.cancels, [harness.fence("f")]);
+}
+
+#[test]
+fn a_child_run_has_the_rights_of_its_parent() {
+    let mut harness = with_anna_and_bert();
+    let child = Wait::Run {
+        output: None,
+        pipeline: "report".into(),
+        arguments: Vec::new(),
+    };
+    submit_as(&mut harness, "bert", &graph(&[wait("child", child)]), None);
+    let DecisionKind::Child(request) = harness.state.decision_request(RUN, 0).unwrap().kind else {
+        panic!("the step needs a child")
+    };
+    let deployment = RunDeployment {
+        pipeline: "report".into(),
+        parent: Some(request.parent.clone()),
+        ..RunDeployment::default()
+    };
+    // This is the child that a run of Anna's starts when Bert has retried it.
+    submit_as(
+        &mut harness,
+        "anna",
+        &function_graph(task("f")),
+        Some(deployment),
+    );
+
+    harness.apply(vec![revocation("anna")]);
+    call(&mut harness, "one", &[1]);
+    assert_eq!(harness.running_paths(), ["f", "s.0.t"]);
+
+    harness.apply(vec![revocation("bert")]);
+    call(&mut harness, "one", &[2]);
+    assert_eq!(harness.cancels, [harness.fence("f")]);
+}
