@@ -174,6 +174,20 @@ def test_a_failure_that_nothing_awaited_fails_the_function(engine: Engine) -> No
         engine.attempt(body)
 
 
+def test_asking_whether_a_call_is_done_does_not_abandon_it(engine: Engine) -> None:
+    def body() -> None:
+        echo("fail").done()
+
+    async def coroutine() -> None:
+        body()
+
+    for function in (body, coroutine):
+        with pytest.raises(dg.CallFailed):
+            engine.attempt(function)
+    with pytest.raises(ZeroDivisionError):
+        dg.dynamic(lambda: dg.task(lambda: 1 / 0)().done())()
+
+
 def test_a_function_that_fails_leaves_its_calls_to_the_next_attempt(engine: Engine) -> None:
     async def body() -> None:
         await asyncio.gather(asyncio.create_task(echo("hang")), echo("fail"))
@@ -226,6 +240,22 @@ def test_the_fingerprint_of_an_object_is_the_same_in_every_process(project: Proj
     )
     [output] = {project.python("-c", program, env={"PYTHONHASHSEED": n}).stdout for n in "123"}
     assert len(set(output.split())) == 2
+
+
+def test_the_fingerprint_of_a_function_does_not_depend_on_its_location(project: Project) -> None:
+    pytest.importorskip("cloudpickle")
+
+    def fingerprint(directory: str, source: str) -> str:
+        project.write(f"{directory}/scores.py", source)
+        program = (
+            f"import sys; sys.path.insert(0, {directory!r}); from scores import score\n"
+            "from dagmar.awaiting.fingerprints import *; print(of_object(score, str))"
+        )
+        return project.python("-c", program).stdout
+
+    original = fingerprint("first", "score = lambda x: x + 1")
+    assert fingerprint("moved", "pass\nscore = lambda x: x + 1") == original
+    assert fingerprint("changed", "score = lambda x: x + 2") != original
 
 
 @pytest.mark.parametrize(

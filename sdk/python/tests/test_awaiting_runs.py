@@ -64,6 +64,15 @@ def test_a_function_that_starts_again_repeats_no_call(programs: Any, project: Pr
     assert project.read("notes").split() == ["same", "same", "files", "keyed", "last"]
 
 
+def test_more_memory_does_not_repeat_a_nested_function(programs: Any, project: Project) -> None:
+    pipeline_of(programs.asks_for_more_memory).run()
+    assert project.read("notes") == "paid\n"
+
+
+def test_the_copies_of_arguments_are_removed(programs: Any) -> None:
+    assert pipeline_of(programs.leftover_copies).run().result == []
+
+
 def test_a_map_in_a_task_says_what_to_write(programs: Any, project: Project) -> None:
     with pytest.raises(dg.RunFailed):
         pipeline_of(programs.maps_in_a_task).run(run_id="r")

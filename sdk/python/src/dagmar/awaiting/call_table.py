@@ -19,6 +19,7 @@ from dagmar.awaiting.arguments import Constant
 from dagmar.awaiting.definitions import Argument, Definition, HasRun
 from dagmar.awaiting.deliveries import DeliveryQueue
 from dagmar.errors import StepError
+from dagmar.runtime import step_values
 from dagmar.runtime.step_channel import Delivery, StepChannel
 from dagmar.runtime.step_values import DeliveredValue
 
@@ -161,6 +162,10 @@ class CallTable:
         )
         call.state = State.SENT
         self._deliveries.expect(call.key)
+
+        # The store has the arguments now. Their copies would fill the disk in a long loop.
+        constants = [it.encoded for it in definition.arguments.values() if isinstance(it, Constant)]
+        step_values.remove_copies(step_values.to_text(constants))
 
     def _announce_end(self, first: Call) -> None:
         # A chain of calls can be longer than Python's limit on recursion.

@@ -15,7 +15,7 @@ from typing import Any, Union
 from dagmar.authoring import locations
 from dagmar.authoring.graph import Builder, Names, Step, identifier
 from dagmar.awaiting import fingerprints
-from dagmar.awaiting.arguments import KEY_ENTRY, Constant
+from dagmar.awaiting.arguments import CONTEXT_ARGUMENT, KEY_ENTRY, Constant
 from dagmar.errors import PipelineError
 
 #: The entries of a step that do not decide what it computes. A retry that changes one of them still
@@ -81,7 +81,7 @@ class Definition:
         used: dict[str, None] = {}
 
         def identifying_entries(step: dict[str, Any]) -> dict[str, Any]:
-            entries = {key: step[key] for key in sorted(step) if key not in _NOT_IN_IDENTITY}
+            entries = _without_scheduling(step)
             if KEY_ENTRY in step:
                 entries = {key: it for key, it in entries.items() if key not in _ARGUMENT_ENTRIES}
                 entries[KEY_ENTRY] = step[KEY_ENTRY].value
@@ -214,6 +214,15 @@ def _map_steps(
             step["branches"] = {key: _map_steps(it, change) for key, it in step["branches"].items()}
         steps[name] = change(step)
     return {"steps": steps}
+
+
+def _without_scheduling(step: dict[str, Any]) -> dict[str, Any]:
+    entries = {key: step[key] for key in sorted(step) if key not in _NOT_IN_IDENTITY}
+    # A dynamic function also gets the options of its pipeline as an argument, for its own calls.
+    if context := entries.get("with", {}).get(CONTEXT_ARGUMENT):
+        defaults = _without_scheduling(context["defaults"])
+        entries["with"] = {**entries["with"], CONTEXT_ARGUMENT: defaults}
+    return entries
 
 
 def _without_key(step: dict[str, Any]) -> dict[str, Any]:

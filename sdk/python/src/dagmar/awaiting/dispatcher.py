@@ -115,8 +115,7 @@ class Dispatcher:
         self, calls: list[Call], wake: Callable[[], None], loop: AbstractEventLoop | None
     ) -> None:
         """Calls `wake`, in any thread, once all of the calls have ended or `error` is set."""
-        with self.changing() as table:
-            table.mark_awaited(calls)
+        with self.changing():
             unfinished = [call for call in calls if not call.has_ended]
             if not unfinished:
                 wake()

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import json
+import sys
 from collections.abc import Callable
+from types import CodeType
 from typing import Any
 
 from dagmar.runtime import objects
+
+#: What decides the behavior of a function that travels by value. Its file is left out, because each
+#: worker has the project in another directory, and so are its lines, which any edit above it moves.
+_CODE_FIELDS = (
+    *("co_name", "co_flags", "co_argcount", "co_posonlyargcount", "co_kwonlyargcount"),
+    *("co_code", "co_exceptiontable", "co_consts"),
+    *("co_names", "co_varnames", "co_freevars", "co_cellvars"),
+)
+#: The entries with which cloudpickle describes the module of such a function.
+_MODULE_ENTRIES = {"__package__", "__name__", "__path__", "__file__"}
 
 
 def of_json(value: Any) -> str:
@@ -49,6 +61,12 @@ class _Hasher:
             return b"str " + value.encode(errors="surrogatepass")
         if self._sorts_sets and type(value) in (set, frozenset):
             return f"{type(value).__name__} {self._hash_set(value)}".encode()
+        if type(value) is CodeType:
+            # Older versions of Python lack some of the fields.
+            fields = [getattr(value, name, None) for name in _CODE_FIELDS]
+            return f"code {self.hash(fields)}".encode()
+        if type(value) is dict and _describes_module(value):
+            return f"module {value['__name__']}".encode()
         return None
 
     def _hash_set(self, items: Any) -> str:
@@ -65,6 +83,13 @@ class _Hasher:
         if digest is None:
             raise _CyclicSet
         return digest
+
+
+def _describes_module(entries: dict[Any, Any]) -> bool:
+    if "__file__" not in entries or not entries.keys() <= _MODULE_ENTRIES:
+        return False
+    module = sys.modules.get(str(entries.get("__name__")))
+    return module is not None and entries["__file__"] is getattr(module, "__file__", None)
 
 
 class _HashingFile:

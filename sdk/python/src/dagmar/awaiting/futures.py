@@ -56,6 +56,7 @@ class CallFuture:
         self._callbacks: dict[Callable[..., Any], Callable[..., Any]] = {}
 
     def __await__(self) -> Generator[Any, None, Any]:
+        self._mark_awaited()
         yield from self._signal().__await__()
         return self.result()
 
@@ -75,7 +76,8 @@ class CallFuture:
 
     def done(self) -> bool:
         dispatcher = self._function.dispatcher
-        # A function that polls also waits, and must release its CPUs.
+        # A function that polls must release its CPUs. The call does not count as awaited, so it is
+        # neither cancelled nor is its failure ignored when the function returns.
         if loops.running():
             self._signal()
         elif self._is_polled:
@@ -108,6 +110,7 @@ class CallFuture:
         wrapper = self._callbacks.setdefault(callback, call_with_reference)
         # Given None, asyncio would use the context of whatever ends the call.
         context = copy_context() if context is None else context
+        self._mark_awaited()
         self._signal().add_done_callback(wrapper, context=context)
 
     def remove_done_callback(self, callback: Callable[..., Any]) -> int:
@@ -118,6 +121,9 @@ class CallFuture:
         if self._sent_calls is None:
             self._sent_calls = self._function.send(self._steps)
         return self._sent_calls
+
+    def _mark_awaited(self) -> None:
+        self._function.dispatcher.table.mark_awaited(self._calls())
 
     def _has_ended(self) -> bool:
         return all(call.has_ended for call in self._calls())
@@ -150,9 +156,9 @@ class CallFuture:
         return outcome
 
     def _block(self) -> None:
-        calls = self._calls()
-        if not (self._has_ended() and all(call.is_awaited for call in calls)):
-            self._function.dispatcher.block(calls)
+        self._mark_awaited()
+        if not self._has_ended():
+            self._function.dispatcher.block(self._calls())
 
     def _load(self) -> Any:
         dispatcher = self._function.dispatcher

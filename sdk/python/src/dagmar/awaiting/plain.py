@@ -199,6 +199,10 @@ class _MethodOrField(Finished):
         return getattr(self._owner._get(), self._name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        # Asking for the state of a call does not handle its failure.
+        if self._name in ("done", "cancelled"):
+            return self._name == "done"
+
         error = self._error()
         if self._name == "result":
             return self._owner._get()
@@ -209,7 +213,7 @@ class _MethodOrField(Finished):
         if self._name == "add_done_callback":
             asyncio.get_running_loop().call_soon(args[0], self._owner, **kwargs)
         # The call is done, and it is too late to cancel it or to remove a callback.
-        return self._name == "done"
+        return False
 
 
 def _forward_operator(name: str) -> None:
